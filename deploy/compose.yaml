@@ -7,12 +7,19 @@ x-node: &node
   # n1 builds the image. An image of this name in a registry would be somebody else's.
   pull_policy: never
   restart: unless-stopped
-  # Must be longer than RINGPOST_DRAIN_TIMEOUT, or a node is killed while it drains.
-  stop_grace_period: 40s
+  # After RINGPOST_DRAIN_TIMEOUT a node may take 10 s to write its last messages to disk.
+  stop_grace_period: 45s
+  # Healthy means ready, so `up --wait` returns when the copies of the node are in sync again. Docker restarts nothing for it.
+  healthcheck:
+    test: [CMD, /usr/local/bin/ringpost, health, --ready]
+    interval: 2s
+    timeout: 3s
+    # A node reads its messages from disk before it is ready.
+    start_period: 10m
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  # Twice RINGPOST_MAX_NODE_INBOX_BYTES.
+  # A node fits its stored messages and its connections to this limit (cgroup v2).
   mem_limit: 1g
   ulimits:
     nofile: 210000
@@ -30,7 +37,6 @@ x-settings: &settings
   RINGPOST_DATA_DIR: /var/lib/ringpost
   # A node is ready only after it has found another one.
   RINGPOST_MIN_MEMBERS: "2"
-  RINGPOST_MAX_NODE_INBOX_BYTES: "536870912"
   RINGPOST_DRAIN_TIMEOUT: 30s
   RINGPOST_LOG_FORMAT: json
   # Not set, unless postgres.env gives them values.
@@ -105,6 +111,11 @@ services:
   restore:
     <<: *job
     command: [restore, "--node=http://n1:7201", --api-key-file=/run/secrets/api_keys, --from=/var/lib/ringpost/latest.backup]
+  # Takes a stopped node out of the cluster for good: docker compose -f deploy/compose.yaml run --rm remove n3
+  remove:
+    <<: *job
+    entrypoint: [/usr/local/bin/ringpost, remove, "--node=http://n1:7201", --api-key-file=/run/secrets/api_keys]
+    volumes: []
 
 volumes:
   backups:

@@ -1,4 +1,4 @@
-# Made by: helm template ringpost deploy/helm --set existingSecret=ringpost,tokens=public-key
+# Made by: helm template ringpost deploy/helm --no-hooks --set existingSecret=ringpost,tokens=public-key
 ---
 # Source: ringpost/templates/network-policy.yaml
 # Probes of the kubelet come from the pod's machine and are always allowed.
@@ -30,6 +30,13 @@ spec:
       from:
         - podSelector:
             matchLabels:
+              app.kubernetes.io/name: ringpost-scale-down
+              app.kubernetes.io/instance: ringpost
+    - ports:
+        - port: admin
+      from:
+        - podSelector:
+            matchLabels:
               ringpost.example/backend: "true"
         - namespaceSelector:
             matchLabels:
@@ -37,8 +44,8 @@ spec:
 
 ---
 # Source: ringpost/templates/disruption.yaml
-# Machines are drained one node at a time. The next node may stop only when the last one is ready again: it has found
-# another node and has taken over its users (/readyz). So the two copies of a message are never offline together.
+# Machines are drained one node at a time. The next node may stop only when the last one is ready again: it has fetched
+# what it has missed, and has taken over its users (/readyz). So the two copies of a message are never offline together.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -71,7 +78,6 @@ data:
     drain_timeout = "45s"
     jwt_keys = ["/etc/ringpost/secrets/jwt-key.pem"]
     log_format = "json"
-    max_node_inbox_bytes = 1073741824
     min_members = 2
     seeds = ["ringpost-peers:7101"]
 
@@ -166,12 +172,12 @@ spec:
         app.kubernetes.io/instance: ringpost
       annotations:
         # A change of settings restarts the nodes, one after the other.
-        checksum/settings: b63cd97b7fe20844c59929a84e48dcfec0af05fded7e7a3b0c74d5819f795545
+        checksum/settings: 045ee9732f262f263fc2827301cbbafc013847d519562e11afda558a39b4a2fc
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # Must be longer than drain_timeout, or a node is killed while it hands over its messages. The node drains on
-      # SIGTERM, so no preStop hook is needed.
+      # The node drains on SIGTERM, so no preStop hook is needed. After drain_timeout it may take 10 s to write its last
+      # messages to disk.
       terminationGracePeriodSeconds: 60
       securityContext:
         runAsNonRoot: true
@@ -240,8 +246,8 @@ spec:
               port: admin
             periodSeconds: 1
             failureThreshold: 600
-          # A node is ready when it has a majority, has taken over all its users, and does not drain. A rolling
-          # update waits for that.
+          # A node is ready when it has a majority, its copies are in sync again, it has taken over all its users, and
+          # it does not drain. A rolling update waits for that.
           readinessProbe:
             httpGet:
               path: /readyz

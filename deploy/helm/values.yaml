@@ -1,7 +1,8 @@
 # The settings of this chart. Change them with --set, or in a file of your own: -f my-values.yaml
 
 # Number of nodes. With three, one may crash without loss. Two store nothing while one of them is dead.
-# To change it, use `helm upgrade`, not `kubectl scale`: the Ingress needs a path for each node.
+# To change it, use `helm upgrade`, not `kubectl scale`: the Ingress needs a path for each node, and a job of the upgrade
+# takes the nodes that go out of the cluster.
 nodes: 3
 
 image:
@@ -55,7 +56,7 @@ publicKey: ""
 existingSecret: ""
 
 # HTTPS on the admin address: the name of a Secret of type kubernetes.io/tls. Its certificate must be for the host name
-# ringpost-admin.NAMESPACE.svc. Backups and the ServiceMonitor need its key `ca.crt`, too. Empty: plain HTTP.
+# ringpost-admin.NAMESPACE.svc. The chart's jobs and the ServiceMonitor need its key `ca.crt`, too. Empty: plain HTTP.
 adminTlsSecret: ""
 
 # Your PostgreSQL, for years of history and for the outbox: docs/postgres.md. The chart installs no database.
@@ -87,9 +88,9 @@ resources:
     cpu: 500m
   # No CPU limit: other nodes may declare a throttled node dead.
   limits:
-    # In Mi or Gi. Stored messages get half of it. The other half is for connections, and for the messages that a node
-    # takes over when another one dies. Kubernetes requests the same amount. Do not request less: pods that use more than
-    # they requested are evicted first, several at once.
+    # In Mi or Gi. A node reads this limit itself (cgroup v2): stored messages get half of it, and it admits 16,384
+    # connections for each GiB. Kubernetes requests the same amount. Do not request less: pods that use more than they
+    # requested are evicted first, several at once.
     memory: 2Gi
 
 storage:

@@ -197,6 +197,11 @@ pub struct RemoveArgs {
     #[arg(long)]
     pub force: bool,
 
+    /// Also each member whose id differs from NAME only by a higher number at its end, one after the other. It is no error
+    /// if there is none. For the pods that a stateful set has lost by scaling down
+    #[arg(long, conflicts_with = "force")]
+    pub and_higher: bool,
+
     /// The id of the node; with --force, several may be given
     #[arg(value_name = "NAME", value_parser = NodeId::new, required = true)]
     pub members: Vec<NodeId>,

@@ -1,5 +1,6 @@
 //! `ringpost remove`: takes members out of a cluster, and shows the progress.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -8,6 +9,7 @@ use hyper::Request;
 use ringpost::client::{Error, http};
 use ringpost::id::NodeId;
 use serde::Deserialize;
+use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use super::address::sentence;
@@ -61,16 +63,54 @@ pub async fn run(args: RemoveArgs) -> Outcome {
     }
     let cluster = ask_admin(&args.query, "/v1/cluster").await?;
     let cluster = parsed(&args.query.server.node(), &cluster)?;
+    if args.and_higher {
+        // One at a time, so that the last of several absent members with a partition is seen to have its only copy.
+        for member in numbered_from(&args.members[0], &cluster)? {
+            remove(&args, &[member], &cluster).await?;
+        }
+    } else {
+        remove(&args, &args.members, &cluster).await?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Splits an id into its beginning and the number at its end.
+fn split_number(id: &str) -> Option<(&str, u64)> {
+    let prefix = id.trim_end_matches(|letter: char| letter.is_ascii_digit());
+    Some((prefix, id[prefix.len()..].parse().ok()?))
+}
+
+/// Returns the nodes in an answer of `/v1/cluster` that are numbered like `first` and not lower, the highest first.
+fn numbered_from(first: &NodeId, cluster: &Value) -> Result<Vec<NodeId>, Failure> {
+    let (prefix, lowest) = split_number(first.as_str())
+        .ok_or_else(|| refused("--and-higher needs a NAME that ends with a number"))?;
+    let list = |field: &str| cluster[field].as_array().into_iter().flatten();
+    let ids = list("members")
+        .map(|member| &member["id"])
+        .chain(list("absent"));
+    let found = ids.filter_map(Value::as_str).filter_map(|id| {
+        let (own_prefix, number) = split_number(id)?;
+        (own_prefix == prefix && number >= lowest).then_some((number, NodeId::new(id).ok()?))
+    });
+    let found: BTreeMap<_, _> = found.collect();
+    Ok(found.into_values().rev().collect())
+}
+
+async fn remove(args: &RemoveArgs, members: &[NodeId], cluster: &Value) -> Result<(), Failure> {
     let mut pending = Vec::new();
-    for member in &args.members {
-        let report = match call(&args, member, true).await? {
+    for member in members {
+        let report = match call(args, member, true).await? {
             Reply::Report(report) => report,
             Reply::Later(reason) | Reply::NoNode(reason) => return Err(reason.into()),
         };
         if report.state == State::Gone {
+            // Gossip lists a member for a while after its removal.
+            if args.and_higher {
+                continue;
+            }
             return Err(format!("{member} is no member of this cluster").into());
         }
-        show(&args, member, &report);
+        show(args, member, &report);
         pending.push((member, report));
     }
     if args.force && cluster["majority"] == false && !args.query.json {
@@ -84,7 +124,7 @@ pub async fn run(args: RemoveArgs) -> Outcome {
         let mut obstacle = "the cluster has not agreed to the removal".to_owned();
         for (member, last) in &mut pending {
             // Another order would also stop the next process of this node, if a supervisor starts one.
-            match call(&args, member, last.state == State::Leaving).await? {
+            match call(args, member, last.state == State::Leaving).await? {
                 Reply::Report(report) => {
                     if report.generation.is_some() && report.generation != last.generation {
                         return Err(format!("{member} was started again, and is a member").into());
@@ -93,7 +133,7 @@ pub async fn run(args: RemoveArgs) -> Outcome {
                         progress_at = Instant::now();
                     }
                     if report != *last {
-                        show(&args, member, &report);
+                        show(args, member, &report);
                     }
                     *last = report;
                 }
@@ -114,7 +154,7 @@ pub async fn run(args: RemoveArgs) -> Outcome {
         }
         sleep(PAUSE).await;
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 async fn call(args: &RemoveArgs, member: &NodeId, is_dry_run: bool) -> Result<Reply, Failure> {
@@ -169,4 +209,22 @@ fn show(args: &RemoveArgs, member: &NodeId, report: &Report) {
         State::Absent => format!("{member} is absent; live members have all its partitions"),
         State::Gone => format!("{member} is removed"),
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_ids_with_the_same_beginning_and_no_lower_number_are_higher() {
+        let cluster = serde_json::json!({
+            "members": [{"id": "chat-2"}, {"id": "chat-3"}, {"id": "chat-10"}, {"id": "chat-eu-4"}, {"id": "chat"}],
+            "absent": ["chat-1", "chat-4", "chat-10"],
+        });
+        let from = |first| numbered_from(&NodeId::new(first).unwrap(), &cluster).ok();
+        let higher = ["chat-10", "chat-4", "chat-3"].map(|id| NodeId::new(id).unwrap());
+        assert_eq!(from("chat-3"), Some(higher.to_vec()));
+        assert_eq!(from("chat-11"), Some(Vec::new()));
+        assert_eq!(from("chat"), None);
+    }
 }

@@ -19,6 +19,12 @@ app.kubernetes.io/name: {{ .Chart.Name }}-backup
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
+{{/* The labels of the job that removes members after scaling down. */}}
+{{- define "ringpost.scaleDownLabels" -}}
+app.kubernetes.io/name: {{ .Chart.Name }}-scale-down
+app.kubernetes.io/instance: {{ .Release.Name }}
+{{- end }}
+
 {{/* The beginning of the names of CronJobs, which have at most 52 characters. */}}
 {{- define "ringpost.jobPrefix" -}}
 {{ include "ringpost.name" . | trunc 34 | trimSuffix "-" }}
@@ -55,6 +61,32 @@ securityContext:
 {{- with index $.Values $key }}
 {{ $key }}: {{ toJson . }}
 {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Of the secrets, only what a job needs to call the admin address. */}}
+{{- define "ringpost.adminVolumes" -}}
+- name: secrets
+  secret:
+    secretName: {{ include "ringpost.secret" . }}
+    items: [{key: api-keys, path: api-keys}]
+    defaultMode: 288 # 0440
+{{- with .Values.adminTlsSecret }}
+- name: admin-tls
+  secret:
+    secretName: {{ . }}
+    items: [{key: ca.crt, path: ca.crt}]
+{{- end }}
+{{- end }}
+
+{{- define "ringpost.adminMounts" -}}
+- name: secrets
+  mountPath: /etc/ringpost/secrets
+  readOnly: true
+{{- if .Values.adminTlsSecret }}
+- name: admin-tls
+  mountPath: /etc/ringpost/admin-tls
+  readOnly: true
 {{- end }}
 {{- end }}
 
@@ -116,9 +148,6 @@ ws://$(POD_NAME).{{ include "ringpost.name" . }}-peers.$(POD_NAMESPACE).svc:7001
 {{- if .Values.storage.size }}
 {{- $_ := set $settings "data_dir" "/var/lib/ringpost" }}
 {{- end }}
-{{- $memory := .Values.resources.limits.memory }}
-{{- $unit := ternary 1073741824 1048576 (hasSuffix "Gi" $memory) }}
-{{- $_ := set $settings "max_node_inbox_bytes" (div (mul $unit (trimSuffix "Gi" $memory | trimSuffix "Mi" | int64)) 2) }}
 {{- if eq .Values.tokens "shared-secret" }}
 {{- $_ := set $settings "jwt_secret_file" (list (printf "%s/jwt-secret" $secrets)) }}
 {{- else if eq .Values.tokens "public-key" }}

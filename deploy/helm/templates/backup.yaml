@@ -89,29 +89,11 @@ spec:
               volumeMounts:
                 - name: backups
                   mountPath: /var/lib/ringpost
-                - name: secrets
-                  mountPath: /etc/ringpost/secrets
-                  readOnly: true
-                {{- if $.Values.adminTlsSecret }}
-                - name: admin-tls
-                  mountPath: /etc/ringpost/admin-tls
-                  readOnly: true
-                {{- end }}
-          # Of the secrets, only what the job needs.
+                {{- include "ringpost.adminMounts" $ | nindent 16 }}
           volumes:
             - name: backups
               persistentVolumeClaim:
                 claimName: {{ $claim }}
-            - name: secrets
-              secret:
-                secretName: {{ include "ringpost.secret" $ }}
-                items: [{key: api-keys, path: api-keys}]
-                defaultMode: 288 # 0440
-            {{- with $.Values.adminTlsSecret }}
-            - name: admin-tls
-              secret:
-                secretName: {{ . }}
-                items: [{key: ca.crt, path: ca.crt}]
-            {{- end }}
+            {{- include "ringpost.adminVolumes" $ | nindent 12 }}
 {{- end }}
 {{- end }}

@@ -20,6 +20,14 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "ringpost.labels" . | nindent 14 }}
+    {{- if .Values.storage.size }}
+    - ports:
+        - port: admin
+      from:
+        - podSelector:
+            matchLabels:
+              {{- include "ringpost.scaleDownLabels" . | nindent 14 }}
+    {{- end }}
     {{- if .Values.backup.enabled }}
     - ports:
         - port: admin

@@ -31,8 +31,8 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # Must be longer than drain_timeout, or a node is killed while it hands over its messages. The node drains on
-      # SIGTERM, so no preStop hook is needed.
+      # The node drains on SIGTERM, so no preStop hook is needed. After drain_timeout it may take 10 s to write its last
+      # messages to disk.
       terminationGracePeriodSeconds: {{ add .Values.drainSeconds 15 }}
       securityContext:
         {{- include "ringpost.podSecurity" . | nindent 8 }}
@@ -140,8 +140,8 @@ spec:
               port: admin
             periodSeconds: 1
             failureThreshold: 600
-          # A node is ready when it has a majority, has taken over all its users, and does not drain. A rolling
-          # update waits for that.
+          # A node is ready when it has a majority, its copies are in sync again, it has taken over all its users, and
+          # it does not drain. A rolling update waits for that.
           readinessProbe:
             httpGet:
               path: /readyz

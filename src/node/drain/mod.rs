@@ -55,7 +55,7 @@ impl Drain {
         let has_no_sessions = || self.router.session_count() == 0;
         if !sessions.is_empty() && self.has_successor() {
             tracing::info!(node = %self.router.me(), sessions = sessions.len(), within = ?schedule.spread,
-                "the drain moves the sessions to other nodes, at --rebalance-rate");
+                "the drain moves the sessions to other nodes, at --rebalance-rate or as fast as --drain-timeout needs");
         }
         for (session, moment) in sessions.iter().zip(schedule.moments(sessions.len())) {
             // Each client reconnects at its own moment. If no node remains, waiting has no use.

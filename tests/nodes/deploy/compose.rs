@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use serde_yaml_ng::Value;
 
 use super::{
-    Directory, POSTGRES_URL, PUBLIC_KEY, SECRET, Variables, assert_fits_into,
-    assert_jobs_copy_a_message, assert_outlasts_a_drain, assert_safe, assert_waits_for_another,
-    checked, image, ports, read, seconds,
+    Directory, POSTGRES_URL, PUBLIC_KEY, SECRET, Variables, assert_jobs_copy_a_message,
+    assert_outlasts_a_drain, assert_safe, assert_waits_for_another, checked, image, ports, read,
+    seconds,
 };
 
 fn compose() -> Value {
@@ -87,7 +87,11 @@ fn each_node_can_start_has_the_advertised_addresses_and_can_drain() {
         let grace = service["stop_grace_period"].as_str().unwrap();
         assert_outlasts_a_drain(seconds(grace), &settings);
         assert_eq!(service["read_only"].as_bool(), Some(true));
-        assert_fits_into(service["mem_limit"].as_str().unwrap(), &settings);
+        assert!(service["mem_limit"].is_string());
+        assert_eq!(
+            list(&service["healthcheck"]["test"])[2..],
+            ["health", "--ready"]
+        );
         assert_waits_for_another(&settings);
         let disk = settings["data_dir"].as_str().unwrap();
         assert_eq!(list(&service["volumes"]), [format!("{name}:{disk}")]);
@@ -132,6 +136,25 @@ fn the_jobs_run_only_on_demand_and_restore_what_they_have_saved() {
     assert!(compose["volumes"].get("backups").is_some());
     let (node, keys) = ("http://n1:7201", "/run/secrets/api_keys");
     assert_jobs_copy_a_message(&jobs, node, keys, "/var/lib/ringpost");
+}
+
+#[test]
+fn the_job_that_removes_a_node_lacks_only_its_name() {
+    let job = &compose()["services"]["remove"];
+    assert_eq!(list(&job["profiles"]), ["jobs"]);
+    let directory = Directory::new();
+    directory.write("api_keys", SECRET);
+    let cluster = crate::support::Cluster::of(1, &[]);
+    let admin = cluster.nodes[0].admin.to_string();
+    let here = |arg: &String| {
+        arg.replace("n1:7201", &admin)
+            .replace("/run/secrets", directory.path())
+    };
+    let mut command = std::process::Command::new(crate::support::node::BINARY);
+    command.args(list(&job["entrypoint"])[1..].iter().map(here));
+    let output = command.env_clear().arg("n3").output().unwrap();
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(error.contains("n3 is no member"), "{error}");
 }
 
 #[test]

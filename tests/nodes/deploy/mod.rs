@@ -15,7 +15,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::support::{Client, Cluster, Node, PATIENCE, wait_until};
+use crate::support::{Client, Cluster, Node, PATIENCE, Signal, promised, wait_until};
 
 /// Long enough for a cluster secret and for an API key.
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
@@ -127,6 +127,86 @@ fn assert_jobs_copy_a_message(jobs: &[Vec<String>; 2], node: &str, keys: &str, v
     bob.expect_messages(&["saved"]);
 }
 
+/// Starts nodes with data directories and these ids, and restarts each as soon as the one before is ready. Then stops all but the
+/// first `staying` at once, and runs `job` twice, with the URL `node` and the path `keys` of its API key replaced. Asserts that the
+/// stopped nodes are no members any more, and that no message is lost.
+#[track_caller]
+fn assert_job_ends_a_scale_down(
+    ids: &[&str],
+    staying: usize,
+    job: &[String],
+    node: &str,
+    keys: &str,
+) {
+    const USERS: usize = 60;
+    let directory = Directory::new();
+    directory.write("keys", SECRET);
+    let mut cluster = Cluster::reserve(ids.len());
+    for (node, id) in cluster.nodes.iter_mut().zip(ids) {
+        (*id).clone_into(&mut node.id);
+    }
+    // Longer than the test, so that only a removal brings new copies.
+    let cluster = cluster.with_disks("100ms").with(&["--repair-after", "1h"]);
+    let mut cluster = cluster.started();
+    let mut sent = 0;
+    let mut send_to_all = |at: &Node| {
+        for user in 0..USERS {
+            at.post_numbered(
+                &serde_json::json!({"user": format!("u{user}")}),
+                sent..sent + 1,
+            );
+            sent += 1;
+        }
+    };
+    for index in (0..ids.len()).rev() {
+        cluster.nodes[index].signal(Signal::Terminate);
+        assert!(
+            cluster.nodes[index]
+                .wait_exit(promised(3 * PATIENCE))
+                .success()
+        );
+        send_to_all(&cluster.nodes[(index + 1) % ids.len()]);
+        cluster.nodes[index].start();
+        cluster.nodes[index].wait_ready();
+    }
+    for surplus in &mut cluster.nodes[staying..] {
+        surplus.signal(Signal::Terminate);
+    }
+    let (admin, key_file) = (
+        format!("http://{}", cluster.nodes[0].admin),
+        format!("{}/keys", directory.path()),
+    );
+    // Like the pod of a job, it begins after the signals have arrived. The second run is that of an upgrade with as many nodes.
+    wait_until(promised(PATIENCE), "the surplus nodes drain", || {
+        let view = cluster.nodes[0].view().unwrap();
+        !ids[staying..].iter().any(|id| view.on_ring(id))
+    });
+    let here = |arg: &String| arg.replace(node, &admin).replace(keys, &key_file);
+    for _ in 0..2 {
+        let mut command = Command::new(crate::support::node::BINARY);
+        let output = command
+            .env_clear()
+            .args(job.iter().map(here))
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{job:?}: {output:?}");
+    }
+    for surplus in &mut cluster.nodes[staying..] {
+        assert!(surplus.wait_exit(promised(PATIENCE)).success());
+    }
+    cluster.wait_settled(promised(3 * PATIENCE));
+    let first = &cluster.nodes[0];
+    assert_eq!(first.view().unwrap().0["absent"], serde_json::json!([]));
+    for user in 0..USERS {
+        let page = first.call_admin("GET", &format!("/v1/users/u{user}/messages?limit=10"), "");
+        assert_eq!(
+            page["messages"].as_array().unwrap().len(),
+            ids.len(),
+            "{page}"
+        );
+    }
+}
+
 /// Parses a number of seconds, with or without the unit `s`.
 #[track_caller]
 fn seconds(text: &str) -> Duration {
@@ -138,12 +218,12 @@ fn drain_timeout(settings: &toml::Table) -> Duration {
     seconds(settings["drain_timeout"].as_str().unwrap())
 }
 
-/// Asserts that the time before a kill exceeds the drain timeout by at least 5 s.
+/// Asserts that the time before a kill exceeds the drain timeout by at least 15 s. The last write to disk may take 10 s.
 #[track_caller]
 fn assert_outlasts_a_drain(grace: Duration, settings: &toml::Table) {
     let drain = drain_timeout(settings);
     assert!(
-        grace >= drain + Duration::from_secs(5),
+        grace >= drain + Duration::from_secs(15),
         "{grace:?}, {drain:?}"
     );
 }
@@ -156,21 +236,6 @@ fn ports(settings: &toml::Table) -> [u16; 3] {
         assert!(address.ip().is_unspecified(), "{key}: {address}");
         address.port()
     })
-}
-
-/// Asserts that stored messages take at most half of a node's memory. After a crash, the other nodes also store the
-/// messages of the lost node.
-#[track_caller]
-fn assert_fits_into(memory: &str, settings: &toml::Table) {
-    let at = memory.find(|c: char| !c.is_ascii_digit()).unwrap();
-    let number: i64 = memory[..at].parse().unwrap();
-    let bytes = match &memory[at..] {
-        "g" | "G" | "Gi" => number << 30,
-        "Mi" => number << 20,
-        _ => panic!("{memory}"),
-    };
-    let stored = settings["max_node_inbox_bytes"].as_integer().unwrap();
-    assert!(2 * stored <= bytes, "{memory}, {stored}");
 }
 
 /// Asserts that a node needs one other member to be ready. So one of three nodes may be down.
@@ -233,6 +298,16 @@ fn all_variables_in_the_files_exist() {
         let text = fs::read_to_string(&path).unwrap();
         for word in words(&text, variable).filter(|word| word.starts_with("RINGPOST_")) {
             assert!(known.contains(word), "{}: {word}", path.display());
+        }
+    }
+}
+
+#[test]
+fn no_file_sets_what_follows_the_memory_limit() {
+    for path in files().iter().filter(|path| !path.ends_with("README.md")) {
+        let text = fs::read_to_string(path).unwrap().to_lowercase();
+        for key in ["max_node_inbox_bytes", "max_connections"] {
+            assert!(!text.contains(key), "{}: {key}", path.display());
         }
     }
 }
