@@ -198,7 +198,7 @@ pub struct RemoveArgs {
     pub force: bool,
 
     /// Also each member whose id differs from NAME only by a higher number at its end, one after the other. It is no error
-    /// if there is none. For the pods that a stateful set has lost by scaling down
+    /// if there is none. It waits for each to stop, and stops none. For the pods that a stateful set has lost by scaling down
     #[arg(long, conflicts_with = "force")]
     pub and_higher: bool,
 

@@ -124,7 +124,12 @@ async fn remove(args: &RemoveArgs, members: &[NodeId], cluster: &Value) -> Resul
         let mut obstacle = "the cluster has not agreed to the removal".to_owned();
         for (member, last) in &mut pending {
             // Another order would also stop the next process of this node, if a supervisor starts one.
-            match call(args, member, last.state == State::Leaving).await? {
+            // A job of an upgrade that was rolled back must not remove the pods that are wanted again.
+            let awaits_stop = args.and_higher && last.state == State::Live;
+            if awaits_stop {
+                obstacle = format!("{member} still runs");
+            }
+            match call(args, member, awaits_stop || last.state == State::Leaving).await? {
                 Reply::Report(report) => {
                     if report.generation.is_some() && report.generation != last.generation {
                         return Err(format!("{member} was started again, and is a member").into());

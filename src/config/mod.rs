@@ -783,10 +783,10 @@ pub struct Limits {
     #[arg(id = "max_pending_sends", value_name = "N", value_parser = number::<usize>, default_value_t = 1024)]
     pub pending_sends_max: usize,
 
-    /// While all messages wait for longer than this, those of the busiest senders are refused; 0s refuses nothing. Default: 200ms
+    /// While all messages wait for longer than this, those of the busiest senders are refused; 0s refuses nothing. Default: 400ms
     ///
     /// It should be several times the usual time to a receipt. Raise it if the nodes are far apart, or their disks are slow.
-    #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "200ms")]
+    #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "400ms")]
     pub overload_delay: Duration,
 
     /// Requests to `/locate` a second, and in one burst; more get 429. Default: 10000

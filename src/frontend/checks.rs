@@ -6,7 +6,7 @@ use hyper::{HeaderMap, Response};
 
 use super::admitted::Admitted;
 use super::response::{Body, preflight, rejected};
-use crate::id::Shown;
+use crate::id::{Shown, UserId};
 use crate::router::Slot;
 use crate::util::lock::locked;
 use crate::websocket::handshake::{self, Rejection, origin, set_headers};
@@ -36,9 +36,9 @@ impl Admitted {
     }
 
     /// Waits until an authenticated client may get its session. Fails with the reason if it should try again, maybe elsewhere.
-    pub async fn take_slot(&self) -> Result<Slot, &'static str> {
+    pub async fn take_slot(&self, user: &UserId) -> Result<Slot, &'static str> {
         let router = &self.server.router;
-        let Some(slot) = router.slots().take().await else {
+        let Some(slot) = router.slots().take_for_login(user).await else {
             router.counters().requests_shed.add();
             return Err(OVERLOADED);
         };

@@ -167,7 +167,8 @@ impl Admitted {
         // It would keep an old topology alive during the wait.
         drop(topology);
         self.check_serving()?;
-        let slot = (self.take_slot().await).map_err(|why| Rejection::new(503, why))?;
+        let slot =
+            (self.take_slot(&principal.user).await).map_err(|why| Rejection::new(503, why))?;
         let config = SessionConfig {
             principal,
             onward: Query::onward_later(raw_query).into_boxed_str(),

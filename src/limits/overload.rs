@@ -17,7 +17,10 @@ pub const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// Time between two adjustments of a limit. It is the period of a container's CPU quota, so that an interval does not lie
 /// within one of its pauses.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// A limit grows by this part of itself in each interval in which a message was quick.
+/// Number of recent intervals that decide how many messages a place finishes in a second.
+const RATE_OF: f64 = 4.0;
+/// A limit grows by this part of itself in each interval that is not late. That includes one in which nothing is finished, so
+/// that the messages of a partition which fails over do not keep out those of others for long.
 const GROWTH_DIVISOR: usize = 8;
 /// A limit ends when it has grown to this multiple without a late interval, which takes two seconds.
 const GROWTH_MAX: usize = 10;
@@ -28,7 +31,7 @@ const TYPICAL_OF: f64 = 64.0;
 
 /// Returns the refusal of a request that was not begun because of overload.
 pub fn refusal() -> Refusal {
-    let message = "the cluster has more work than it can do; nothing was done: try again later";
+    let message = "the cluster is overloaded: try again later";
     Refusal::new(ErrorCode::RateLimited, message).with_retry_after(RETRY_AFTER)
 }
 
@@ -127,19 +130,15 @@ impl MessageBacklog {
         }
         let (finished, len) = (self.finished.swap(0, Relaxed), self.len.load(Relaxed));
         let shortest = Duration::from_micros(self.shortest_us.swap(u64::MAX, Relaxed));
-        previous.rate = (previous.rate).midpoint(finished as f64 / elapsed.as_secs_f64());
+        previous.rate += (finished as f64 / elapsed.as_secs_f64() - previous.rate) / RATE_OF;
         previous.last_ended = now;
-        if finished == 0 && len >= tolerance.limit_min {
-            // The place stands still, as in a failover. That tells nothing about its capacity.
-            return;
-        }
         let is_late = finished > 0 && shortest >= tolerance.target;
         // After a burst or a failover all messages are late, too, but their backlog shrinks by itself.
         let stays = previous.was_late && len >= previous.len.max(tolerance.limit_min);
         let mut limit = self.limit.load(Relaxed);
         if is_late && (stays || self.is_limited()) {
             let within_target = (previous.rate * tolerance.target.as_secs_f64()) as usize;
-            limit = within_target.min(limit).max(tolerance.limit_min);
+            limit = within_target.max(tolerance.limit_min);
             previous.lowered_to = limit;
         } else if limit / GROWTH_MAX >= previous.lowered_to {
             limit = usize::MAX;
@@ -147,7 +146,10 @@ impl MessageBacklog {
             limit += limit.div_ceil(GROWTH_DIVISOR);
         }
         self.limit.store(limit, Relaxed);
-        (previous.was_late, previous.len) = (is_late, len);
+        // Under overload, receipts come in lumps. An interval without any does not show that the messages are quick again.
+        if finished > 0 || len < tolerance.limit_min {
+            (previous.was_late, previous.len) = (is_late, len);
+        }
     }
 }
 

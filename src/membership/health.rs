@@ -42,7 +42,8 @@ pub(super) const WITNESSES: usize = 4;
 /// An opinion counts for this time. It is shorter than [`SLOW_AFTER`], so none is from before the slowness.
 const OPINION_LASTS: Duration = Duration::from_secs(4);
 /// Time for which a node must be steady before it gets its partitions back. It doubles with each repeat. The first one is
-/// shorter than the default of `--repair-after`, so that a short trouble copies no old data.
+/// shorter than the default of `--repair-after` for a node with a disk, so that a short trouble copies no old data. For a node
+/// that flaps it begins when the others stop telling it of its falls.
 const STEADY_FOR: Duration = Duration::from_secs(30);
 const DOUBLINGS_MAX: u32 = 3;
 /// Falls and repeats are forgotten after this time without trouble. It is the longest time that a node must be steady for.

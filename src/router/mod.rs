@@ -101,7 +101,7 @@ pub use self::state::journal::JournalHandle;
 pub use self::state::peer_link::PeerLink;
 pub use self::state::replies::ReplyQueue;
 pub(crate) use self::state::senders::{BackendReceipt, PendingReceipt};
-pub(crate) use self::state::slots::Slot;
+pub(crate) use self::state::slots::{Slot, SlotUse};
 pub(crate) use self::state::standstill::DELAY_MAX;
 pub use self::state::topology::Topology;
 pub use self::tick::TICK;

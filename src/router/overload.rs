@@ -42,6 +42,16 @@ impl Router {
         &self.slots
     }
 
+    /// Adjusts the limits of the backlogs, and ends the slots whose time is over.
+    pub(super) fn tick_overload(&self) {
+        let (topology, now) = (self.topology.load_full(), self.clock.since_start());
+        self.door.adjust(&topology, now);
+        self.slots.expire(now, || {
+            topology.availability().unavailable == 0
+                && topology.links().all(|link| link.is_connected())
+        });
+    }
+
     /// Watches the present runtime for overload by transient messages. Never returns.
     pub(crate) async fn keep_probing(&self) {
         self.door.keep_probing(&self.clock).await;

@@ -52,7 +52,7 @@ impl Router {
     pub(super) fn tick_shards(&self, mut f: impl FnMut(&mut Shard, &Context<'_>, &Topology)) {
         let now = self.clock.since_start();
         for mut shard in self.shards.iter().map(locked) {
-            if shard.takes_tick(now) || shard.is_busy() {
+            if shard.takes_tick(now) || shard.is_busy(now) {
                 self.with_guard(shard, &mut f);
             }
         }

@@ -37,9 +37,7 @@ impl Router {
             self.update_shards(true);
         }
         self.update_shards(false);
-        self.door
-            .adjust(&self.topology.load(), self.clock.since_start());
-        self.slots.expire(self.clock.since_start());
+        self.tick_overload();
         self.tick_transfers();
         self.tick_catch_ups();
         self.tick_members(now);

@@ -8,44 +8,26 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::state::ClientSession;
+use super::state::{AwaitedRepeat, ClientSession};
 use crate::limits::overload;
 use crate::protocol::{Qos, Request, RequestId, SendRequest};
-use crate::router::Slot;
+use crate::router::{Slot, SlotUse};
 
 /// How long the node waits for a repeat. It is longer than a round trip, so that the client has seen the refusal by then.
 const REPEAT_TIME: Duration = Duration::from_secs(1);
 /// A session is not read for this time after a refusal. To refuse messages one by one would cost nearly as much as to accept them.
-const READ_PAUSE: Duration = Duration::from_millis(100);
+const READ_PAUSE: Duration = Duration::from_millis(250);
 
-/// The first stored message of a session that was refused, and has not come again.
-#[derive(Debug)]
-pub(super) struct AwaitedRepeat {
-    id: RequestId,
-    /// `None` once that time is over. What the client has sent until then is still refused, however late it is read.
-    until: Option<Instant>,
-}
-
-impl AwaitedRepeat {
-    pub(super) fn deadline(&self) -> Option<Instant> {
-        self.until
+/// Returns for what a request needs a slot, if it causes so much work at other nodes.
+fn slot_use(request: &Request<'_>) -> Option<SlotUse> {
+    match request {
+        Request::Rooms { .. } => Some(SlotUse::AllRooms),
+        Request::History { .. }
+        | Request::Members { .. }
+        | Request::RoomPresence { .. }
+        | Request::Clients { .. } => Some(SlotUse::Page),
+        _ => None,
     }
-
-    pub(super) fn on_deadline(&mut self, now: Instant) {
-        self.until.take_if(|until| now >= *until);
-    }
-}
-
-/// Returns whether a request causes so much work at other nodes that it needs a slot.
-fn needs_slot(request: &Request<'_>) -> bool {
-    matches!(
-        request,
-        Request::Rooms { .. }
-            | Request::History { .. }
-            | Request::Members { .. }
-            | Request::RoomPresence { .. }
-            | Request::Clients { .. }
-    )
 }
 
 impl ClientSession<'_> {
@@ -82,22 +64,30 @@ impl ClientSession<'_> {
         (self.usage.awaited_repeat).take_if(|awaited| awaited.until.is_none());
     }
 
-    /// Returns whether a request has to wait for a slot. It takes one if it needs one, and one is free.
-    pub(super) fn lacks_slot(&mut self, request: &Request<'_>) -> bool {
-        if !needs_slot(request) {
-            return false;
-        }
+    /// Returns the slot for which a request has to wait, if any. It takes one if it needs one, and one is free.
+    pub(super) fn missing_slot(&mut self, request: &Request<'_>) -> Option<SlotUse> {
+        let used_for = slot_use(request)?;
         if self.slot.as_ref().is_none_or(Slot::has_ended) {
-            self.slot = self.router().slots().try_take();
+            self.slot = self
+                .router()
+                .slots()
+                .try_take(self.session.user(), used_for);
         }
-        self.slot.is_none()
+        self.slot.is_none().then_some(used_for)
     }
 
     /// Carries out a request when the session has a slot, or refuses it if that takes too long.
-    pub(super) fn carry_out_in_slot<'s>(&'s mut self, request: Request<'s>) -> BoxFuture<'s, ()> {
+    pub(super) fn carry_out_in_slot<'s>(
+        &'s mut self,
+        request: Request<'s>,
+        used_for: SlotUse,
+    ) -> BoxFuture<'s, ()> {
         Box::pin(async move {
-            let router = self.router();
-            let Some(slot) = self.wait_for_backend(router.slots().take()).await else {
+            let (router, user) = (self.router(), self.session.user());
+            let Some(slot) = self
+                .wait_for_backend(router.slots().take(user, used_for))
+                .await
+            else {
                 return;
             };
             self.slot = slot;

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -20,6 +21,7 @@ use crate::protocol::{
     Call, Input, Join, JoinRoom, Page, RawMessage, Receipt, Recipient, Reply, Request, SendKind,
     SendRequest,
 };
+use crate::router::{MemberStatus, TICK};
 use crate::store::{Position, SendCondition};
 use crate::util::hidden::Hidden;
 
@@ -29,6 +31,10 @@ type Waiting<'s> = BoxFuture<'s, ()>;
 
 /// How often a `join` is authorized while backends unsubscribe the session. After that it fails for now.
 const JOIN_TRIES: usize = 3;
+/// For so long after its `welcome`, a session's messages wait for the owners of their rooms to confirm the membership. A client that
+/// has moved repeats its messages at once, and some owners may be failing over just then. Later such a message fails at once, so
+/// that a room which is unavailable for long does not hold up the session's other requests.
+const MEMBERSHIP_TIME: Duration = Duration::from_secs(5);
 
 /// A backend has unsubscribed the session from a room of a `join` while that was authorized. Nothing was joined or answered.
 struct Outdated;
@@ -89,8 +95,8 @@ impl ClientSession<'_> {
             // Requests are carried out in order.
             self.flush();
         }
-        if self.lacks_slot(&request) {
-            return Some(self.carry_out_in_slot(request));
+        if let Some(used_for) = self.missing_slot(&request) {
+            return Some(self.carry_out_in_slot(request, used_for));
         }
         let waiting = match request {
             Request::Send(send) => return self.send(send),
@@ -185,6 +191,10 @@ impl ClientSession<'_> {
             Some(Err(why)) => denial = Some(why),
             None => {}
         }
+        if denial.is_some() && self.awaits_membership(&send) {
+            self.flush();
+            return Some(self.send_when_known(send));
+        }
         let moderation = self.moderation_question(&send);
         if denial.is_none() && moderation.is_none() && self.hooks.is_none() {
             (self.router()).enqueue(self.session, &send, &mut self.batches);
@@ -192,6 +202,31 @@ impl ClientSession<'_> {
         }
         self.flush();
         Some(self.send_if_approved(send, denial, moderation).boxed())
+    }
+
+    /// Returns whether a new session has yet to hear if its user is a member of the room of a message.
+    fn awaits_membership(&self, send: &SendRequest<'_>) -> bool {
+        let is_new = (self.usage.opened_at).is_some_and(|at| self.usage.now < at + MEMBERSHIP_TIME);
+        is_new
+            && matches!(send.to.key(), Some(StreamKey::Room(room))
+                if self.session.member_status(room) == MemberStatus::Unknown)
+    }
+
+    fn send_when_known<'s>(&'s mut self, send: SendRequest<'s>) -> Waiting<'s> {
+        Box::pin(async move {
+            while self.awaits_membership(&send) {
+                if self
+                    .wait_for_backend(tokio::time::sleep(TICK))
+                    .await
+                    .is_none()
+                {
+                    return;
+                }
+            }
+            if let Some(waiting) = self.send(send) {
+                waiting.await;
+            }
+        })
     }
 
     async fn send_if_approved(

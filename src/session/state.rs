@@ -11,7 +11,6 @@ use tracing::Span;
 
 use super::context::SessionContext;
 use super::hooks::Hooks;
-use super::overload::AwaitedRepeat;
 use super::rights::TOKEN_CHECK_MAX;
 use crate::auth::access::{Basis, Lease};
 use crate::config::millis;
@@ -19,7 +18,7 @@ use crate::error::CloseCode;
 use crate::id::Shown;
 use crate::limits::rate::Used;
 use crate::limits::work::{self, Work};
-use crate::protocol::{Event, Join, JoinRoom};
+use crate::protocol::{Event, Join, JoinRoom, RequestId};
 use crate::router::{Batches, Router, Session, Slot};
 use crate::store::Position;
 use crate::util::span;
@@ -78,11 +77,21 @@ pub(crate) struct ClientSession<'a> {
     pub(super) usage: Usage,
 }
 
+/// The first stored message of a session that was refused because of overload, and has not come again.
+#[derive(Debug)]
+pub(super) struct AwaitedRepeat {
+    pub id: RequestId,
+    /// The end of the wait; `None` once it has passed. What the client has sent until then is still refused, however late it is read.
+    pub until: Option<Instant>,
+}
+
 /// What a session has used of its limits.
 #[derive(Debug, Default)]
 pub(super) struct Usage {
     /// The time of the rates. It is not read from the clock for each message.
     pub now: Duration,
+    /// That time at the `welcome`.
+    pub opened_at: Option<Duration>,
     pub work: Work,
     pub messages: Used,
     /// Messages over the rate minus accepted ones, at least 0.
@@ -122,6 +131,7 @@ impl<'a> ClientSession<'a> {
     /// Begins to watch the token, after the node has accepted or refused the session.
     pub fn open(&mut self) {
         self.read_clock();
+        self.usage.opened_at = Some(self.usage.now);
         self.warn_at = Some(Instant::now());
     }
 
@@ -165,7 +175,7 @@ impl<'a> ClientSession<'a> {
 
     /// Returns when the session wants [`Self::on_deadline`] to be called, or may be read again.
     pub fn deadline(&self) -> Option<Instant> {
-        let repeat_by = (self.usage.awaited_repeat.as_deref()).and_then(AwaitedRepeat::deadline);
+        let repeat_by = (self.usage.awaited_repeat.as_deref()).and_then(|awaited| awaited.until);
         let times = [self.warn_at, self.usage.read_at, repeat_by];
         times.into_iter().flatten().min()
     }
@@ -173,7 +183,7 @@ impl<'a> ClientSession<'a> {
     /// Stops waiting for the repeat of a refused message, and warns the client once before its token expires.
     pub fn on_deadline(&mut self, now: Instant) {
         if let Some(awaited) = &mut self.usage.awaited_repeat {
-            awaited.on_deadline(now);
+            awaited.until.take_if(|until| now >= *until);
         }
         let is_due = self.warn_at.take_if(|at| now >= *at).is_some();
         let Some(expires_at) = is_due.then(|| self.session.renews_at()).flatten() else {

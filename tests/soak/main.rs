@@ -112,7 +112,8 @@ fn start_cluster(settings: &Settings) -> Option<(Cluster, Network, Postgres, Web
         node.args.extend(flags.map(String::from));
         node.seeds = seeds.join(",");
         // Other tests raise these limits.
-        let runner = "env -u RINGPOST_MESSAGE_RATE -u RINGPOST_MESSAGE_BURST -u RINGPOST_OVERLOAD_DELAY";
+        let runner =
+            "env -u RINGPOST_MESSAGE_RATE -u RINGPOST_MESSAGE_BURST -u RINGPOST_OVERLOAD_DELAY";
         node.runner = runner.split(' ').map(String::from).collect();
         // As variables, so that `settings.flags` can override them.
         node.runner.extend([

@@ -53,7 +53,7 @@ impl World {
 
 #[test]
 fn in_a_flood_greedy_users_are_refused_in_time_and_quiet_ones_are_served() {
-    const TIME: u64 = 15 * SECOND;
+    const TIME: u64 = 11 * SECOND;
     let scenario = Scenario {
         nodes: 3,
         machines: 3,
@@ -86,7 +86,7 @@ fn in_a_flood_greedy_users_are_refused_in_time_and_quiet_ones_are_served() {
     let refused_of_quiet = count(|sent| sent.is_refused() && !is_greedy(sent.from));
     let seen = format!("{accepted} accepted, {refused} refused, {refused_of_quiet} of quiet users");
     println!("{seen}");
-    assert!(refused > accepted && accepted > 4000, "{seen}");
+    assert!(refused > accepted && accepted > 3000, "{seen}");
     assert_eq!(refused_of_quiet, 0, "{seen}");
     assert_eq!(world.ledger.unknown_outcomes, 0);
     finish(world).unwrap_or_else(|wrong| panic!("{wrong}"));

@@ -112,7 +112,11 @@ fn survives_kills(nodes: usize, usual: usize) {
     let mut cluster = cluster_of(nodes);
     let fleet = fleet_of(&cluster, &random);
     for round in 0..rounds(usual) {
-        let index = random.below(nodes);
+        // A node that stands aside after three crashes has no users to take over.
+        let view = cluster.nodes[0].view().expect("the node answers");
+        let has_users = |index: &usize| view.0["members"][*index]["share"] != 0.0;
+        let mut drawn = std::iter::repeat_with(|| random.below(nodes));
+        let index = drawn.find(has_users).expect("some node has users");
         let dead = cluster.nodes[index].id.clone();
         let probe = Probe::beside(&cluster, index);
         cluster.nodes[index].signal(Signal::Kill);

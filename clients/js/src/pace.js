@@ -25,6 +25,8 @@ export function createPace(host) {
   /** The sequence numbers of the last written request, and of the last one that has a reply. */
   let written = 0;
   let answered = 0;
+  /** The sequence number of the last request that was written before the pause. */
+  let beforePause = 0;
 
   return {
     pausedUntil: () => pausedUntil,
@@ -35,14 +37,15 @@ export function createPace(host) {
     /** Counts the reply to a request. @param {number} sequence */
     answered(sequence) {
       answered = Math.max(answered, sequence);
-      // Replies during the pause say nothing about the node's load after it. And with a window of one, the first repeat
-      // waits for all requests that may yet be refused.
-      if (!pausedUntil) windowSize += 1;
+      // Replies to earlier requests say nothing about the node's load after the pause. And with a window of one, the first
+      // repeat waits for all requests that may yet be refused.
+      if (sequence > beforePause) windowSize += 1;
     },
 
     /** Begins or extends the pause. @param {number} namedMs */
     pause(namedMs) {
       windowSize = 1;
+      beforePause = written;
       // The latest of many random times would be nearly the same for all clients.
       if (pausedUntil < host.now() + jittered(namedMs, 0)) pausedUntil = host.now() + jittered(namedMs, host.random());
     },

@@ -28,6 +28,8 @@ pub(super) struct Pace {
     written: u64,
     /// The highest sequence number that has a reply.
     answered: u64,
+    /// The sequence number of the last request that was written before the pause.
+    before_pause: u64,
 }
 
 impl Pace {
@@ -51,16 +53,20 @@ impl Pace {
     /// Counts the reply to the request with this sequence number.
     pub fn answered(&mut self, sequence: u64) {
         self.answered = self.answered.max(sequence);
-        // Replies during the pause say nothing about the node's load after it. And with a window of one, the first repeat
-        // waits for all requests that may yet be refused.
-        if let (None, Some(window)) = (self.paused_until, &mut self.window) {
+        // Replies to earlier requests say nothing about the node's load after the pause. And with a window of one, the first
+        // repeat waits for all requests that may yet be refused.
+        if let Some(window) = self
+            .window
+            .as_mut()
+            .filter(|_| sequence > self.before_pause)
+        {
             *window += 1;
         }
     }
 
     /// Begins or extends the pause. `random` is from 0 to 1.
     pub fn pause(&mut self, now: Instant, named: Duration, random: f64) {
-        self.window = Some(1);
+        (self.window, self.before_pause) = (Some(1), self.written);
         // The latest of many random times would be nearly the same for all clients.
         let earliest = now + jittered(named, 0.0);
         if self.paused_until.is_none_or(|until| until < earliest) {
@@ -77,5 +83,24 @@ impl Pace {
     pub fn reset(&mut self) {
         (self.paused_until, self.window) = (None, None);
         self.answered = self.written;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn receipts_of_earlier_requests_let_no_repeat_pass_one_that_may_yet_be_refused() {
+        let mut pace = Pace::default();
+        let [slow, slower, refused, unread] = [(); 4].map(|()| pace.wrote());
+        pace.pause(Instant::now(), WAIT_MIN, 0.0);
+        pace.answered(refused);
+        pace.resume();
+        pace.answered(slow);
+        pace.answered(slower);
+        assert!(!pace.may_write());
+        pace.answered(unread);
+        assert!(pace.may_write());
     }
 }

@@ -95,7 +95,10 @@ impl Login for Opening {
         };
         let login = async {
             let authenticated = admitted.authenticate(credentials).await?;
-            let slot = admitted.take_slot().await.map_err(AuthError::Unavailable)?;
+            let slot = admitted
+                .take_slot(&authenticated.principal.user)
+                .await
+                .map_err(AuthError::Unavailable)?;
             Ok((authenticated, slot))
         };
         let authenticated = Unfinished::new(admitted).wait(held, login).await;

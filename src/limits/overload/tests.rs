@@ -128,6 +128,14 @@ fn nothing_is_refused_after_a_standstill_or_a_burst_that_the_place_works_off() {
 }
 
 #[test]
+fn a_limit_ends_although_the_place_stands_still() {
+    let mut place = Place::new();
+    place.run(500, 3 * CAPACITY, CAPACITY);
+    place.run(300, CAPACITY / 2, 0);
+    assert!(!place.backlog.is_limited());
+}
+
+#[test]
 fn few_slow_messages_are_no_overload() {
     let (backlog, mut now) = (Arc::<MessageBacklog>::default(), Duration::ZERO);
     let _waiting: Vec<_> = (1..TOLERANCE.limit_min).map(|_| backlog.enter()).collect();

@@ -43,9 +43,14 @@ impl UnreadTimers {
         self.by_time.insert((timer.due_ms, stream.clone()));
     }
 
+    /// Returns whether a timer is due.
+    pub fn is_due(&self, now: Millis) -> bool {
+        self.by_time.first().is_some_and(|(due, _)| *due <= now)
+    }
+
     /// Takes the earliest timer, if it is due.
     pub fn pop(&mut self, now: Millis) -> Option<(StreamKey, Timer)> {
-        self.by_time.first().filter(|(due, _)| *due <= now)?;
+        self.is_due(now).then_some(())?;
         self.by_stream.remove_entry(&self.by_time.pop_first()?.1)
     }
 }

@@ -68,6 +68,11 @@ impl<T> PartitionSet<T> {
         }
     }
 
+    /// Returns whether a tick would look for unread messages now. One tick may be too short for all.
+    pub fn has_due_timers(&self, now: Millis) -> bool {
+        self.unread.is_due(now)
+    }
+
     /// Looks at the streams whose timers are due.
     pub(super) fn report_unread(&mut self, ctx: &Context<'_>) {
         let mut work = 0;

@@ -9,6 +9,7 @@ use super::origin::Waiter;
 use super::pace::Paced;
 use super::reservations::Reservations;
 use super::senders::{QueuedSender, TransientSender};
+use crate::config::millis;
 use crate::error::CloseCode;
 use crate::id::{Generation, NodeId, SessionId, StreamKey};
 use crate::limits::user_work::UserBudgets;
@@ -107,8 +108,9 @@ impl Shard {
     }
 
     /// Returns true if somebody waits for work that the ticks repeat. Such a shard does not rest, however long that takes.
-    pub fn is_busy(&self) -> bool {
+    pub fn is_busy(&self, now: Duration) -> bool {
         !(self.streams.is_settled()
+            && !self.streams.has_due_timers(millis(now))
             && self.send_queues.is_empty()
             && self.to_deliver.is_empty()
             && self.rooms.restless.is_empty())

@@ -1,27 +1,50 @@
 //! Lets logins, lists and pages take turns, so that thousands of them at once do not hold up messages.
 //!
 //! Each of these causes work at many owners, which nothing could put off once it has begun. So only a few are under way at a
-//! time. The others wait in the order of their arrival, where they cost nothing.
+//! time. The others wait in the order of their arrival, where they cost nothing. Lists and pages go before logins, because the
+//! later requests of their sessions wait behind them.
 
-use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::id::UserId;
 use crate::limits::overload::RETRY_AFTER;
 use crate::runtime::clock::NodeClock;
 use crate::util::lock::locked;
+use crate::util::map::Map;
 
-/// Slots at a time for each network thread. The lists of so many members of 50 rooms take about 50 ms of a processor.
-const SLOTS_PER_THREAD: usize = 32;
-/// A slot ends after this time although its work has not. That work probably waits for an owner that is down, and must not hold
-/// up the requests for other owners.
-const SLOT_TIME: Duration = Duration::from_millis(500);
+/// Slots for each network thread. The logins of so many members of 50 rooms take about 60 ms of a processor.
+const SLOTS_PER_THREAD: usize = 8;
+/// While an owner cannot be reached, no slot lasts longer than this. Its work probably waits for that owner, and must not hold up
+/// the requests for others.
+const TIME_WITHOUT_OWNER: Duration = Duration::from_millis(200);
+
+/// What a slot is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SlotUse {
+    /// Work at the owners of all rooms of a user: a login, or the list of its conversations.
+    AllRooms,
+    /// A page from one owner.
+    Page,
+}
+
+impl SlotUse {
+    /// Returns the time after which a slot ends although its work has not. Even the smallest node can do the work of all slots
+    /// in this time. A page that takes longer probably waits for the archive, which is no reason to hold up others.
+    const fn time(self) -> Duration {
+        match self {
+            Self::AllRooms => Duration::from_secs(1),
+            Self::Page => Duration::from_millis(50),
+        }
+    }
+}
 
 type Permit = Mutex<Option<OwnedSemaphorePermit>>;
 
-/// The right to have logins, lists or pages of one session under way. It ends when it is dropped, or after [`SLOT_TIME`].
+/// The right to have logins, lists or pages of one session under way. It ends when it is dropped, after [its time](SlotUse::time), or when
+/// its user gets another. So the sessions of one user cannot take all slots; the limit of a user's work bounds what they do.
 #[derive(Debug)]
 pub struct Slot(Arc<Permit>);
 
@@ -32,12 +55,30 @@ impl Slot {
     }
 }
 
+/// A slot that may not have ended yet.
+#[derive(Debug)]
+struct Taken {
+    at: Duration,
+    used_for: SlotUse,
+    permit: Weak<Permit>,
+}
+
+impl Taken {
+    fn end(&self) {
+        if let Some(permit) = self.permit.upgrade() {
+            locked(&permit).take();
+        }
+    }
+}
+
 /// The slots of a node. Each connection waits for at most one, which bounds the queue.
 #[derive(Debug)]
 pub struct Slots {
     free: Arc<Semaphore>,
-    /// The slots of the last [`SLOT_TIME`], each with its end.
-    begun: Mutex<VecDeque<(Duration, Weak<Permit>)>>,
+    /// The last slot of each user who may still have it.
+    taken: Mutex<Map<UserId, Taken>>,
+    /// Held by the one login that waits for `free` among the lists and pages.
+    next_login: tokio::sync::Mutex<()>,
     /// `None` if nobody is ever refused.
     wait_max: Option<Duration>,
     /// Somebody has waited in vain shortly before this time.
@@ -50,7 +91,8 @@ impl Slots {
     pub fn new(threads: usize, wait_max: Option<Duration>, clock: NodeClock) -> Self {
         Self {
             free: Arc::new(Semaphore::new(SLOTS_PER_THREAD * threads)),
-            begun: Mutex::default(),
+            taken: Mutex::default(),
+            next_login: tokio::sync::Mutex::default(),
             wait_max,
             refuses_until: Mutex::default(),
             clock,
@@ -58,45 +100,66 @@ impl Slots {
     }
 
     /// Returns a slot if one is free, and nobody waits for it.
-    pub fn try_take(&self) -> Option<Slot> {
+    pub fn try_take(&self, user: &UserId, used_for: SlotUse) -> Option<Slot> {
         let permit = Arc::clone(&self.free).try_acquire_owned().ok()?;
-        Some(self.begin(permit))
+        Some(self.begin(permit, user, used_for))
     }
 
-    /// Returns whether the queue is so long that a new request would wait in vain.
+    /// Returns whether the queue is so long that a new login would wait in vain.
     pub fn is_overloaded(&self) -> bool {
         self.free.available_permits() == 0
             && self.clock.since_start() < *locked(&self.refuses_until)
     }
 
-    /// Waits for a slot. Returns `None` if that takes too long, and at once if it has just taken too long for somebody else.
-    pub async fn take(&self) -> Option<Slot> {
-        if self.is_overloaded() {
-            return None;
-        }
-        let permit = Arc::clone(&self.free).acquire_owned();
-        let Ok(permit) = tokio::time::timeout(self.wait_max.unwrap_or(Duration::MAX), permit).await
-        else {
-            *locked(&self.refuses_until) = self.clock.since_start() + RETRY_AFTER;
-            return None;
-        };
-        permit.ok().map(|permit| self.begin(permit))
+    /// Waits for a slot for a list or a page. Returns `None` if that takes too long.
+    pub async fn take(&self, user: &UserId, used_for: SlotUse) -> Option<Slot> {
+        let permit = self.in_time(Arc::clone(&self.free).acquire_owned()).await?;
+        Some(self.begin(permit.ok()?, user, used_for))
     }
 
-    fn begin(&self, permit: OwnedSemaphorePermit) -> Slot {
-        let permit = Arc::new(Mutex::new(Some(permit)));
-        let end = self.clock.since_start() + SLOT_TIME;
-        locked(&self.begun).push_back((end, Arc::downgrade(&permit)));
-        Slot(permit)
+    /// Like [`Self::take`], for a login.
+    pub async fn take_for_login(&self, user: &UserId) -> Option<Slot> {
+        let permit = self.in_time(async {
+            let _is_next = self.next_login.lock().await;
+            Arc::clone(&self.free).acquire_owned().await
+        });
+        Some(self.begin(permit.await?.ok()?, user, SlotUse::AllRooms))
+    }
+
+    async fn in_time<T>(&self, waiting: impl Future<Output = T>) -> Option<T> {
+        let waited = tokio::time::timeout(self.wait_max.unwrap_or(Duration::MAX), waiting).await;
+        if waited.is_err() {
+            *locked(&self.refuses_until) = self.clock.since_start() + RETRY_AFTER;
+        }
+        waited.ok()
+    }
+
+    fn begin(&self, permit: OwnedSemaphorePermit, user: &UserId, used_for: SlotUse) -> Slot {
+        let slot = Slot(Arc::new(Mutex::new(Some(permit))));
+        let (at, permit) = (self.clock.since_start(), Arc::downgrade(&slot.0));
+        let taken = Taken {
+            at,
+            used_for,
+            permit,
+        };
+        if let Some(earlier) = locked(&self.taken).insert(user.account(), taken) {
+            earlier.end();
+        }
+        slot
     }
 
     /// Ends the slots whose time is over.
-    pub fn expire(&self, now: Duration) {
-        let mut begun = locked(&self.begun);
-        let over = begun.partition_point(|(end, _)| *end <= now);
-        for permit in begun.drain(..over).filter_map(|(_, slot)| slot.upgrade()) {
-            locked(&permit).take();
-        }
+    pub fn expire(&self, now: Duration, reaches_all_owners: impl Fn() -> bool) {
+        locked(&self.taken).retain(|_, taken| {
+            let age = now.saturating_sub(taken.at);
+            let is_over = taken.permit.strong_count() == 0
+                || age >= taken.used_for.time()
+                || age >= TIME_WITHOUT_OWNER && !reaches_all_owners();
+            if is_over {
+                taken.end();
+            }
+            !is_over
+        });
     }
 }
 
@@ -104,41 +167,68 @@ impl Slots {
 mod tests {
     use futures_util::FutureExt as _;
 
+    use super::SlotUse::AllRooms;
     use super::*;
     use crate::runtime::clock::SystemClock;
 
+    fn user(number: usize) -> UserId {
+        UserId::new(&format!("u{number}")).unwrap()
+    }
+
     fn all_taken(wait_max: Option<Duration>) -> (Slots, Vec<Slot>) {
         let slots = Slots::new(1, wait_max, NodeClock::start(Arc::new(SystemClock)));
-        let taken: Vec<_> = std::iter::from_fn(|| slots.try_take()).collect();
+        let taken: Vec<_> = (1..)
+            .map_while(|number| slots.try_take(&user(number), AllRooms))
+            .collect();
         assert_eq!(taken.len(), SLOTS_PER_THREAD);
         (slots, taken)
     }
 
     #[tokio::test]
-    async fn a_slot_that_ends_goes_to_whoever_has_waited() {
-        let (slots, mut taken) = all_taken(None);
-        let mut waiting = slots.take().boxed();
-        assert!((&mut waiting).now_or_never().is_none());
-        taken.pop();
-        assert!(slots.try_take().is_none());
-        assert!(waiting.await.is_some());
+    async fn a_list_waits_for_only_one_of_the_logins_before_it() {
+        let ((slots, mut taken), users) = (all_taken(None), [100, 101, 102].map(user));
+        let mut waiting = [
+            slots.take_for_login(&users[0]).boxed(),
+            slots.take_for_login(&users[1]).boxed(),
+            slots.take(&users[2], AllRooms).boxed(),
+        ];
+        let mut poll_all = || waiting.each_mut().map(|slot| slot.now_or_never().flatten());
+        assert!(poll_all().iter().all(Option::is_none));
+        taken.truncate(SLOTS_PER_THREAD - 2);
+        assert!(slots.try_take(&user(0), AllRooms).is_none());
+        assert!(matches!(poll_all(), [Some(_), None, Some(_)]));
     }
 
     #[test]
-    fn work_that_is_stuck_loses_its_slot() {
+    fn work_that_is_stuck_loses_its_slot_and_sooner_while_an_owner_is_missing() {
+        for (after, reaches_all_owners) in [(AllRooms.time(), true), (TIME_WITHOUT_OWNER, false)] {
+            let (slots, taken) = all_taken(None);
+            let first = locked(&slots.taken)[0].at;
+            slots.expire(first + after / 2, || reaches_all_owners);
+            assert!(!taken.iter().any(Slot::has_ended));
+            slots.expire(slots.clock.since_start() + after, || reaches_all_owners);
+            assert!(taken.iter().all(Slot::has_ended));
+            assert!(slots.try_take(&user(0), AllRooms).is_some());
+        }
+    }
+
+    #[test]
+    fn the_sessions_of_one_user_have_one_slot_together() {
         let (slots, taken) = all_taken(None);
-        slots.expire(slots.clock.since_start() + SLOT_TIME);
-        assert!(taken.iter().all(Slot::has_ended));
-        assert!(slots.try_take().is_some());
+        drop(taken);
+        let taken: Vec<_> = (0..100)
+            .map(|_| slots.try_take(&user(0), AllRooms).unwrap())
+            .collect();
+        assert_eq!(taken.iter().filter(|slot| !slot.has_ended()).count(), 1);
     }
 
     #[tokio::test]
-    async fn after_a_wait_in_vain_others_are_refused_at_once_until_a_slot_is_free() {
+    async fn after_a_wait_in_vain_there_is_overload_until_a_slot_is_free() {
         let (slots, mut taken) = all_taken(Some(Duration::from_millis(1)));
         assert!(!slots.is_overloaded());
-        assert!(slots.take().await.is_none());
-        assert!(matches!(slots.take().now_or_never(), Some(None)));
+        assert!(slots.take_for_login(&user(0)).await.is_none());
+        assert!(slots.is_overloaded());
         taken.pop();
-        assert!(slots.take().await.is_some());
+        assert!(!slots.is_overloaded());
     }
 }

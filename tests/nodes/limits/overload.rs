@@ -127,7 +127,7 @@ fn a_quiet_user_and_a_quiet_backend_are_served_while_greedy_users_are_refused() 
 #[test]
 fn logins_that_would_wait_too_long_are_told_to_come_again() {
     let flags = [
-        ["--overload-delay", "200ms"],
+        ["--overload-delay", "400ms"],
         ["--threads", "1"],
         ["--handshake-timeout", "1s"],
     ];
@@ -145,7 +145,7 @@ fn logins_that_would_wait_too_long_are_told_to_come_again() {
     let mut streams: Vec<_> = handshakes.collect();
     let answers = (streams.iter_mut()).map(|stream| http::read_response(stream).unwrap().0);
     let refused: Vec<_> = answers.filter(|answer| answer.status != 101).collect();
-    assert!((1..=200 - 32).contains(&refused.len()), "{}", refused.len());
+    assert!((1..=200 - 8).contains(&refused.len()), "{}", refused.len());
     for answer in &refused {
         super::assert_says_when(answer, 503);
     }

@@ -55,13 +55,15 @@ function placeOf(id) {
 /** @param {string} id */
 function standOf(id) {
   const { x, y } = placeOf(id) ?? point(0, 0);
-  const { share = 0, state } = cluster.members.get(id) ?? {};
+  const { share = 0, state, draining } = cluster.members.get(id) ?? {};
+  // A node that has crashed again and again gets no users for a while.
+  const why = state === "alive" && !draining ? "aside" : "gone";
   const stand = svg(
     "g",
     { class: `stand tinted ${share ? state : "gone"}` },
     svg("circle", { cx: x, cy: y, r: NODE_SIZE }),
     svg("text", { x, y: y - 1, class: "name" }, id),
-    svg("text", { x, y: y + 9, class: "part-of" }, share ? percent(share) : "gone"),
+    svg("text", { x, y: y + 9, class: "part-of" }, share ? percent(share) : why),
   );
   tint(stand, id);
   return stand;
