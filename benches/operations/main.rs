@@ -21,6 +21,7 @@
 //! | --- | --- | --- |
 //! | `RINGPOST_BIN` | this build | the program that the nodes run |
 //! | `RINGPOST_OPERATIONS_MIB` | 200 | stored in each node at the start |
+//! | `RINGPOST_OPERATIONS_LOAD` | 50 | the normal load, in percent of the capacity |
 //! | `RINGPOST_OPERATIONS_SECONDS` | 60 | duration of the overload |
 //! | `RINGPOST_OPERATIONS_OUT` | `target/tmp/operations` | directory for the table, the plots and the nodes' logs |
 
@@ -72,6 +73,8 @@ struct Settings {
     is_test: bool,
     program: String,
     stored_mib: usize,
+    /// The normal load, as a part of the capacity.
+    load: f64,
     overload: Duration,
     out: PathBuf,
 }
@@ -84,6 +87,7 @@ impl Settings {
             is_test,
             program: variable("RINGPOST_BIN", support::node::BINARY.to_owned()),
             stored_mib: variable("RINGPOST_OPERATIONS_MIB", stored_mib),
+            load: variable("RINGPOST_OPERATIONS_LOAD", 50.0) / 100.0,
             overload: Duration::from_secs(variable("RINGPOST_OPERATIONS_SECONDS", seconds)),
             out: variable("RINGPOST_OPERATIONS_OUT", out),
         }

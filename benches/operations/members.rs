@@ -25,7 +25,7 @@ const UNINVOLVED_RATE: f64 = 20.0;
 /// The index of the node that is killed.
 const KILLED: usize = 2;
 /// A crowd that is not served by then is taken to be stuck.
-const SERVED_MAX: Duration = Duration::from_secs(120);
+const SERVED_MAX: Duration = Duration::from_secs(300);
 /// A member asks again this long after it has not got its whole list.
 const PAUSE: Duration = Duration::from_secs(1);
 

@@ -59,7 +59,7 @@ pub fn measure(settings: &Settings, report: &mut Report) {
     drop(patient);
     let mut greedy = Senders::connect_greedy(&deployment.urls(), &deployment.senders);
     quiet.offer(QUIET_USERS as f64 * QUIET_RATE);
-    greedy.offer(capacity / 2.0);
+    greedy.offer(capacity * settings.load);
     let mut timeline = Timeline::start(&deployment.cluster);
     thread::sleep(settings.seconds(5));
 
@@ -67,7 +67,7 @@ pub fn measure(settings: &Settings, report: &mut Report) {
     let start = Instant::now();
     greedy.offer(OVERLOAD * capacity);
     thread::sleep(settings.overload);
-    greedy.offer(capacity / 2.0);
+    greedy.offer(capacity * settings.load);
     let overload = timeline.shade(start);
     let cpu = deployment.cpu_use_since(&cpu_times);
     let during = Counts::of(&deployment).since(&before);

@@ -19,7 +19,7 @@ pub fn measure(settings: &Settings, report: &mut Report) {
     let mut deployment = Deployment::start("restart", settings, report);
     let mut senders = Senders::connect(&deployment.urls(), &deployment.senders);
     let capacity = deployment.capacity(&senders, settings, report);
-    senders.offer(capacity / 2.0);
+    senders.offer(capacity * settings.load);
     let mut timeline = Timeline::start(&deployment.cluster);
     thread::sleep(settings.seconds(10));
     let first_signal = Instant::now();

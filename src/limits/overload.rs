@@ -18,12 +18,9 @@ pub const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// within one of its pauses.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Number of recent intervals that decide how many messages a place finishes in a second.
-const RATE_OF: f64 = 4.0;
-/// A limit grows by this part of itself in each interval that is not late. That includes one in which nothing is finished, so
-/// that the messages of a partition which fails over do not keep out those of others for long.
-const GROWTH_DIVISOR: usize = 8;
-/// A limit ends when it has grown to this multiple without a late interval, which takes two seconds.
-const GROWTH_MAX: usize = 10;
+const RATE_OF: f64 = 8.0;
+/// A limit ends when it was not needed for this time.
+const CALM_TIME: Duration = Duration::from_secs(2);
 /// Time in which a sender's past work loses 63 % of its weight.
 const MEMORY: Duration = Duration::from_secs(4);
 /// Number of recent requests that decide what a typical sender is.
@@ -65,8 +62,8 @@ struct Intervals {
     len: usize,
     /// Finished messages a second, as a moving average.
     rate: f64,
-    /// The limit after the last late interval.
-    lowered_to: usize,
+    /// The end of the last interval in which the limit was needed.
+    needed_at: Duration,
 }
 
 impl Default for MessageBacklog {
@@ -130,21 +127,31 @@ impl MessageBacklog {
         }
         let (finished, len) = (self.finished.swap(0, Relaxed), self.len.load(Relaxed));
         let shortest = Duration::from_micros(self.shortest_us.swap(u64::MAX, Relaxed));
-        previous.rate += (finished as f64 / elapsed.as_secs_f64() - previous.rate) / RATE_OF;
         previous.last_ended = now;
+        let (rate, limit) = (
+            finished as f64 / elapsed.as_secs_f64(),
+            self.limit.load(Relaxed),
+        );
+        let is_in_use = len >= limit / 2;
+        // While the refused senders wait, the place could do more than it does.
+        if is_in_use || !self.is_limited() || rate > previous.rate {
+            previous.rate += (rate - previous.rate) / RATE_OF;
+        }
         let is_late = finished > 0 && shortest >= tolerance.target;
         // After a burst or a failover all messages are late, too, but their backlog shrinks by itself.
-        let stays = previous.was_late && len >= previous.len.max(tolerance.limit_min);
-        let mut limit = self.limit.load(Relaxed);
-        if is_late && (stays || self.is_limited()) {
-            let within_target = (previous.rate * tolerance.target.as_secs_f64()) as usize;
-            limit = within_target.max(tolerance.limit_min);
-            previous.lowered_to = limit;
-        } else if limit / GROWTH_MAX >= previous.lowered_to {
-            limit = usize::MAX;
-        } else {
-            limit += limit.div_ceil(GROWTH_DIVISOR);
+        let is_overload =
+            is_late && previous.was_late && len >= previous.len.max(tolerance.limit_min);
+        // A limit that only the messages of a failing partition fill is of no use, and would keep out those of others.
+        if is_overload || is_in_use && finished > 0 && shortest >= tolerance.target / 4 {
+            previous.needed_at = now;
         }
+        let limit = if is_overload || self.is_limited() && now < previous.needed_at + CALM_TIME {
+            // If the messages are quicker than the target, this is more than waits now. So the limit also grows by itself.
+            let within_target = (previous.rate * tolerance.target.as_secs_f64()) as usize;
+            within_target.max(tolerance.limit_min)
+        } else {
+            usize::MAX
+        };
         self.limit.store(limit, Relaxed);
         // Under overload, receipts come in lumps. An interval without any does not show that the messages are quick again.
         if finished > 0 || len < tolerance.limit_min {

@@ -3,6 +3,7 @@
 //! A client sends many messages before it reads the first receipt. If one were refused and the next accepted, the repeat of the
 //! first would come second. So after a refusal all stored messages of the session are refused, until the client repeats the first.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -13,8 +14,9 @@ use crate::limits::overload;
 use crate::protocol::{Qos, Request, RequestId, SendRequest};
 use crate::router::{Slot, SlotUse};
 
-/// How long the node waits for a repeat. It is longer than a round trip, so that the client has seen the refusal by then.
-const REPEAT_TIME: Duration = Duration::from_secs(1);
+/// How long the node waits for a repeat, in milliseconds. It is longer than a round trip, so that the client has seen the refusal
+/// by then. It varies, because many sessions are refused at the same moment, and should not all go on at the same moment.
+const REPEAT_MS: Range<u64> = 1000..2000;
 /// A session is not read for this time after a refusal. To refuse messages one by one would cost nearly as much as to accept them.
 const READ_PAUSE: Duration = Duration::from_millis(250);
 
@@ -41,7 +43,8 @@ impl ClientSession<'_> {
             return false;
         }
         if is_stored && !would_overtake {
-            let (id, until) = (RequestId::new(&send.id), Some(Instant::now() + REPEAT_TIME));
+            let time = Duration::from_millis(rand::random_range(REPEAT_MS));
+            let (id, until) = (RequestId::new(&send.id), Some(Instant::now() + time));
             *awaited = Some(Box::new(AwaitedRepeat { id, until }));
         }
         // With pauses, the node would never get to the end of what a busy client has sent.
