@@ -335,7 +335,11 @@ fn nodes_that_start_without_a_third_one_are_ready_although_they_put_off_its_repa
         .with(&PATIENT)
         .with(&["--repair-after", "10m"]);
     let mut cluster = cluster.with_disks("always").started();
-    send_to_all(&cluster.nodes[0], "before", 2);
+    // A new owner gives its stand-in the last operations, because it does not know that they were committed. Only those
+    // before them are old data.
+    for id in ["old", "last"] {
+        send_to_all(&cluster.nodes[0], id, 2);
+    }
     kill(&mut cluster, &[0, 1, 2]);
     cluster.start_in_order(&[0, 1]);
     cluster.running().for_each(Node::wait_ready);
