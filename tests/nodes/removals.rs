@@ -126,6 +126,8 @@ fn a_disk_that_has_missed_a_forgotten_removal_does_not_undo_it() {
     let bob = cluster.user_of(1, "bob");
     send(&cluster.nodes[0], "shop", &json!({"user": bob}), "removed");
     cluster.nodes[1].signal(Signal::Kill);
+    // A cluster counts as settled while the node is only suspected, and the failover may then outlast the removal's 2 s.
+    cluster.wait_down("n2", 3 * PATIENCE);
     cluster.wait_settled(3 * PATIENCE);
     let node = &cluster.nodes[0];
     remove(node, &format!("/v1/users/{bob}/messages"));
