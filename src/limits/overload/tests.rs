@@ -91,10 +91,7 @@ fn three_times_the_capacity_leaves_the_place_busy_and_its_wait_short() {
     let mut place = Place::new();
     place.run(100, CAPACITY / 2, CAPACITY);
     let onset = place.run(400, 3 * CAPACITY, CAPACITY);
-    assert!(
-        onset.longest_wait < Duration::from_secs(2),
-        "{onset:?}"
-    );
+    assert!(onset.longest_wait < Duration::from_secs(2), "{onset:?}");
     let seen = place.run(6000, 3 * CAPACITY, CAPACITY);
     assert!(seen.finished > 5900 * CAPACITY, "{seen:?}");
     assert!(seen.longest_wait < 2 * TOLERANCE.target, "{seen:?}");
