@@ -217,7 +217,7 @@ const FILES: &[(&str, &str)] = files! {
     "/admin/page/" from "../../admin/page/": "dom.js";
     "/ringpost/" from "../../../clients/js/src/":
         "backoff.js" "catchup.js" "client.js" "connections.js" "errors.js" "events.js" "inbox.js" "index.js" "link.js" "machine.js"
-        "options.js" "position.js" "rooms.js" "route.js" "seen.js" "shell.js" "standing.js" "subscriptions.js" "urls.js"
+        "options.js" "pace.js" "position.js" "rooms.js" "route.js" "seen.js" "shell.js" "standing.js" "subscriptions.js" "urls.js"
         "watches.js" "wire.js";
     "/ringpost/live/" from "../../../clients/js/src/live/":
         "entries.js" "index.js" "list.js" "model.js" "readers.js" "timeline.js" "view.js";
