@@ -167,14 +167,14 @@ fn a_cluster_under_load_and_faults_loses_nothing_and_does_not_grow() {
     let mut conversations = Conversations::start(&cluster, ledger, rooms, settings.rate);
     webhook.serve(ledger, Arc::clone(&conversations.office));
     let began = Instant::now();
-    let sampler = Sampler::new(&cluster, ledger, began);
+    let probe = Sampler::new(&cluster, ledger, began);
     let (is_over, mut samples, mut faults) = (AtomicBool::new(false), Vec::new(), Vec::new());
     load.send_for(settings.duration);
 
     let has_run = completes(|| {
         thread::scope(|scope| {
             let _over = SetOnDrop(&is_over);
-            scope.spawn(|| sampler.run(&is_over, &mut samples));
+            scope.spawn(|| probe.run(&is_over, &mut samples));
             scope.spawn(|| remover.run(&is_over));
             scope.spawn(|| expiry.run(&is_over));
             let interval = settings.fault_interval;
