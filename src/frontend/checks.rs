@@ -26,7 +26,7 @@ impl Admitted {
         let why_not = match (router.is_draining(), router.has_joined()) {
             (true, _) => STOPPING,
             (_, false) => STARTING,
-            _ if router.slots().is_overloaded() => {
+            _ if router.slots.is_overloaded() => {
                 router.counters().requests_shed.add();
                 OVERLOADED
             }
@@ -38,7 +38,7 @@ impl Admitted {
     /// Waits until an authenticated client may get its session. Fails with the reason if it should try again, maybe elsewhere.
     pub async fn take_slot(&self, user: &UserId) -> Result<Slot, &'static str> {
         let router = &self.server.router;
-        let Some(slot) = router.slots().take_for_login(user).await else {
+        let Some(slot) = router.slots.take_for_login(user).await else {
             router.counters().requests_shed.add();
             return Err(OVERLOADED);
         };

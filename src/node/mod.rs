@@ -252,7 +252,7 @@ impl Node {
         let _inside = sessions.enter();
         let tasks = &node.tasks;
         let probed = Arc::clone(&router);
-        tasks.spawn_essential("probe", async move { probed.keep_probing().await });
+        tasks.spawn_essential("probe", async move { probed.door.keep_probing().await });
         tasks.spawn_essential("fan-out", async move { router.keep_fanning_out().await });
         tasks.spawn_essential("client listener", Arc::new(server).run(clients));
         tracing::info!(node = %node.ready.id, url = node.ready.url, peer = node.ready.peer,

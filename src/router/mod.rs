@@ -25,7 +25,6 @@
 //! | `append`, `deliver` | stored messages: to the owner, and from there to the readers |
 //! | `transient`, `fan_out` | transient messages; any message to the listeners of a room |
 //! | `receipts`, `events`, `stats` | outcomes for senders, webhooks and operators |
-//! | `overload` | which messages are refused under overload; the slots of logins, lists and pages |
 //! | `anonymous` | the limits of anonymous clients |
 //! | `standstill` | whether a call of a backend has waited while this node stood still |
 //! | `state/` | [`Router`] and its parts |
@@ -59,7 +58,6 @@ mod memberships;
 mod observer;
 mod orders;
 mod outbox;
-mod overload;
 mod pages;
 mod peers;
 mod positions;

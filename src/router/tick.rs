@@ -37,7 +37,10 @@ impl Router {
             self.update_shards(true);
         }
         self.update_shards(false);
-        self.tick_overload();
+        let (topology, since_start) = (self.topology.load_full(), self.clock.since_start());
+        self.door.adjust(&topology, since_start);
+        self.slots
+            .expire(since_start, || topology.reaches_all_owners());
         self.tick_transfers();
         self.tick_catch_ups();
         self.tick_members(now);

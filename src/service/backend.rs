@@ -70,7 +70,10 @@ impl BackendService {
         messages: impl Iterator<Item = (&'a UserId, &'a SendRequest<'a>)> + Clone,
     ) -> Result<(), Refusal> {
         let router = &self.router;
-        if router.admits_call(messages.clone().map(|(_, send)| (send.to.key(), send))) {
+        if router.door.admits_call(
+            &router.topology(),
+            messages.clone().map(|(_, send)| (send.to.key(), send)),
+        ) {
             return Ok(());
         }
         let refusal = overload::refusal();
@@ -85,7 +88,10 @@ impl BackendService {
 
     /// Like [`Self::admit`], for one message that goes to all of these streams.
     pub fn admit_to_each(&self, send: &SendRequest<'_>, to: &[StreamKey]) -> Result<(), Refusal> {
-        if (self.router).admits_call(to.iter().map(|to| (Some(to), send))) {
+        if (self.router.door).admits_call(
+            &self.router.topology(),
+            to.iter().map(|to| (Some(to), send)),
+        ) {
             return Ok(());
         }
         (self.router.counters().requests_shed).add_many(to.len() as u64);

@@ -39,7 +39,7 @@ impl ClientSession<'_> {
         let awaited = &mut self.usage.awaited_repeat;
         awaited.take_if(|awaited| *awaited.id == *send.id);
         let would_overtake = is_stored && awaited.is_some();
-        if !would_overtake && !router.is_overloaded_for(self.session, send) {
+        if !would_overtake && !router.door.refuses(&router.topology(), self.session, send) {
             return false;
         }
         if is_stored && !would_overtake {
@@ -51,7 +51,7 @@ impl ClientSession<'_> {
         let catches_up =
             would_overtake && (awaited.as_ref()).is_some_and(|first| first.until.is_none());
         self.usage.has_shed |= !catches_up;
-        router.shed(self.session, send);
+        router.door.shed(self.session, send);
         true
     }
 
@@ -71,10 +71,7 @@ impl ClientSession<'_> {
     pub(super) fn missing_slot(&mut self, request: &Request<'_>) -> Option<SlotUse> {
         let used_for = slot_use(request)?;
         if self.slot.as_ref().is_none_or(Slot::has_ended) {
-            self.slot = self
-                .router()
-                .slots()
-                .try_take(self.session.user(), used_for);
+            self.slot = self.router().slots.try_take(self.session.user(), used_for);
         }
         self.slot.is_none().then_some(used_for)
     }
@@ -88,7 +85,7 @@ impl ClientSession<'_> {
         Box::pin(async move {
             let (router, user) = (self.router(), self.session.user());
             let Some(slot) = self
-                .wait_for_backend(router.slots().take(user, used_for))
+                .wait_for_backend(router.slots.take(user, used_for))
                 .await
             else {
                 return;

@@ -100,8 +100,8 @@ impl World {
                 && !session.outbox().is_closing()
             {
                 router.charge_user(session, MESSAGE_WORK);
-                if router.is_overloaded_for(session, &send) {
-                    router.shed(session, &send);
+                if router.door.refuses(&router.topology(), session, &send) {
+                    router.door.shed(session, &send);
                 } else {
                     router.enqueue(session, &send, &mut batches);
                 }

@@ -12,8 +12,11 @@ use tokio::sync::Notify;
 
 use super::topology::Topology;
 use crate::id::StreamKey;
-use crate::limits::overload::{MessageBacklog, RecentWork, Tolerance, TypicalSender};
-use crate::protocol::Qos;
+use crate::limits::overload::{self, MessageBacklog, RecentWork, Tolerance, TypicalSender};
+use crate::limits::work;
+use crate::metrics::counters::Counters;
+use crate::protocol::{Qos, SendRequest};
+use crate::router::session::Session;
 use crate::runtime::clock::NodeClock;
 use crate::runtime::log_throttle::LogThrottle;
 use crate::util::lock::locked;
@@ -24,8 +27,10 @@ const WAITING_MIN: usize = 192;
 const WAITING_FOR_OWNER_MIN: usize = 16;
 
 /// The backlogs of a node, other than those of its links, and what it knows about its senders.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Door {
+    clock: NodeClock,
+    counters: Arc<Counters>,
     /// `--overload-delay`; zero if nothing is refused.
     target: Duration,
     /// The stored messages for the partitions of this node.
@@ -42,15 +47,51 @@ pub struct Door {
 }
 
 impl Door {
-    pub fn new(target: Duration) -> Self {
+    pub(super) fn new(target: Duration, clock: NodeClock, counters: Arc<Counters>) -> Self {
         Self {
+            clock,
+            counters,
             target,
-            ..Self::default()
+            own: Arc::default(),
+            threads: MessageBacklog::default(),
+            probe: Notify::new(),
+            is_limited: AtomicBool::new(false),
+            typical: Mutex::default(),
+            backends: Mutex::default(),
+            warnings: Mutex::default(),
         }
     }
 
+    /// Returns whether a session's message has to be refused. The caller asks before it does any work for the message.
+    pub fn refuses(&self, topology: &Topology, session: &Session, send: &SendRequest<'_>) -> bool {
+        self.is_limited() && {
+            let recent_work = session.budget.recent_work(self.clock.since_start());
+            !self.admits(topology, recent_work, [(send.to.key(), send.qos)])
+        }
+    }
+
+    /// Counts and refuses a session's message.
+    pub fn shed(&self, session: &Session, send: &SendRequest<'_>) {
+        self.counters.requests_shed.add();
+        session.fail_send(send, overload::refusal());
+    }
+
+    /// Returns whether there is room for the messages of a backend's call, each with its stream. A call is refused as a whole, so
+    /// that its messages stay in order when it is repeated, and so that a long list does not fill a backlog against itself.
+    pub(crate) fn admits_call<'a>(
+        &self,
+        topology: &Topology,
+        messages: impl Iterator<Item = (Option<&'a StreamKey>, &'a SendRequest<'a>)> + Clone,
+    ) -> bool {
+        let costs = (messages.clone()).map(|(_, send)| work::of_message(send.body.len()));
+        let cost = costs.fold(0, u32::saturating_add);
+        let recent_work = locked(&self.backends).add(cost, self.clock.since_start());
+        let messages = messages.map(|(to, send)| (to, send.qos));
+        !self.is_limited() || self.admits(topology, recent_work, messages)
+    }
+
     /// Returns the backlog of the stored messages for a stream.
-    pub fn backlog_of<'a>(
+    pub(crate) fn backlog_of<'a>(
         &'a self,
         topology: &'a Topology,
         to: &StreamKey,
@@ -60,12 +101,12 @@ impl Door {
     }
 
     /// Returns whether some messages may be refused now.
-    pub fn is_limited(&self) -> bool {
+    fn is_limited(&self) -> bool {
         self.is_limited.load(Ordering::Relaxed)
     }
 
     /// Returns whether all of these messages of one sender are admitted. A message to everyone has no stream.
-    pub fn admits<'a>(
+    fn admits<'a>(
         &self,
         topology: &Topology,
         recent_work: f64,
@@ -78,11 +119,6 @@ impl Door {
         })
     }
 
-    /// Counts work of backends, and returns their recent work.
-    pub fn charge_backends(&self, cost: u32, now: Duration) -> f64 {
-        locked(&self.backends).add(cost, now)
-    }
-
     /// Counts transient messages.
     pub fn note_transient(&self, messages: usize) {
         if self.threads.add(messages) >= WAITING_MIN {
@@ -91,13 +127,13 @@ impl Door {
     }
 
     /// Measures a round of the present runtime whenever many transient messages have come. Never returns.
-    pub async fn keep_probing(&self, clock: &NodeClock) {
+    pub async fn keep_probing(&self) {
         loop {
             self.probe.notified().await;
-            let began = clock.now();
+            let began = self.clock.now();
             // Tokio runs all ready tasks and polls all sockets before it returns to this one.
             tokio::task::yield_now().await;
-            self.threads.finish_all(clock.since(began));
+            self.threads.finish_all(self.clock.since(began));
         }
     }
 

@@ -127,8 +127,8 @@ pub struct Router {
     // Sessions
     pub(super) next_session: AtomicU64,
     pub(super) user_work: UserWork,
-    pub(super) door: Door,
-    pub(super) slots: Slots,
+    pub door: Door,
+    pub(crate) slots: Slots,
     pub(super) member_listeners: MemberListeners,
     /// No other lock is taken under this one.
     pub(super) anonymous: Mutex<AnonymousSessions>,
@@ -199,6 +199,11 @@ impl Router {
         let clock = NodeClock::start(clock);
         let node = &config.node;
         let counters = Arc::default();
+        let door = Door::new(
+            node.limits.overload_delay,
+            clock.clone(),
+            Arc::clone(&counters),
+        );
         // A client that waits for its handshake should get the refusal before it gives up.
         let slot_wait_max =
             (!node.limits.overload_delay.is_zero()).then_some(node.limits.handshake_timeout / 2);
@@ -231,7 +236,7 @@ impl Router {
                 node.limits.connections_max,
             )),
             user_work: UserWork::new(node, clock.clone()),
-            door: Door::new(node.limits.overload_delay),
+            door,
             slots: Slots::new(node.network_threads(), slot_wait_max, clock.clone()),
             redirects: Redirects::new(node.redirect, config.ticket_key.clone(), clock.clone()),
             member_listeners: MemberListeners::default(),

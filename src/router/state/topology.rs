@@ -48,6 +48,11 @@ impl Topology {
         self.availability.get_or_init(count)
     }
 
+    /// Returns whether each partition has an owner, and all links are connected.
+    pub(in crate::router) fn reaches_all_owners(&self) -> bool {
+        self.availability().unavailable == 0 && self.links().all(|link| link.is_connected())
+    }
+
     /// Returns what decides where this node sends requests.
     pub(in crate::router) fn routing(&self) -> Routing {
         Routing {
