@@ -3,6 +3,8 @@
 //! A list of rooms takes three rounds: the user's index, a summary of each room without its last message, and the
 //! summaries of one page with their last messages. So a page costs the same bytes whatever the other rooms hold.
 
+use std::time::Duration;
+
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, UserId};
 use crate::link::conversations::{RoomSummary, Step, StepAnswer, StepResult};
@@ -10,6 +12,10 @@ use crate::protocol::conversation::{
     Conversations, LAST_MESSAGES_BYTES, MemberPage, MembersQuery, RoomCursor, RoomsQuery,
 };
 use crate::router::Router;
+
+/// Time after which a list names a room as unavailable although its partition is not known to wait for absent nodes. It outlasts
+/// a failover, because the users of a dead node ask for their lists just then.
+const SUMMARY_TIME: Duration = Duration::from_secs(5);
 
 /// A page of rooms, and the work that it took.
 pub(super) struct Listed {
@@ -97,7 +103,7 @@ impl Router {
             let steps = rooms.iter().map(|room| summary(room, &user, false));
             router.begin_round(
                 steps.collect(),
-                router.short_deadline(),
+                router.deadline_within(SUMMARY_TIME),
                 move |router, results| {
                     let asked = rooms.len();
                     let summaries = rooms.into_iter().zip(results);
@@ -107,7 +113,7 @@ impl Router {
                         .map(|it| summary(it.place.room(), &user, it.shows_last));
                     router.begin_round(
                         steps.collect(),
-                        router.short_deadline(),
+                        router.deadline_within(SUMMARY_TIME),
                         move |router, results| {
                             let page = fill(page, chosen.into_iter().zip(results));
                             (router.counters.rooms_unavailable)

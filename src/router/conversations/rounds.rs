@@ -38,7 +38,12 @@ impl Router {
 
     /// Like [`Self::round_deadline`], for a caller that can do without some of the results.
     pub(super) fn short_deadline(&self) -> Duration {
-        self.round_deadline().min(self.since_start() + SHORT_TIME)
+        self.deadline_within(SHORT_TIME)
+    }
+
+    /// Like [`Self::round_deadline`], but no later than after `time`.
+    pub(super) fn deadline_within(&self, time: Duration) -> Duration {
+        self.round_deadline().min(self.since_start() + time)
     }
 
     /// Has the owners carry out steps. `then` gets one result for each, in order, at the deadline at the latest.

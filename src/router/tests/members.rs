@@ -1052,7 +1052,10 @@ fn a_list_names_the_rooms_of_an_owner_that_does_not_answer_and_has_the_others() 
         node.list_rooms(chat.user.clone(), RoomsQuery::default(), |it| {
             _ = done.send(it);
         });
-        chat.pair.run(3 * SECOND);
+        chat.pair.run(4 * SECOND);
+        // A failover would have ended by now.
+        assert_eq!(listed.is_empty(), is_silent);
+        chat.pair.run(2 * SECOND);
         let page = listed.try_recv().unwrap().unwrap();
         assert_eq!((page.rooms.len(), page.unavailable), (rooms, unavailable));
         assert_eq!(page.unread, u64::from(chat.sent));
