@@ -68,11 +68,7 @@ impl Drain {
                 (session.outbox()).finish(CloseCode::Restart, "the node stops");
             }
         }
-        // The clients have nowhere to go if all other nodes stop, too.
-        let is_over = || has_no_sessions() || !self.has_successor();
-        let reason = || "clients have not moved yet";
-        self.wait(start + schedule.close_after, reason, is_over)
-            .await;
+        self.wait_for_moves(start, schedule).await;
         for session in self.sessions() {
             let code = if session.can_be_redirected() {
                 CloseCode::Redirect
@@ -86,6 +82,22 @@ impl Drain {
         let is_replicated = || self.may_stop() || self.router.under_replicated() == 0;
         self.wait(deadline, || self.why_needed(), is_replicated)
             .await;
+    }
+
+    /// Waits until all sessions have ended, or until the schedule that began at `start` closes those that are left.
+    async fn wait_for_moves(&self, start: Instant, schedule: Schedule) {
+        // The clients have nowhere to go if all other nodes stop, too.
+        while let before @ 1.. = self.router.session_count()
+            && self.has_successor()
+        {
+            let close_at = start + schedule.close_after(start.elapsed());
+            let has_news = || self.router.session_count() < before || !self.has_successor();
+            let reason = || "clients have not moved yet";
+            self.wait(close_at, reason, has_news).await;
+            if Instant::now() >= close_at {
+                return;
+            }
+        }
     }
 
     fn sessions(&self) -> impl Iterator<Item = Arc<Session>> {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Time that a client has to move after its `after_ms`, before it is closed.
+/// Time in which no client has moved, after which those that are left are closed.
 const GRACE: Duration = Duration::from_secs(5);
 /// Time that the last clients have to read and answer their Close frame.
 const CLOSE_TIME: Duration = Duration::from_secs(2);
@@ -45,8 +45,8 @@ pub fn has_successor(peers: &[Peer], waited: Duration) -> bool {
 pub struct Schedule {
     /// All sessions move within this time. Those without a node to go to are closed within it.
     pub spread: Duration,
-    /// Sessions that have not moved are closed then.
-    pub close_after: Duration,
+    /// No session stays longer than this.
+    latest: Duration,
 }
 
 impl Schedule {
@@ -55,11 +55,16 @@ impl Schedule {
         let sessions = u32::try_from(sessions).unwrap_or(u32::MAX);
         let wanted = Duration::from_secs(1) * sessions / rate.max(1);
         let spread = wanted.min(left.saturating_sub(GRACE).max(left / 2));
-        let last = left.saturating_sub(CLOSE_TIME.min(left / 2));
-        Self {
-            spread,
-            close_after: (spread + GRACE).min(last),
-        }
+        let latest = left.saturating_sub(CLOSE_TIME.min(left / 2));
+        Self { spread, latest }
+    }
+
+    /// Returns when the remaining sessions are closed, if the last one has ended at `last_move`.
+    ///
+    /// A client keeps its session until another node has admitted it. A busy node admits one after the other, so as long as
+    /// sessions end, the others probably wait for their turn. To close those would only cut them off until then.
+    pub fn close_after(&self, last_move: Duration) -> Duration {
+        (self.spread.max(last_move) + GRACE).min(self.latest)
     }
 
     /// The times at which this number of sessions is closed, evenly spread and in ascending order.
@@ -112,7 +117,10 @@ mod tests {
     #[test]
     fn sessions_move_at_the_rate_and_the_rest_get_five_more_seconds() {
         let drain = Schedule::new(100, 50, secs(30));
-        assert_eq!((drain.spread, drain.close_after), (secs(2), secs(7)));
+        assert_eq!(
+            (drain.spread, drain.close_after(secs(0))),
+            (secs(2), secs(7))
+        );
         let moments: Vec<_> = drain.moments(4).collect();
         assert_eq!(moments, [0, 500, 1000, 1500].map(Duration::from_millis));
         // A single session, or none, does not delay the drain.
@@ -124,14 +132,30 @@ mod tests {
     }
 
     #[test]
+    fn sessions_stay_while_others_move_but_not_beyond_the_drain() {
+        let drain = Schedule::new(100, 50, secs(30));
+        let closes = [1, 6, 27].map(|last_move| drain.close_after(secs(last_move)));
+        assert_eq!(closes, [7, 11, 28].map(secs));
+    }
+
+    #[test]
     fn too_many_sessions_for_the_drain_time_move_faster() {
         let drain = Schedule::new(30_000, 100, secs(29));
-        assert_eq!((drain.spread, drain.close_after), (secs(24), secs(27)));
+        assert_eq!(
+            (drain.spread, drain.close_after(secs(0))),
+            (secs(24), secs(27))
+        );
         // If the time is too short for the grace period, half of it is for moving.
         let drain = Schedule::new(30_000, 100, secs(2));
-        assert_eq!((drain.spread, drain.close_after), (secs(1), secs(1)));
+        assert_eq!(
+            (drain.spread, drain.close_after(secs(0))),
+            (secs(1), secs(1))
+        );
         let drain = Schedule::new(30_000, 100, secs(0));
-        assert_eq!((drain.spread, drain.close_after), (secs(0), secs(0)));
+        assert_eq!(
+            (drain.spread, drain.close_after(secs(0))),
+            (secs(0), secs(0))
+        );
     }
 
     proptest! {
@@ -143,7 +167,7 @@ mod tests {
         ) {
             let left = Duration::from_millis(left_ms);
             let drain = Schedule::new(sessions, rate, left);
-            prop_assert!(drain.spread <= drain.close_after && drain.close_after <= left);
+            prop_assert!(drain.spread <= drain.close_after(secs(0)) && drain.close_after(secs(0)) <= left);
             let moments: Vec<_> = drain.moments(untold).collect();
             prop_assert_eq!(moments.len(), untold);
             prop_assert!(moments.iter().all(|moment| *moment <= drain.spread));
