@@ -1,9 +1,9 @@
 //! Binds the addresses of a node, and says where others reach them.
 
+use std::io;
 use std::net::SocketAddr;
 
-use socket2::SockRef;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime;
 
 use super::error::StartError;
@@ -12,7 +12,7 @@ use crate::id::NodeId;
 
 /// Most connections that wait to be accepted, if the system allows so many. A client that finds the queue full waits a
 /// second for its next try, and after a failure thousands connect at once.
-const BACKLOG: i32 = 4096;
+const BACKLOG: u32 = 4096;
 
 /// The addresses of a running node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,25 +58,52 @@ fn reached_at(at: SocketAddr, peer: &str) -> String {
     }
 }
 
-/// Binds the address of a setting. The listener belongs to the runtime in which it is created.
-pub(super) async fn bind(
+/// An address that this process has bound, and at which the system still refuses connections.
+///
+/// A node binds its addresses before it reads its disk, so that a wrong one fails the start at once. It listens only afterwards.
+/// Otherwise a client would wait in the queue for that whole time, although other nodes could serve it.
+#[derive(Debug)]
+pub(super) struct Bound {
+    /// The name of the setting.
     key: &'static str,
-    address: SocketAddr,
-    runtime: &runtime::Handle,
-) -> Result<(TcpListener, SocketAddr), StartError> {
-    let binding = runtime.spawn(async move {
-        let listener = TcpListener::bind(address).await?;
-        // Only changes the length of the queue.
-        SockRef::from(&listener).listen(BACKLOG)?;
-        let bound = listener.local_addr()?;
-        Ok((listener, bound))
-    });
-    let bound = binding.await.unwrap_or_else(|error| Err(error.into()));
-    bound.map_err(|error| StartError::Bind {
+    /// With the port that the system has chosen, if the setting has port 0.
+    pub address: SocketAddr,
+    socket: TcpSocket,
+}
+
+impl Bound {
+    /// Binds the address of a setting.
+    pub fn new(key: &'static str, address: SocketAddr) -> Result<Self, StartError> {
+        let bind = || {
+            let socket = match address {
+                SocketAddr::V4(_) => TcpSocket::new_v4()?,
+                SocketAddr::V6(_) => TcpSocket::new_v6()?,
+            };
+            // The connections of the previous process may still be closing. On Windows this option would take a port that is in use.
+            socket.set_reuseaddr(cfg!(unix))?;
+            socket.bind(address)?;
+            Ok(Self {
+                key,
+                address: socket.local_addr()?,
+                socket,
+            })
+        };
+        bind().map_err(failure(key, address))
+    }
+
+    /// Begins to take connections, which this runtime serves. Fails if another process has begun to listen there meanwhile.
+    pub fn listen(self, runtime: &runtime::Handle) -> Result<TcpListener, StartError> {
+        let _inside = runtime.enter();
+        (self.socket.listen(BACKLOG)).map_err(failure(self.key, self.address))
+    }
+}
+
+fn failure(key: &'static str, address: SocketAddr) -> impl FnOnce(io::Error) -> StartError {
+    move |error| StartError::Bind {
         key,
         address,
         error,
-    })
+    }
 }
 
 #[cfg(test)]
@@ -96,13 +123,22 @@ mod tests {
         }
     }
 
+    // Other systems do not answer at all.
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_client_is_refused_at_once_until_the_node_listens() {
+        let bound = Bound::new("listen", "127.0.0.1:0".parse().unwrap()).unwrap();
+        let error = std::net::TcpStream::connect(bound.address).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
+    }
+
     #[test]
     fn hundreds_of_clients_can_connect_at_once() {
         let runtime = runtime::Runtime::new().unwrap();
-        let address = "127.0.0.1:0".parse().unwrap();
-        let binding = bind("listen", address, runtime.handle());
+        let bound = Bound::new("listen", "127.0.0.1:0".parse().unwrap()).unwrap();
+        let address = bound.address;
         // Nobody accepts.
-        let (_listener, address) = runtime.block_on(binding).unwrap();
+        let _listener = bound.listen(runtime.handle()).unwrap();
         let system_max = std::fs::read_to_string("/proc/sys/net/core/somaxconn");
         let system_max = system_max.map_or(128, |text| text.trim().parse().unwrap());
         let connect =

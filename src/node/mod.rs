@@ -25,7 +25,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use self::addresses::bind;
+use self::addresses::Bound;
 use self::drain::Drain;
 use self::parts::Parts;
 use self::threads::Threads;
@@ -66,6 +66,9 @@ pub use self::error::StartError;
 const BOOTSTRAP_GRACE: Duration = Duration::from_secs(5);
 /// Time for which the proposals of partitions are gathered, so that a failover takes few records.
 const PROPOSALS_GATHER: Duration = Duration::from_millis(10);
+/// Least time between two records of one node's proposals. A record costs each node a pass over all partitions, and each voter a
+/// sync, however small it is. A repair completes one partition after the other, and would cause a record for each.
+const PROPOSALS_PAUSE: Duration = Duration::from_millis(100);
 /// A cluster that grows or shrinks has two voters for less than this time.
 const TWO_VOTERS_GRACE: Duration = Duration::from_secs(2);
 /// Maximum time for the last gossip at shutdown, and for the last receipts.
@@ -161,6 +164,10 @@ impl Node {
         KeyFetcher::check(config, &trust).await
     }
 
+    #[expect(
+        clippy::unused_async,
+        reason = "a node with a handler needs the caller's runtime"
+    )]
     async fn launch(config: Arc<Config>, program: Option<Program>) -> Result<Self, StartError> {
         let generation = Generation(SystemClock.unix_ms());
         let prepared = Prepared::new(&config)?;
@@ -172,15 +179,18 @@ impl Node {
             None => network.handle.clone(),
             Some(_) => runtime::Handle::current(),
         };
-        let (clients, client) = bind("listen", config.listen, &sessions).await?;
-        let (peers, peer) = bind("peer-listen", config.peer_listen, &control.handle).await?;
-        let (operators, admin) = bind("admin-listen", config.admin_listen, &control.handle).await?;
-        let ready = Ready::new(&config, client, peer, admin);
+        let clients = Bound::new("listen", config.listen)?;
+        let peers = Bound::new("peer-listen", config.peer_listen)?;
+        let operators = Bound::new("admin-listen", config.admin_listen)?;
+        let ready = Ready::new(&config, clients.address, peers.address, operators.address);
 
         let me = own_member(&config, &ready, generation);
         let (seed, partitions) = (Seed::of_cluster(&config.cluster), Partitions::DEFAULT);
         let alone = View::new(config.id.clone(), seed, partitions, vec![me.clone()]);
         let (parts, journal_writer) = Parts::new(&config, &trust, Arc::new(alone))?;
+        let clients = clients.listen(&sessions)?;
+        let peers = peers.listen(&control.handle)?;
+        let operators = operators.listen(&control.handle)?;
         let router = Arc::clone(&parts.router);
         let membership = membership(&config, me);
         router.apply_view(membership.view());
@@ -489,10 +499,10 @@ impl Node {
             loop {
                 router.wait_for_proposals().await;
                 tokio::time::sleep(PROPOSALS_GATHER).await;
-                router
-                    .take_proposals()
-                    .into_iter()
-                    .for_each(|record| map.submit(record));
+                if let Some(record) = router.take_proposals() {
+                    map.submit(record);
+                    tokio::time::sleep(PROPOSALS_PAUSE).await;
+                }
             }
         });
         let router = Arc::clone(&self.parts.router);
