@@ -191,14 +191,14 @@ impl<T> Partition<T> {
     }
 
     /// Returns true if this node has the role that the ring gives it: owner, in-sync replica, or no copy. A node that restarts
-    /// keeps its copies.
+    /// keeps its copies as they are, and need not complete one.
     pub fn is_at_home(&self, members: &Members<'_>) -> bool {
         let is_in_sync = members.me.is_some_and(|me| self.entry.is_in_sync(me));
         match members.wanted().iter().position(|node| *node == self.me) {
             None if members.is_restarting() => !self.is_owner(),
             None => self.all_copies().next().is_none(),
             Some(0) => self.served().is_some(),
-            Some(_) => is_in_sync,
+            Some(_) => is_in_sync || members.is_restarting(),
         }
     }
 

@@ -66,9 +66,9 @@ fn expected_back<'a>(members: &Members<'a>, entry: &Entry) -> Vec<&'a Holding> {
     let Some(me) = members.me.and_then(|me| members.of_holder(me)) else {
         return Vec::new();
     };
-    // A drain waits for this copy if its node leaves for good, or has the last whole one.
+    // A drain waits for this copy if it replaces one of a node that leaves for good, or if that node has the last whole one.
     let leaves = |copy: &NamedCopy| members.intent_of(copy.holder) == Intent::Leave;
-    let is_awaited = entry.in_sync().any(leaves) || members.heirs(entry).next().is_none();
+    let is_awaited = entry.named.iter().any(leaves) || members.heirs(entry).next().is_none();
     // A node that has come back lacks little.
     if is_awaited || entry.former.contains(&me.node) {
         return Vec::new();

@@ -346,3 +346,36 @@ fn nodes_that_start_without_a_third_one_are_ready_although_they_put_off_its_repa
     send_to_all(&cluster.nodes[0], "after", 2);
     assert!(!cluster.settled());
 }
+
+/// Returns a cluster whose last node has stopped for a restart. The others stand in for it, and would put off its repair for longer
+/// than any test waits. No drain ends by its time-out.
+fn cluster_with_stand_ins(nodes: usize) -> Cluster {
+    let flags = ["--repair-after", "10m", "--drain-timeout", "10m"];
+    let cluster = Cluster::reserve(nodes).with(&PATIENT).with(&flags);
+    let mut cluster = cluster.with_disks("100ms").started();
+    for id in ["old", "last"] {
+        send_to_all(&cluster.nodes[0], id, 2);
+    }
+    cluster.nodes[nodes - 1].signal(Signal::Terminate);
+    assert!(cluster.nodes[nodes - 1].wait_exit(settling()).success());
+    send_to_all(&cluster.nodes[0], "meanwhile", 2);
+    cluster
+}
+
+#[test]
+fn the_restart_of_a_stand_in_does_not_wait_for_a_repair_that_is_put_off() {
+    let mut cluster = cluster_with_stand_ins(3);
+    cluster.nodes[1].signal(Signal::Terminate);
+    assert!(cluster.nodes[1].wait_exit(settling()).success());
+    send_to_all(&cluster.nodes[0], "after", 1);
+}
+
+#[test]
+fn a_stand_in_that_leaves_for_good_is_replaced_at_once() {
+    let mut cluster = cluster_with_stand_ins(4);
+    let target = ("DELETE", "/v1/cluster/members/n3");
+    let answer = http::call(cluster.nodes[0].admin, target, &[], b"").unwrap();
+    assert_eq!(answer.status, 202, "{}", answer.text());
+    assert!(cluster.nodes[2].wait_exit(settling()).success());
+    send_to_all(&cluster.nodes[0], "after", 2);
+}
