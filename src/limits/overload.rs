@@ -18,13 +18,13 @@ pub const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// within one of its pauses.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Number of recent intervals that decide how many messages a place finishes in a second.
-const RATE_OF: f64 = 8.0;
+const RATE_INTERVALS: f64 = 8.0;
 /// A limit ends when it was not needed for this time.
 const CALM_TIME: Duration = Duration::from_secs(2);
 /// Time in which a sender's past work loses 63 % of its weight.
 const MEMORY: Duration = Duration::from_secs(4);
 /// Number of recent requests that decide what a typical sender is.
-const TYPICAL_OF: f64 = 64.0;
+const TYPICAL_REQUESTS: f64 = 64.0;
 
 /// Returns the refusal of a request that was not begun because of overload.
 pub fn refusal() -> Refusal {
@@ -135,7 +135,7 @@ impl MessageBacklog {
         let is_in_use = len >= limit / 2;
         // While the refused senders wait, the place could do more than it does.
         if is_in_use || !self.is_limited() || rate > previous.rate {
-            previous.rate += (rate - previous.rate) / RATE_OF;
+            previous.rate += (rate - previous.rate) / RATE_INTERVALS;
         }
         let is_late = finished > 0 && shortest >= tolerance.target;
         // After a burst or a failover all messages are late, too, but their backlog shrinks by itself.
@@ -206,7 +206,7 @@ impl TypicalSender {
     pub fn share_of(&mut self, recent_work: f64) -> f64 {
         let own = recent_work.max(1.0).log2();
         let typical = self.log2_of_work.get_or_insert(own);
-        *typical += (own - *typical) / TYPICAL_OF;
+        *typical += (own - *typical) / TYPICAL_REQUESTS;
         (1.0 + (*typical - own) / 2.0).clamp(0.5, 4.0)
     }
 }

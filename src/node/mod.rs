@@ -663,7 +663,7 @@ impl Node {
         })
         .await;
         loop {
-            drain.give_copies_away(sessions_until).await;
+            drain.wait_until_needless(sessions_until).await;
             if !drain.cluster_goes_on() {
                 break;
             }

@@ -27,8 +27,8 @@ pub(super) enum Wait {
 }
 
 impl Wait {
-    /// Returns true if the copy should fetch now.
-    pub(super) fn is_over(
+    /// Begins or ends the wait if that is due. Returns true if the copy should fetch now.
+    pub(super) fn advance(
         &mut self,
         members: &Members<'_>,
         entry: &Entry,

@@ -235,7 +235,8 @@ impl Replica {
             }
             offset = operation.offset_after(offset);
         }
-        // The list of a copy with a gap has the text until the copy is whole, also on disk.
+        // A copy with a gap keeps its operations as a list, also on disk, until it is whole. Text that somebody has deleted must not
+        // stay in that list for `--repair-after`, so the copy fetches its old data now.
         let tail = copy.extent.tail;
         if tail > 0
             && operations
@@ -304,7 +305,7 @@ impl Replica {
         let (Some(Following { owner, .. }), Some(copy)) = (self.following, copy) else {
             return;
         };
-        if !self.wait.is_over(step, entry, copy) {
+        if !self.wait.advance(step, entry, copy) {
             return;
         }
         let copies = entry

@@ -94,8 +94,13 @@ impl BackendService {
         ) {
             return Ok(());
         }
-        (self.router.counters().requests_shed).add_many(to.len() as u64);
-        Err(overload::refusal())
+        Err(self.shed(to.len()))
+    }
+
+    /// Counts messages that are refused because of overload, and returns their refusal.
+    pub fn shed(&self, messages: usize) -> Refusal {
+        (self.router.counters().requests_shed).add_many(messages as u64);
+        overload::refusal()
     }
 
     /// Sends a backend's message in the name of a user. If the node stops before the receipt, the outcome is unknown.

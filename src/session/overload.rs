@@ -17,6 +17,9 @@ use crate::router::{Slot, SlotUse};
 /// How long the node waits for a repeat, in milliseconds. It is longer than a round trip, so that the client has seen the refusal
 /// by then. It varies, because many sessions are refused at the same moment, and should not all go on at the same moment.
 const REPEAT_MS: Range<u64> = 1000..2000;
+/// After that wait, at most so many messages are refused as sent before its end. That is twice what our clients leave unanswered.
+/// Without this bound, a client that always has more to send than its limits let the node read would be refused for ever.
+const REFUSED_LATE_MAX: u32 = 1024;
 /// A session is not read for this time after a refusal. To refuse messages one by one would cost nearly as much as to accept them.
 const READ_PAUSE: Duration = Duration::from_millis(250);
 
@@ -37,20 +40,25 @@ impl ClientSession<'_> {
     pub(super) fn shed(&mut self, send: &SendRequest<'_>) -> bool {
         let (router, is_stored) = (self.router(), send.qos == Qos::AtLeastOnce);
         let awaited = &mut self.usage.awaited_repeat;
-        awaited.take_if(|awaited| *awaited.id == *send.id);
+        awaited
+            .take_if(|awaited| *awaited.id == *send.id || awaited.refused_late >= REFUSED_LATE_MAX);
         let would_overtake = is_stored && awaited.is_some();
         if !would_overtake && !router.door.refuses(&router.topology(), self.session, send) {
             return false;
         }
         if is_stored && !would_overtake {
             let time = Duration::from_millis(rand::random_range(REPEAT_MS));
-            let (id, until) = (RequestId::new(&send.id), Some(Instant::now() + time));
-            *awaited = Some(Box::new(AwaitedRepeat { id, until }));
+            *awaited = Some(Box::new(AwaitedRepeat {
+                id: RequestId::new(&send.id),
+                until: Some(Instant::now() + time),
+                refused_late: 0,
+            }));
         }
-        // With pauses, the node would never get to the end of what a busy client has sent.
-        let catches_up =
-            would_overtake && (awaited.as_ref()).is_some_and(|first| first.until.is_none());
-        self.usage.has_shed |= !catches_up;
+        match awaited {
+            // No pause follows, or the node would never get to the end of what a busy client has sent.
+            Some(first) if would_overtake && first.until.is_none() => first.refused_late += 1,
+            _ => self.usage.has_shed = true,
+        }
         router.door.shed(self.session, send);
         true
     }

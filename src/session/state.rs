@@ -83,6 +83,8 @@ pub(super) struct AwaitedRepeat {
     pub id: RequestId,
     /// The end of the wait; `None` once it has passed. What the client has sent until then is still refused, however late it is read.
     pub until: Option<Instant>,
+    /// Number of messages that were refused after the end of the wait.
+    pub refused_late: u32,
 }
 
 /// What a session has used of its limits.

@@ -381,8 +381,8 @@ impl PartitionLog {
         }
     }
 
-    /// Brings this copy to the end of a later one of the same history, by the operations that this keeps. If they do not reach
-    /// back far enough, this copy gets a gap before them.
+    /// Brings this copy to the end of a later one of the same history, by the operations that `later` keeps. If they do not
+    /// reach back far enough, this copy gets a gap before them.
     pub(crate) fn catch_up_with(&mut self, now: Millis, later: &Self) {
         if self.end() < later.kept_from() {
             self.skip_to(later.history(), later.kept_from());

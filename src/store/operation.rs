@@ -143,7 +143,7 @@ impl Operation {
         }
     }
 
-    /// Returns true if somebody has asked by this operation that text goes which may have come at `offset` or later.
+    /// Returns true if this operation is a delete or a removal that may concern a message at `offset` or later.
     pub(crate) fn erases_from(&self, offset: Offset) -> bool {
         match self.plain() {
             Self::Change { change, after, .. } => change.deletes() && *after >= offset,

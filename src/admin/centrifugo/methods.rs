@@ -1,6 +1,6 @@
 //! Carries out commands, by way of the backend service.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -42,6 +42,8 @@ pub(super) struct Call<'a> {
     read_at: Duration,
     /// Bytes that the queries of this call have read so far.
     result_bytes: AtomicUsize,
+    /// A message of this call was refused because of overload.
+    is_shed: AtomicBool,
 }
 
 impl<'a> Call<'a> {
@@ -54,6 +56,7 @@ impl<'a> Call<'a> {
             trace,
             read_at,
             result_bytes: AtomicUsize::new(0),
+            is_shed: AtomicBool::new(false),
         }
     }
 
@@ -118,10 +121,19 @@ impl<'a> Call<'a> {
         .boxed()
     }
 
+    /// Refuses a message if there is overload, and then all later ones of the batch, which would overtake its repeat.
+    fn admit(&self, message: &SendRequest<'_>, to: &[StreamKey]) -> Result<(), Refusal> {
+        if self.is_shed.load(Ordering::Relaxed) {
+            return Err(self.service.shed(to.len()));
+        }
+        (self.service.admit_to_each(message, to))
+            .inspect_err(|_| self.is_shed.store(true, Ordering::Relaxed))
+    }
+
     async fn publish(&self, it: &Publish<'_>) -> Outcome {
         let stream = self.stream(it.channel.as_deref())?;
         let message = it.message(self.admin.message_bytes_max)?;
-        (self.service).admit_to_each(&message, std::slice::from_ref(&stream))?;
+        self.admit(&message, std::slice::from_ref(&stream))?;
         Ok(encoded(&self.send(stream, &message).await?))
     }
 
@@ -138,7 +150,7 @@ impl<'a> Call<'a> {
         let streams = channels
             .iter()
             .flat_map(|channel| self.stream(Some(channel)));
-        (self.service).admit_to_each(message, &streams.collect::<Vec<_>>())?;
+        self.admit(message, &streams.collect::<Vec<_>>())?;
         let responses = stream::iter(0..channels.len()).map(|index| async move {
             self.send(self.stream(Some(&channels[index]))?, message)
                 .await

@@ -165,7 +165,7 @@ impl Drain {
     }
 
     /// Waits until the partitions go on without this node, which must have announced that it leaves.
-    pub async fn give_copies_away(&self, deadline: Instant) {
+    pub async fn wait_until_needless(&self, deadline: Instant) {
         self.wait(deadline, || self.why_needed(), || self.may_stop())
             .await;
     }

@@ -1,7 +1,7 @@
 //! The place where a node refuses new messages that it could not finish in time. [`crate::limits::overload`] has the rule.
 //!
 //! A stored message waits in the backlog of its owner until its receipt. So the backlog is long whether this node, the owner, a
-//! replica or a disk is the bottleneck, and messages to other owners are not refused. A transient message may have no receipt, and
+//! replica or a disk is the bottleneck, and senders to other owners are not refused. A transient message may have no receipt, and
 //! waits only for the network threads. It counts in a backlog of theirs, which a probe empties in each of their rounds.
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -115,8 +115,17 @@ impl Door {
         let share = locked(&self.typical).share_of(recent_work);
         messages.into_iter().all(|(to, qos)| {
             to.is_none_or(|to| self.backlog_of(topology, to).has_room(share))
-                && (qos == Qos::AtLeastOnce || self.threads.has_room(share))
+                && (qos == Qos::AtLeastOnce || self.threads_have_room(share))
         })
+    }
+
+    fn threads_have_room(&self, share: f64) -> bool {
+        let has_room = self.threads.has_room(share);
+        // Only a probe empties this backlog, and a sender with a small share is refused before enough messages have come for one.
+        if !has_room {
+            self.probe.notify_one();
+        }
+        has_room
     }
 
     /// Counts transient messages.

@@ -27,7 +27,16 @@ fn session_at(node: &Node, user: &str) -> Client {
 /// Keeps [`WINDOW`] messages to a user under way, until `is_enough` says so of a receipt. Returns the receipts of all, by their numbers.
 fn flood(client: &mut Client, to: &str, is_enough: impl Fn(&Value) -> bool) -> Vec<Value> {
     let text = |number: usize| stored_text(to, &number.to_string(), "1");
-    client.send_texts(&(0..WINDOW).map(text).collect::<Vec<_>>());
+    flood_with(client, text, is_enough)
+}
+
+/// Like [`flood`]. `text` makes the request whose id is a number.
+fn flood_with(
+    client: &mut Client,
+    text: impl Fn(usize) -> String,
+    is_enough: impl Fn(&Value) -> bool,
+) -> Vec<Value> {
+    client.send_texts(&(0..WINDOW).map(&text).collect::<Vec<_>>());
     let (mut receipts, mut unanswered) = (vec![Value::Null; WINDOW], WINDOW);
     let (mut goes_on, began) = (true, Instant::now());
     while unanswered > 0 {
@@ -85,6 +94,24 @@ fn a_client_that_does_not_repeat_a_refused_message_may_send_others_later() {
     let mut numbers = count..;
     wait_until(PATIENCE, "a new message is accepted", || {
         !is_refusal(&greedy.store(to, &numbers.next().unwrap().to_string(), "1"))
+    });
+}
+
+#[test]
+fn a_flood_with_qos_0_is_refused_in_part_and_then_accepted_again() {
+    let cluster = impatient_cluster();
+    let to = cluster.user_of(1, "absent");
+    let text = |number: usize| {
+        let id = number.to_string();
+        json!({"type": "send", "id": id, "to": {"user": to}, "qos": 0, "body": 1}).to_string()
+    };
+    let mut greedy = session_at(&cluster.nodes[0], "greedy");
+    let is_shed = |receipt: &Value| receipt["error"]["code"] == "rate_limited";
+    let receipts = flood_with(&mut greedy, text, is_shed);
+    (receipts.iter().filter(|receipt| is_shed(receipt))).for_each(assert_is_overload);
+    wait_until(PATIENCE, "a message reaches its owner again", || {
+        greedy.send_text(&text(0));
+        greedy.recv_json(RECEIPT)["error"]["code"] == "offline"
     });
 }
 
