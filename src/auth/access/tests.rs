@@ -1,4 +1,4 @@
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
@@ -263,13 +263,13 @@ fn insecure_users_may_do_everything_except_send_to_everyone() {
 fn a_decision_reads_the_token_at_most_once_and_only_if_needed() {
     // A search takes milliseconds here.
     let claims = json!({"more": vec![0; 1_000_000], "team": "red"});
-    let rules = |start: &str| -> String {
+    let rules = |start: &str, count: u32| -> String {
         let rule = |at| format!("[[room]]\nname = \"{start}{{claim:team}}-{at}\"\n");
-        (0..10_000).map(rule).collect()
+        (0..count).map(rule).collect()
     };
     let room = room("red-lobby");
-    for start in ["", "another "] {
-        let access = access(&rules(start));
+    let time_with = |rules: String| {
+        let access = access(&rules);
         let started = Instant::now();
         check(
             &access,
@@ -278,7 +278,12 @@ fn a_decision_reads_the_token_at_most_once_and_only_if_needed() {
             Verdict::Refused,
             "the token needs",
         );
-        assert!(started.elapsed() < Duration::from_secs(10), "{start:?}");
+        started.elapsed()
+    };
+    let one_search = time_with(rules("", 1));
+    for start in ["", "another "] {
+        let time = time_with(rules(start, 10_000));
+        assert!(time < 1000 * one_search, "{start:?}: {time:?}");
     }
 }
 

@@ -427,9 +427,12 @@ fn the_time_for_answers_grows_linearly_with_the_send_queue() {
         }
         began.elapsed()
     };
-    // Take the best of several runs, because other processes may use the CPU.
-    let best = |count| (0..5).map(|_| busy(count)).min().unwrap();
-    let (short, long) = (best(2_000), best(40_000));
-    // A linear search for each message would take 400 times as long.
-    assert!(long < 200 * short, "{long:?} after {short:?}");
+    // Both have the same number of messages, so other processes interrupt them equally often. The best of several runs counts.
+    let best = |queues: u32| {
+        let all = || (0..queues).map(|_| busy(40_000 / queues)).sum::<Duration>();
+        (0..5).map(|_| all()).min().unwrap()
+    };
+    let (short, long) = (best(20), best(1));
+    // With a linear search for each message, the long queue would take 20 times as long as the short ones.
+    assert!(long < 10 * short, "{long:?} after {short:?}");
 }
