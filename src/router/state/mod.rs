@@ -237,7 +237,12 @@ impl Router {
             )),
             user_work: UserWork::new(node, clock.clone()),
             door,
-            slots: Slots::new(node.network_threads(), slot_wait_max, clock.clone()),
+            slots: Slots::new(
+                me.clone(),
+                node.network_threads(),
+                slot_wait_max,
+                clock.clone(),
+            ),
             redirects: Redirects::new(node.redirect, config.ticket_key.clone(), clock.clone()),
             member_listeners: MemberListeners::default(),
             rights: OnceLock::new(),

@@ -2,21 +2,24 @@
 //!
 //! Each of these causes work at many owners, which nothing could put off once it has begun. So only a few are under way at a
 //! time. The others wait in the order of their arrival, where they cost nothing. Lists and pages go before logins, because the
-//! later requests of their sessions wait behind them.
+//! later requests of their sessions wait behind them. But they never have all slots, so a flood of them cannot lock others out.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::id::UserId;
+use crate::id::{NodeId, UserId};
 use crate::limits::overload::RETRY_AFTER;
 use crate::runtime::clock::NodeClock;
+use crate::runtime::log_throttle::LogThrottle;
 use crate::util::lock::locked;
 use crate::util::map::Map;
 
 /// Slots for each network thread. The logins of so many members of 50 rooms take about 60 ms of a processor.
 const SLOTS_PER_THREAD: usize = 8;
+/// How many of those lists and pages may have.
+const QUERIES_PER_THREAD: usize = 6;
 /// While an owner cannot be reached, no slot lasts longer than this. Its work probably waits for that owner, and must not hold up
 /// the requests for others.
 const TIME_WITHOUT_OWNER: Duration = Duration::from_millis(200);
@@ -41,7 +44,14 @@ impl SlotUse {
     }
 }
 
-type Permit = Mutex<Option<OwnedSemaphorePermit>>;
+/// What a slot holds of [`Slots::free`] and, unless it is for a login, of [`Slots::queries`].
+#[derive(Debug)]
+struct Permits {
+    _slot: OwnedSemaphorePermit,
+    _query: Option<OwnedSemaphorePermit>,
+}
+
+type Permit = Mutex<Option<Permits>>;
 
 /// The right to have logins, lists or pages of one session under way. It ends when it is dropped, after [its time](SlotUse::time), or when
 /// its user gets another. So the sessions of one user cannot take all slots; the limit of a user's work bounds what they do.
@@ -74,35 +84,45 @@ impl Taken {
 /// The slots of a node. Each connection waits for at most one, which bounds the queue.
 #[derive(Debug)]
 pub struct Slots {
+    me: NodeId,
     free: Arc<Semaphore>,
+    /// A list or a page has one of these before it waits for `free`.
+    queries: Arc<Semaphore>,
     /// The last slot of each user who may still have it.
     taken: Mutex<Map<UserId, Taken>>,
     /// Held by the one login that waits for `free` among the lists and pages.
     next_login: tokio::sync::Mutex<()>,
     /// `None` if nobody is ever refused.
     wait_max: Option<Duration>,
-    /// Somebody has waited in vain shortly before this time.
+    /// A login has waited in vain shortly before this time.
     refuses_until: Mutex<Duration>,
+    warnings: Mutex<LogThrottle>,
     clock: NodeClock,
 }
 
 impl Slots {
     /// Creates the slots of a node with so many network threads.
-    pub fn new(threads: usize, wait_max: Option<Duration>, clock: NodeClock) -> Self {
+    pub fn new(me: NodeId, threads: usize, wait_max: Option<Duration>, clock: NodeClock) -> Self {
         Self {
+            me,
             free: Arc::new(Semaphore::new(SLOTS_PER_THREAD * threads)),
+            queries: Arc::new(Semaphore::new(QUERIES_PER_THREAD * threads)),
             taken: Mutex::default(),
             next_login: tokio::sync::Mutex::default(),
             wait_max,
             refuses_until: Mutex::default(),
+            warnings: Mutex::default(),
             clock,
         }
     }
 
-    /// Returns a slot if one is free, and nobody waits for it.
+    /// Returns a slot for a list or a page if one is free, and nobody waits for it.
     pub fn try_take(&self, user: &UserId, used_for: SlotUse) -> Option<Slot> {
-        let permit = Arc::clone(&self.free).try_acquire_owned().ok()?;
-        Some(self.begin(permit, user, used_for))
+        let permits = Permits {
+            _query: Some(Arc::clone(&self.queries).try_acquire_owned().ok()?),
+            _slot: Arc::clone(&self.free).try_acquire_owned().ok()?,
+        };
+        Some(self.begin(permits, user, used_for))
     }
 
     /// Returns whether the queue is so long that a new login would wait in vain.
@@ -113,29 +133,44 @@ impl Slots {
 
     /// Waits for a slot for a list or a page. Returns `None` if that takes too long.
     pub async fn take(&self, user: &UserId, used_for: SlotUse) -> Option<Slot> {
-        let permit = self.in_time(Arc::clone(&self.free).acquire_owned()).await?;
-        Some(self.begin(permit.ok()?, user, used_for))
+        let permits = self.in_time(async {
+            Some(Permits {
+                _query: Some(Arc::clone(&self.queries).acquire_owned().await.ok()?),
+                _slot: Arc::clone(&self.free).acquire_owned().await.ok()?,
+            })
+        });
+        Some(self.begin(permits.await?, user, used_for))
     }
 
     /// Like [`Self::take`], for a login.
     pub async fn take_for_login(&self, user: &UserId) -> Option<Slot> {
-        let permit = self.in_time(async {
+        let permits = self.in_time(async {
             let _is_next = self.next_login.lock().await;
-            Arc::clone(&self.free).acquire_owned().await
+            Some(Permits {
+                _query: None,
+                _slot: Arc::clone(&self.free).acquire_owned().await.ok()?,
+            })
         });
-        Some(self.begin(permit.await?.ok()?, user, SlotUse::AllRooms))
-    }
-
-    async fn in_time<T>(&self, waiting: impl Future<Output = T>) -> Option<T> {
-        let waited = tokio::time::timeout(self.wait_max.unwrap_or(Duration::MAX), waiting).await;
-        if waited.is_err() {
+        let Some(permits) = permits.await else {
             *locked(&self.refuses_until) = self.clock.since_start() + RETRY_AFTER;
-        }
-        waited.ok()
+            return None;
+        };
+        Some(self.begin(permits, user, SlotUse::AllRooms))
     }
 
-    fn begin(&self, permit: OwnedSemaphorePermit, user: &UserId, used_for: SlotUse) -> Slot {
-        let slot = Slot(Arc::new(Mutex::new(Some(permit))));
+    async fn in_time(&self, waiting: impl Future<Output = Option<Permits>>) -> Option<Permits> {
+        let waited = tokio::time::timeout(self.wait_max.unwrap_or(Duration::MAX), waiting).await;
+        if waited.is_err()
+            && let Some(times) = locked(&self.warnings).allow()
+        {
+            tracing::warn!(node = %self.me, times,
+                "logins, lists or pages are refused, because they have waited for their turn for half of --handshake-timeout");
+        }
+        waited.ok()?
+    }
+
+    fn begin(&self, permits: Permits, user: &UserId, used_for: SlotUse) -> Slot {
+        let slot = Slot(Arc::new(Mutex::new(Some(permits))));
         let (at, permit) = (self.clock.since_start(), Arc::downgrade(&slot.0));
         let taken = Taken {
             at,
@@ -175,13 +210,35 @@ mod tests {
         UserId::new(&format!("u{number}")).unwrap()
     }
 
+    fn new_slots(wait_max: Option<Duration>) -> Slots {
+        let clock = NodeClock::start(Arc::new(SystemClock));
+        Slots::new(NodeId::new("n1").unwrap(), 1, wait_max, clock)
+    }
+
+    /// Gives as many slots to the logins of different users as they get without waiting.
+    fn log_in(slots: &Slots) -> Vec<Slot> {
+        let users = (1..).map(user);
+        (users.map_while(|user| slots.take_for_login(&user).now_or_never()?)).collect()
+    }
+
     fn all_taken(wait_max: Option<Duration>) -> (Slots, Vec<Slot>) {
-        let slots = Slots::new(1, wait_max, NodeClock::start(Arc::new(SystemClock)));
-        let taken: Vec<_> = (1..)
-            .map_while(|number| slots.try_take(&user(number), AllRooms))
-            .collect();
+        let slots = new_slots(wait_max);
+        let taken = log_in(&slots);
         assert_eq!(taken.len(), SLOTS_PER_THREAD);
         (slots, taken)
+    }
+
+    #[tokio::test]
+    async fn lists_and_pages_leave_some_slots_to_logins() {
+        let (slots, flooders) = (new_slots(None), (100..140).map(user).collect::<Vec<_>>());
+        let lists = flooders
+            .iter()
+            .map(|user| slots.take(user, AllRooms).boxed());
+        let mut lists: Vec<_> = lists.collect();
+        let served = lists.iter_mut().filter_map(|list| list.now_or_never()?);
+        let served: Vec<_> = served.collect();
+        assert_eq!(served.len(), QUERIES_PER_THREAD);
+        assert_eq!(log_in(&slots).len(), SLOTS_PER_THREAD - QUERIES_PER_THREAD);
     }
 
     #[tokio::test]
@@ -199,8 +256,8 @@ mod tests {
         assert!(matches!(poll_all(), [Some(_), None, Some(_)]));
     }
 
-    #[test]
-    fn work_that_is_stuck_loses_its_slot_and_sooner_while_an_owner_is_missing() {
+    #[tokio::test]
+    async fn work_that_is_stuck_loses_its_slot_and_sooner_while_an_owner_is_missing() {
         for (after, reaches_all_owners) in [(AllRooms.time(), true), (TIME_WITHOUT_OWNER, false)] {
             let (slots, taken) = all_taken(None);
             let first = locked(&slots.taken)[0].at;
@@ -214,8 +271,7 @@ mod tests {
 
     #[test]
     fn the_sessions_of_one_user_have_one_slot_together() {
-        let (slots, taken) = all_taken(None);
-        drop(taken);
+        let slots = new_slots(None);
         let taken: Vec<_> = (0..100)
             .map(|_| slots.try_take(&user(0), AllRooms).unwrap())
             .collect();
