@@ -64,8 +64,14 @@ pub async fn run(args: RemoveArgs) -> Outcome {
     let cluster = ask_admin(&args.query, "/v1/cluster").await?;
     let cluster = parsed(&args.query.server.node(), &cluster)?;
     if args.and_higher {
+        let (first, found) = (&args.members[0], numbered_from(&args.members[0], &cluster)?);
+        if found.is_empty() && !args.query.json {
+            print(&format!(
+                "no member has the name {first}, or a higher number"
+            ));
+        }
         // One at a time, so that the last of several absent members with a partition is seen to have its only copy.
-        for member in numbered_from(&args.members[0], &cluster)? {
+        for member in found {
             remove(&args, &[member], &cluster).await?;
         }
     } else {
@@ -142,7 +148,8 @@ async fn remove(args: &RemoveArgs, members: &[NodeId], cluster: &Value) -> Resul
                     }
                     *last = report;
                 }
-                Reply::NoNode(_) if cluster["node"] == member.as_str() => {
+                // With `--and-higher` the node has stopped for a signal, and is still a member. The next call may reach another one.
+                Reply::NoNode(_) if cluster["node"] == member.as_str() && !args.and_higher => {
                     if !args.query.json {
                         print(&format!(
                             "{member} has stopped; `ringpost status` at another node shows whether it has left the map"

@@ -57,6 +57,30 @@ fn a_live_member_gives_its_copies_away_and_stops() {
 }
 
 #[test]
+fn and_higher_removes_the_nodes_that_a_scale_down_has_stopped() {
+    let mut cluster = Cluster::reserve(4).with_disks("100ms").started();
+    let user = cluster.user_of(3, "bob");
+    cluster.nodes[0].post_numbered(&json!({"user": user}), 0..3);
+    for node in cluster.nodes[2..].iter_mut().rev() {
+        node.signal(Signal::Terminate);
+        assert!(node.wait_exit(promised(3 * PATIENCE)).success());
+    }
+    let (code, said, error) = at_first(&cluster, "remove --and-higher n3");
+    assert_eq!(code, 0, "{said}{error}");
+    assert!(
+        said.contains("n4 is removed\n") && said.ends_with("n3 is removed\n"),
+        "{said}"
+    );
+    let first = &cluster.nodes[0];
+    assert_eq!(first.view().unwrap().0["absent"], json!([]));
+    let page = first.call_admin("GET", &format!("/v1/users/{user}/messages?limit=5"), "");
+    assert_eq!(page["messages"].as_array().map(Vec::len), Some(3), "{page}");
+
+    let (code, said, error) = at_first(&cluster, "remove --and-higher n5");
+    assert!(code == 0 && said.starts_with("no member"), "{said}{error}");
+}
+
+#[test]
 fn the_first_signal_does_not_cut_the_drain_of_a_removed_member_short() {
     let mut cluster = settled(3, &[]);
     let user = cluster.user_of(2, "bob");
