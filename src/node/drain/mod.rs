@@ -179,11 +179,16 @@ impl Drain {
         }
     }
 
-    /// Counts and logs what is lost when this node stops now.
+    /// Counts and logs what is lost or unavailable when this node stops now.
     pub fn report_left_behind(&self) {
+        let has_disk = self.router.config.node.data_dir.is_some();
+        if has_disk && !self.may_stop() {
+            tracing::warn!(node = %self.router.me(),
+                "--drain-timeout is over before other nodes have taken over all partitions; some may wait until this node is back");
+        }
         let left = self.router.count_streams_with_data();
         // With a data directory, the next process of this node has them again.
-        if left > 0 && self.router.config.node.data_dir.is_none() {
+        if left > 0 && !has_disk {
             self.router.counters().left_behind.add_many(left as u64);
             tracing::warn!(node = %self.router.me(),
                 "stopped before {left} inboxes and rooms were handed over; messages and members that only this node had are lost");
