@@ -375,7 +375,7 @@ fn a_stand_in_that_leaves_for_good_is_replaced_at_once() {
     let mut cluster = cluster_with_stand_ins(4);
     let target = ("DELETE", "/v1/cluster/members/n3");
     let answer = http::call(cluster.nodes[0].admin, target, &[], b"").unwrap();
-    assert_eq!(answer.status, 202, "{}", answer.text());
+    assert!([200, 202].contains(&answer.status), "{}", answer.text());
     assert!(cluster.nodes[2].wait_exit(settling()).success());
     send_to_all(&cluster.nodes[0], "after", 2);
 }

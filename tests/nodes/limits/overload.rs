@@ -105,10 +105,22 @@ fn a_flood_with_qos_0_is_refused_in_part_and_then_accepted_again() {
         let id = number.to_string();
         json!({"type": "send", "id": id, "to": {"user": to}, "qos": 0, "body": 1}).to_string()
     };
-    let mut greedy = session_at(&cluster.nodes[0], "greedy");
     let is_shed = |receipt: &Value| receipt["error"]["code"] == "rate_limited";
-    let receipts = flood_with(&mut greedy, text, is_shed);
-    (receipts.iter().filter(|receipt| is_shed(receipt))).for_each(assert_is_overload);
+    let was_shed = AtomicBool::new(false);
+    let is_enough = |receipt: &Value| was_shed.fetch_or(is_shed(receipt), Ordering::Relaxed);
+    // One session cannot make a round of the node's threads long, because it is read only a little at a time.
+    let mut sessions: Vec<_> = (0..32)
+        .map(|number| session_at(&cluster.nodes[0], &format!("greedy{number}")))
+        .collect();
+    thread::scope(|scope| {
+        for session in &mut sessions {
+            scope.spawn(|| {
+                let receipts = flood_with(session, text, is_enough);
+                (receipts.iter().filter(|receipt| is_shed(receipt))).for_each(assert_is_overload);
+            });
+        }
+    });
+    let greedy = &mut sessions[0];
     wait_until(PATIENCE, "a message reaches its owner again", || {
         greedy.send_text(&text(0));
         greedy.recv_json(RECEIPT)["error"]["code"] == "offline"
