@@ -164,6 +164,33 @@ fn a_quiet_user_and_a_quiet_backend_are_served_while_greedy_users_are_refused() 
 }
 
 #[test]
+fn no_message_of_a_batch_of_centrifugo_overtakes_one_that_was_refused() {
+    let cluster = impatient_cluster();
+    let (node, to) = (&cluster.nodes[0], &cluster.user_of(1, "reader"));
+    let publish = json!({"publish": {"channel": format!("#{to}"), "data": 1}});
+    let batch = json!({"commands": vec![publish; 5000]}).to_string();
+    let is_over = &AtomicBool::new(false);
+    let mut refused = Vec::new();
+    thread::scope(|scope| {
+        for number in 0..4 {
+            let mut greedy = session_at(node, &format!("greedy{number}"));
+            scope.spawn(move || flood(&mut greedy, to, |_| is_over.load(Ordering::Relaxed)));
+        }
+        wait_until(RECEIPT, "a message of a batch is refused", || {
+            let answer = http::call(node.admin, ("POST", "/api/batch"), &JSON, batch.as_bytes());
+            let answer = answer.unwrap().json();
+            let codes = answer["replies"].as_array().unwrap().iter();
+            let codes = codes.map(|reply| reply["error"]["code"].as_u64());
+            refused = codes.skip_while(Option::is_none).collect();
+            !refused.is_empty()
+        });
+        is_over.store(true, Ordering::Relaxed);
+    });
+    // "Too many requests".
+    assert_eq!(BTreeSet::from_iter(refused), [Some(111)].into());
+}
+
+#[test]
 fn logins_that_would_wait_too_long_are_told_to_come_again() {
     let flags = [
         ["--overload-delay", "400ms"],
