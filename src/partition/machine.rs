@@ -156,6 +156,12 @@ impl<T> Partition<T> {
         self.as_owner().is_some()
     }
 
+    /// Returns true if this node has asked the map for another owner, and has not seen the result yet.
+    pub fn has_proposed_hand_over(&self) -> bool {
+        let kind = self.proposal.as_ref().map(|proposal| &proposal.kind);
+        matches!(kind, Some(EntryChangeKind::HandOver(_)))
+    }
+
     /// Returns the owner to which requests are sent.
     pub fn owner(&self) -> Option<Process> {
         self.entry.owner.map(|owner| owner.process)

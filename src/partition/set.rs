@@ -48,8 +48,9 @@ const PROBE_MS: Millis = 10_000;
 /// Time that a new owner waits for other nodes to register their readers. They may be alive behind a broken connection.
 const REGISTER_MS: Millis = 4000;
 
-/// Time in which another node repeats a registration that was refused: a few of its ticks.
-const REPEAT_REGISTER_MS: Millis = 200;
+/// Time in which another node repeats a registration that was refused. It does so in its next tick, which may be late by much while
+/// it applies a large change of the map.
+const REPEAT_REGISTER_MS: Millis = 500;
 
 /// How far all other live nodes have registered their readers.
 #[derive(Debug, Clone, Copy)]
@@ -322,7 +323,15 @@ impl<T> PartitionSet<T> {
             } => {
                 return self.acknowledge(partition, to, message, is_just_filled);
             }
-            Output::Propose(change) => Effect::Propose(change),
+            Output::Propose(change) => {
+                // Another node may learn of the hand-over before this one does, and then takes its readers away. So from now on
+                // this node cannot tell that a user is offline.
+                if self.of(partition).has_proposed_hand_over() {
+                    ctx.owners.set(partition, Some(self.me), false);
+                    self.unready.entry(partition).or_insert(millis(ctx.now));
+                }
+                Effect::Propose(change)
+            }
             Output::AwaitDisk(position) => {
                 return self.await_disk(partition, Unwritten::Own(position));
             }
@@ -479,9 +488,10 @@ impl<T> PartitionSet<T> {
     /// Notes the partitions for which this node knows all readers by now.
     pub fn note_readers(&mut self, ctx: &Context<'_>, registered: Registered) {
         self.unready.retain(|id, since| {
-            let entry = self.all[id.get() / self.step].entry();
-            let owner = entry.owner.map(|owner| owner.process);
+            let partition = &self.all[id.get() / self.step];
+            let (entry, owner) = (partition.entry(), partition.owner());
             let is_known = registered.index >= entry.elected
+                && !partition.has_proposed_hand_over()
                 && (owner == Some(self.me) || registered.has_same_ring);
             let is_ready = (is_known && millis(ctx.now) >= self.readers_due_ms)
                 || millis(ctx.now) >= *since + REGISTER_MS;

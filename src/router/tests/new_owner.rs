@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::counting::{link, user_elsewhere};
+use super::two_nodes::Pair;
 use super::{doubtful, doubtful_with, later, session, user_of, view, written};
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
@@ -65,6 +66,25 @@ fn a_new_owner_reports_no_user_as_offline_before_it_knows_all_sessions() {
     assert!(answer.contains(r#""code":"unreachable""#), "{answer}");
     assert_eq!(router.known_user(&user), None);
     let online = ask_online(&router, &user);
+    assert_eq!(online, (Outcome::NotOwner, Answer::None));
+}
+
+#[test]
+fn an_owner_reports_no_user_as_offline_once_it_has_proposed_a_hand_over() {
+    let mut pair = Pair::new(1 << 20);
+    pair.run_until_settled();
+    let (old_owner, user) = (Arc::clone(&pair.nodes[0]), pair.users[0].clone());
+    pair.is_first_stale = true;
+    for node in &pair.nodes {
+        let view = Arc::clone(&node.topology().view);
+        let mut members = view.members.clone();
+        members[0].draining = true;
+        node.apply_view(Arc::new(view.with_members(members)));
+    }
+    let offline = (Outcome::Done, Answer::Online(vec![false]));
+    assert_eq!(ask_online(&old_owner, &user), offline);
+    pair.run(Duration::from_secs(2));
+    let online = ask_online(&old_owner, &user);
     assert_eq!(online, (Outcome::NotOwner, Answer::None));
 }
 
