@@ -14,10 +14,15 @@ use crate::support::{Client, Cluster, Node, PATIENCE, Signal, http, wait_until};
 const WINDOW: usize = 900;
 const JSON: [(&str, &str); 1] = [("Content-Type", "application/json")];
 
-/// Starts two nodes for which any wait is overload.
+/// Starts two nodes for which any wait is overload. It takes some intervals to notice that, in which a flood must fill no inbox.
 fn impatient_cluster() -> Cluster {
-    let flags = ["--overload-delay", "1ms", "--max-inbox-messages", "1000000"];
-    Cluster::of(2, &flags)
+    let flags = [
+        ["--overload-delay", "1ms"],
+        ["--max-inbox-messages", "1000000"],
+        ["--max-inbox-bytes", "16777216"],
+        ["--max-dedupe-ids", "1000000"],
+    ];
+    Cluster::of(2, flags.as_flattened())
 }
 
 fn session_at(node: &Node, user: &str) -> Client {
@@ -168,7 +173,11 @@ fn no_message_of_a_batch_of_centrifugo_overtakes_one_that_was_refused() {
     let cluster = impatient_cluster();
     let (node, to) = (&cluster.nodes[0], &cluster.user_of(1, "reader"));
     let publish = json!({"publish": {"channel": format!("#{to}"), "data": 1}});
-    let batch = json!({"commands": vec![publish; 5000]}).to_string();
+    // The broadcast makes the backend the busiest sender.
+    let channels: Vec<_> = (0..20_000).map(|number| format!("#u{number}")).collect();
+    let mut commands = vec![json!({"broadcast": {"channels": channels, "data": 1}})];
+    commands.resize(100, publish);
+    let batch = json!({"commands": commands}).to_string();
     let is_over = &AtomicBool::new(false);
     let mut refused = Vec::new();
     thread::scope(|scope| {
@@ -176,6 +185,7 @@ fn no_message_of_a_batch_of_centrifugo_overtakes_one_that_was_refused() {
             let mut greedy = session_at(node, &format!("greedy{number}"));
             scope.spawn(move || flood(&mut greedy, to, |_| is_over.load(Ordering::Relaxed)));
         }
+        node.log_with("those of the busiest senders are refused");
         wait_until(RECEIPT, "a message of a batch is refused", || {
             let answer = http::call(node.admin, ("POST", "/api/batch"), &JSON, batch.as_bytes());
             let answer = answer.unwrap().json();
