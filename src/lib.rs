@@ -145,6 +145,9 @@ pub use handler::{
     Session, Verdict,
 };
 #[cfg(feature = "server")]
+#[doc(hidden)]
+pub use node::ClientSide;
+#[cfg(feature = "server")]
 pub use node::{Node, Ready, StartError};
 #[cfg(feature = "server")]
 #[doc(hidden)]

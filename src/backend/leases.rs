@@ -1,11 +1,10 @@
 //! The task that ends rights on time, and asks the backend to renew those that rest on its answers.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use futures_util::future::join;
 use futures_util::{StreamExt as _, stream};
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, MissedTickBehavior};
 
 use super::access::AccessBackend;
 use crate::auth::access::{Lease, Leased};
@@ -26,7 +25,7 @@ pub(crate) async fn enforce(
         rights.wait_until_due().await;
         // The checks of many sessions gather, so that not each of them wakes a thread.
         ticks.tick().await;
-        let now = Instant::now();
+        let now = Instant::now().into_std();
         while let Some(session) = rights.next_due(now) {
             let to_ask = rights.check_rights(&session);
             if let Some(backend) = backend.as_ref().filter(|_| !to_ask.is_empty()) {

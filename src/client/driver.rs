@@ -17,7 +17,6 @@ use super::address::Target;
 use super::error::Error;
 use super::http;
 use super::machine::{Attempt, ConnectionId, Input, Machine};
-use super::messages::{ServerMessage, parse};
 use super::options::Options;
 use super::websocket::{self, Reader, Received};
 use crate::error::CloseCode;
@@ -129,9 +128,7 @@ impl Shared {
         };
         let (socket, received) = match handshake {
             Ok(Ok(open)) => open,
-            Ok(Err(to)) => {
-                return tell(Input::Text(Ok(ServerMessage::Redirect(to)), String::new()));
-            }
+            Ok(Err(url)) => return tell(Input::redirect(url)),
             Err(error) => {
                 tracing::debug!(%error, "a client could not connect");
                 return tell(Input::Ended(error));
@@ -213,7 +210,7 @@ impl Shared {
                 }
             };
             let mut input = match received {
-                Received::Text(text) => Some(Input::Text(parse(&text), text)),
+                Received::Text(text) => Some(Input::text(text)),
                 Received::Ping(payload) => {
                     pings.send_replace(payload);
                     continue;

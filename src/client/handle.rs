@@ -437,14 +437,13 @@ impl Client {
 
     /// Acknowledges the inbox up to this position, within 100 ms. Needed only if [`Options::auto_ack`] is off.
     pub fn ack(&self, position: Position) {
-        self.shared
-            .with(|machine| machine.acks.want(now(), position));
+        self.shared.with(|machine| machine.ack(now(), position));
     }
 
     /// Returns the position of the last message that the program has taken. Store it, and pass it to the next client in
     /// [`Options::resume`]. `None` if the nodes keep no messages.
     pub fn position(&self) -> Option<Position> {
-        self.shared.with(|machine| machine.inbox.taken.clone())
+        self.shared.with(|machine| machine.position().cloned())
     }
 
     /// The counters of the client.

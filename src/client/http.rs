@@ -19,7 +19,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::address::Target;
 use super::error::Error;
-use super::messages::Redirect;
 use crate::net::tls::{Advice, Socket, dial};
 use crate::util::json::parse_value;
 use crate::websocket::upgrade::{SUBPROTOCOL_JSON, accept};
@@ -97,7 +96,7 @@ impl Streamed {
     }
 }
 
-/// Requests an upgrade to WebSocket. Returns the socket and the bytes that followed the server's 101, or a redirect.
+/// Requests an upgrade to WebSocket. Returns the socket and the bytes that followed the server's 101, or the URL of a redirect.
 ///
 /// fastwebsockets makes the key and the answer that it must get. Its `handshake::client` cannot make the request: of any
 /// other answer than 101 it returns only the status, and a redirect or a refusal is in the headers and the body.
@@ -105,7 +104,7 @@ pub(super) async fn upgrade(
     target: &Target,
     path: &str,
     credentials: Option<&HeaderMap>,
-) -> Result<Result<(Socket, Bytes), Redirect>, Error> {
+) -> Result<Result<(Socket, Bytes), String>, Error> {
     let key = generate_key();
     let request = Request::get(path)
         .header(header::CONNECTION, "Upgrade")
@@ -130,8 +129,8 @@ pub(super) async fn upgrade(
     Ok(Ok((parts.io.into_inner(), parts.read_buf)))
 }
 
-/// Any answer but a redirect is an error.
-async fn redirect(target: &Target, response: Response<Incoming>) -> Result<Redirect, Error> {
+/// Returns the URL of a redirect. Any other answer is an error.
+async fn redirect(target: &Target, response: Response<Incoming>) -> Result<String, Error> {
     let (head, body) = response.into_parts();
     let location = head.headers.get(header::LOCATION);
     let body = read(target, body, BODY_BYTES_MAX).await?;
@@ -140,11 +139,7 @@ async fn redirect(target: &Target, response: Response<Incoming>) -> Result<Redir
     let url = value["url"].as_str().or(location);
     let url = url.filter(|_| head.status.is_redirection());
     let url = url.ok_or_else(|| refused(target, &head, &body))?;
-    Ok(Redirect {
-        url: url.to_owned(),
-        reason: "not_owner".to_owned(),
-        after_ms: 0,
-    })
+    Ok(url.to_owned())
 }
 
 /// Describes an unexpected answer in one line: its status and the message in its body.

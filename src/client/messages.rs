@@ -218,7 +218,7 @@ impl From<RawAppended> for Entry {
 
 /// What a stream consists of.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Entry {
+pub enum Entry {
     Message(Message),
     Changed(Changed),
     /// Its text lacks the halves of characters at its ends.
@@ -414,7 +414,7 @@ pub struct Stats {
 /// A message of a node.
 #[derive(Debug, Deserialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
-pub(super) enum ServerMessage {
+pub enum ServerMessage {
     Welcome(Welcome),
     #[serde(skip)]
     Entry(Entry),
@@ -474,7 +474,7 @@ impl ServerMessage {
 
 /// The first message of a session.
 #[derive(Debug, Deserialize)]
-pub(super) struct Welcome {
+pub struct Welcome {
     pub node: String,
     pub user: Option<String>,
     /// `None` if the node keeps no messages.
@@ -488,7 +488,7 @@ pub(super) struct Welcome {
 /// Tells the client to continue at another node.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Redirect {
+pub struct Redirect {
     pub url: String,
     pub reason: String,
     pub after_ms: u64,
@@ -497,7 +497,7 @@ pub(super) struct Redirect {
 /// A reply to a request, with the fields that belong to the request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-pub(super) struct Reply {
+pub struct Reply {
     pub id: String,
     pub status: String,
     copies: u32,

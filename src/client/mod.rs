@@ -37,8 +37,9 @@ mod error;
 mod handle;
 #[doc(hidden)]
 pub mod http;
+#[doc(hidden)]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-mod machine;
+pub mod machine;
 mod messages;
 mod options;
 mod requests;

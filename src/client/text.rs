@@ -14,7 +14,7 @@ pub(super) struct Piece {
 
 /// The lone surrogates at the ends of a [`Piece`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Ends {
+pub struct Ends {
     /// The second half of a character, before the text.
     pub low: Option<u16>,
     /// The first half of a character, after the text.

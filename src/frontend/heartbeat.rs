@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::config::Limits;
+use crate::runtime::random;
 
 /// The heartbeat of one connection. Any sign of life counts as the answer to a ping.
 #[derive(Debug)]
@@ -59,7 +60,7 @@ impl Heartbeat {
 
 /// Varies the interval by a tenth, so that clients that connected together are not always pinged together.
 fn interval(limits: &Limits) -> Duration {
-    (limits.heartbeat_interval).mul_f64(rand::random_range(0.9..=1.1))
+    (limits.heartbeat_interval).mul_f64(random::within(0.9..=1.1))
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::admitted::Admitted;
 use super::server::Server;
+use super::socket::Stream;
 use super::{http, socket};
 use crate::credentials::speaks_plain_http;
 use crate::limits::admission::Verdict;
@@ -34,6 +35,14 @@ impl Server {
             }
         })
         .await;
+    }
+
+    /// Serves a connection that has neither a PROXY header nor TLS, in a new task.
+    pub fn accept_plain(self: &Arc<Self>, stream: impl Stream, remote: SocketAddr) {
+        if let Some(client) = Admitted::new(self, remote) {
+            let deadline = Instant::now() + self.config.limits.handshake_timeout;
+            self.tasks.spawn(http::serve(client, stream, deadline));
+        }
     }
 
     /// Counts a refused PROXY header, and logs some of them.

@@ -1,7 +1,8 @@
 //! What all client connections of a node share.
 
 use std::sync::{Arc, Mutex, Once};
-use std::time::Instant;
+
+use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::credentials::{ServerTls, TokenKeys};

@@ -6,6 +6,7 @@
 //! The [`Supervisor`] decides what a panic means.
 
 mod addresses;
+mod client_side;
 mod disk_watch;
 mod drain;
 mod error;
@@ -15,7 +16,7 @@ mod threads;
 mod watchdog;
 
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, LazyLock, Mutex, Once, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures_util::future::{FutureExt as _, OptionFuture};
@@ -34,13 +35,11 @@ use crate::backend::keys::KeyFetcher;
 use crate::backend::leases;
 use crate::config::{Config, ConfigError};
 use crate::consensus::{self, Directory, MapHandle};
-use crate::credentials::{self, ApiKeys, Reloaded, ServerTls, TokenKeys, Trust};
+use crate::credentials::{self, ApiKeys, Reloaded, ServerTls, Trust};
 use crate::error::RunError;
 use crate::events::QUEUES;
 use crate::handler::{Handle, Handler, Program, RawHandler};
 use crate::id::{Generation, NodeId};
-use crate::limits::admission::Admission;
-use crate::limits::anonymous::AnonymousIds;
 use crate::map::{Record, Standing};
 use crate::membership::{Identity, Input, Membership};
 use crate::peer::{self, Command, Driver, Gate};
@@ -51,15 +50,14 @@ use crate::runtime::clock::{Clock as _, SystemClock};
 use crate::runtime::supervisor::Supervisor;
 use crate::runtime::tasks::{Tasks, wait_until};
 use crate::service::{BackupService, Inspector};
-use crate::session::SessionContext;
+use crate::storage;
 use crate::storage::keys::KeyFiles;
 use crate::store::Consumer;
-use crate::websocket::frame::{Compressor, FrameLimits};
 use crate::websocket::handshake::AllowedOrigin;
 use crate::wire::GossipCodec;
-use crate::{frontend, storage};
 
 pub use self::addresses::Ready;
+pub use self::client_side::ClientSide;
 pub use self::error::StartError;
 
 /// After this time without an answer from a seed, a node serves clients alone. It stores nothing without a majority.
@@ -227,12 +225,7 @@ impl Node {
             control,
             _end: tasks.stop.clone().drop_guard(),
             ready,
-            handle: Handle {
-                router: Arc::clone(&router),
-                rights: Arc::clone(&parts.rights),
-                service: Arc::clone(&parts.service),
-                stop: tasks.stop.clone(),
-            },
+            handle: parts.handle(&tasks),
             commands: driver.commands.clone(),
             ended: driver.ended.subscribe(),
             written: CancellationToken::new(),
@@ -251,12 +244,13 @@ impl Node {
         node.follow_views(Arc::clone(&gate), driver.views.subscribe());
         node.serve_peers(peers, gate, driver);
         node.serve_operators(operators, trust.api_keys, trust.admin_tls);
-        let server = node.client_server(
+        let server = node.parts.client_server(
             config,
             program,
             trust.tokens,
             trust.tls,
             prepared.allowed_origins,
+            &node.tasks,
         );
         // On the runtime of the sessions, which write meanwhile, so that nothing piles up.
         let _inside = sessions.enter();
@@ -301,52 +295,6 @@ impl Node {
             }
         });
         (self.tasks).spawn_essential("admin listener", Arc::new(admin).run(listener));
-    }
-
-    /// Creates what the connections of clients share.
-    fn client_server(
-        &self,
-        config: Arc<Config>,
-        program: Option<Program>,
-        tokens: Option<Arc<TokenKeys>>,
-        tls: Option<ServerTls>,
-        allowed_origins: Vec<AllowedOrigin>,
-    ) -> frontend::Server {
-        let (parts, limits) = (&self.parts, &config.limits);
-        let sessions = SessionContext::new(
-            Arc::clone(&parts.router),
-            Arc::clone(&parts.rights),
-            Arc::clone(&config),
-            tokens.clone().map(|it| it as _),
-            parts.access_backend.clone().map(|it| it as _),
-        );
-        frontend::Server {
-            router: Arc::clone(&parts.router),
-            readiness: Arc::clone(&parts.readiness),
-            program,
-            handle: self.handle.clone(),
-            frames: FrameLimits {
-                message_bytes_max: limits.message_bytes_max,
-                fragments_max: limits.fragments_max,
-            },
-            tokens,
-            anonymous_ids: AnonymousIds::default(),
-            sessions,
-            relay: Arc::clone(&parts.relay),
-            allowed_origins,
-            compressor: Compressor::default(),
-            foreign_pages: Mutex::default(),
-            locates: Mutex::default(),
-            admission: Admission::new(&config).into(),
-            strangers: frontend::unfinished_budget(limits.message_bytes_max),
-            refusals: Mutex::default(),
-            proxy_headers: Mutex::default(),
-            said_nameless: Once::new(),
-            tls,
-            started: Instant::now(),
-            tasks: self.tasks.clone(),
-            config,
-        }
     }
 
     /// Follows the files, ends rights and sends the webhooks, on the present runtime.

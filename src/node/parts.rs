@@ -1,22 +1,30 @@
 //! Creates the router of a node and the parts around it, and connects them. Nothing runs yet.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Once};
 
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use super::error::StartError;
 use crate::auth::login::TicketKey;
 use crate::backend::access::AccessBackend;
 use crate::backend::webhook::Webhooks;
 use crate::config::Config;
-use crate::credentials::Trust;
+use crate::credentials::{ServerTls, TokenKeys, Trust};
+use crate::frontend;
+use crate::handler::{Handle, Program};
+use crate::limits::admission::Admission;
+use crate::limits::anonymous::AnonymousIds;
 use crate::metrics::gauges::Gauges;
 use crate::ring::view::View;
 use crate::router::{ArchiveRequest, Hooks, Router, RouterConfig};
 use crate::runtime::clock::SystemClock;
+use crate::runtime::tasks::Tasks;
 use crate::service::{BackendService, Readiness};
-use crate::session::{CommandRelay, Rights};
+use crate::session::{CommandRelay, Rights, SessionContext};
 use crate::storage::{self, JournalWriter};
+use crate::websocket::frame::{Compressor, FrameLimits};
+use crate::websocket::handshake::AllowedOrigin;
 
 /// The state that the listeners and the tasks of a node share. Each of them gets only the parts that it needs.
 #[derive(Debug)]
@@ -71,19 +79,89 @@ impl Parts {
         };
         let (router, journal_writer) =
             storage::open(router, config).map_err(StartError::of_data_dir)?;
-        let rights = Arc::new(Rights::new(Arc::clone(&router)));
-        router.set_rights(Arc::<Rights>::downgrade(&rights));
         let parts = Self {
-            rights,
-            service: Arc::new(BackendService::new(Arc::clone(&router))),
-            readiness: Arc::new(Readiness::new(Arc::clone(&router))),
-            router,
             gauges,
             webhooks,
             access_backend,
             relay,
             archive_requests: archive_requests.into(),
+            ..Self::around(router)
         };
         Ok((parts, journal_writer))
+    }
+
+    /// Creates the parts around a router that has no hooks: it sends no webhooks, and passes no commands to the relay.
+    pub fn around(router: Arc<Router>) -> Self {
+        let rights = Arc::new(Rights::new(Arc::clone(&router)));
+        router.set_rights(Arc::<Rights>::downgrade(&rights));
+        let queue_bytes_max = router.config.node.limits.peer_queue_bytes_max;
+        Self {
+            rights,
+            service: Arc::new(BackendService::new(Arc::clone(&router))),
+            readiness: Arc::new(Readiness::new(Arc::clone(&router))),
+            router,
+            gauges: Arc::default(),
+            webhooks: None,
+            access_backend: None,
+            relay: Arc::new(CommandRelay::new(queue_bytes_max)),
+            archive_requests: Mutex::default(),
+        }
+    }
+
+    /// Returns a handle for the program. It works until `tasks` are stopped.
+    pub fn handle(&self, tasks: &Tasks) -> Handle {
+        Handle {
+            router: Arc::clone(&self.router),
+            rights: Arc::clone(&self.rights),
+            service: Arc::clone(&self.service),
+            stop: tasks.stop.clone(),
+        }
+    }
+
+    /// Creates what the connections of clients share.
+    pub fn client_server(
+        &self,
+        config: Arc<Config>,
+        program: Option<Program>,
+        tokens: Option<Arc<TokenKeys>>,
+        tls: Option<ServerTls>,
+        allowed_origins: Vec<AllowedOrigin>,
+        tasks: &Tasks,
+    ) -> frontend::Server {
+        let limits = &config.limits;
+        let sessions = SessionContext::new(
+            Arc::clone(&self.router),
+            Arc::clone(&self.rights),
+            Arc::clone(&config),
+            tokens.clone().map(|keys| keys as _),
+            self.access_backend.clone().map(|backend| backend as _),
+        );
+        frontend::Server {
+            router: Arc::clone(&self.router),
+            readiness: Arc::clone(&self.readiness),
+            program,
+            handle: self.handle(tasks),
+            frames: FrameLimits {
+                message_bytes_max: limits.message_bytes_max,
+                fragments_max: limits.fragments_max,
+            },
+            tokens,
+            anonymous_ids: AnonymousIds::default(),
+            sessions,
+            relay: Arc::clone(&self.relay),
+            allowed_origins,
+            compressor: Compressor::default(),
+            foreign_pages: Mutex::default(),
+            locates: Mutex::default(),
+            admission: Admission::new(&config).into(),
+            strangers: frontend::unfinished_budget(limits.message_bytes_max),
+            refusals: Mutex::default(),
+            proxy_headers: Mutex::default(),
+            said_nameless: Once::new(),
+            tls,
+            started: Instant::now(),
+            tasks: tasks.clone(),
+            config,
+        }
     }
 }

@@ -11,6 +11,7 @@ use crate::id::{StreamKey, UserId};
 use crate::inspect::ActivityKind;
 use crate::link::{Contents, Envelope, Source};
 use crate::protocol::{Recipient, RequestId, SendRequest, Shared, TransientMessages};
+use crate::runtime::random;
 use crate::store::{Message, Meta, SendCondition};
 use crate::util::trace::TraceContext;
 
@@ -212,5 +213,5 @@ impl Router {
 /// Returns an id for a message that came without one. Recipients recognise repeats by the sender and the id. 48 bits are
 /// enough for that.
 pub(super) fn random_id() -> u64 {
-    rand::random::<u64>() >> 16
+    random::bits() >> 16
 }

@@ -125,7 +125,7 @@ impl Router {
     }
 
     /// Returns the open sessions of this node. A shard is locked only while its sessions are taken.
-    pub(crate) fn sessions_by_shard(&self) -> impl Iterator<Item = Vec<Arc<Session>>> {
+    pub fn sessions_by_shard(&self) -> impl Iterator<Item = Vec<Arc<Session>>> {
         let shards = self.shards.iter();
         shards.map(|shard| locked(shard).directory.sessions().cloned().collect())
     }

@@ -34,7 +34,7 @@ impl Router {
         assert!(self.rights.set(rights).is_ok(), "a node has one of these");
     }
 
-    /// Returns `None` in a simulation, and while the node stops.
+    /// Returns `None` for a router without clients, as in unit tests, and while the node stops.
     pub(super) fn rights(&self) -> Option<Arc<dyn SessionRights>> {
         self.rights.get()?.upgrade()
     }

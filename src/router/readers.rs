@@ -16,6 +16,7 @@ use crate::link::{Answer, Registration, Request};
 use crate::partition::Context;
 use crate::protocol::room::Start;
 use crate::protocol::{Event, Outgoing, Reason};
+use crate::runtime::random;
 use crate::store::Resume;
 use crate::subscriptions::directory::{Progress, Subscriber};
 use crate::util::lock::locked;
@@ -425,7 +426,7 @@ impl Router {
     pub(super) fn redirect(&self, session: &Session) -> bool {
         let (mut reason, mut after_ms) = (Reason::Drain, 0);
         if !self.is_draining() {
-            (reason, after_ms) = (Reason::Moved, rand::random_range(0..=MOVE_SPREAD_MS));
+            (reason, after_ms) = (Reason::Moved, random::within(0..=MOVE_SPREAD_MS));
         }
         let (principal, onward) = (session.principal(), &*session.onward);
         let topology = self.topology.load();

@@ -36,7 +36,7 @@ impl Router {
 
     /// Tells a client to move to its proper node, or returns `false` if it has to stay. The user's owner is told first:
     /// the client may arrive there before its old session ends, and must not count twice.
-    pub(crate) fn move_session(&self, session: &Session) -> bool {
+    pub fn move_session(&self, session: &Session) -> bool {
         let (inbox, id) = (&session.inbox, session.id());
         self.with_shard(inbox, |shard, ctx, topology| {
             let leads_there = topology.destination(inbox.as_str()).is_some_and(|owner| {

@@ -3,6 +3,7 @@
 pub mod clock;
 pub mod log_queue;
 pub(crate) mod log_throttle;
+pub mod random;
 #[cfg(feature = "postgres")]
 pub(crate) mod saved;
 pub(crate) mod supervisor;

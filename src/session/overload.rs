@@ -13,6 +13,7 @@ use super::state::{AwaitedRepeat, ClientSession};
 use crate::limits::overload;
 use crate::protocol::{Qos, Request, RequestId, SendRequest};
 use crate::router::{Slot, SlotUse};
+use crate::runtime::random;
 
 /// How long the node waits for a repeat, in milliseconds. It is longer than a round trip, so that the client has seen the refusal
 /// by then. It varies, because many sessions are refused at the same moment, and should not all go on at the same moment.
@@ -47,7 +48,7 @@ impl ClientSession<'_> {
             return false;
         }
         if is_stored && !would_overtake {
-            let time = Duration::from_millis(rand::random_range(REPEAT_MS));
+            let time = Duration::from_millis(random::within(REPEAT_MS));
             *awaited = Some(Box::new(AwaitedRepeat {
                 id: RequestId::new(&send.id),
                 until: Some(Instant::now() + time),

@@ -18,7 +18,7 @@ const APPENDS_MAX: usize = 1024;
 
 /// One of the user's open messages.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(in crate::client) struct OpenMessage {
+pub struct OpenMessage {
     pub to: Recipient,
     pub id: String,
 }

@@ -27,7 +27,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use super::address::{Target, encoded};
 use super::error::{Error, Failure, SendError};
 use super::messages::{Entry, Event, Message, Position, Stats, room_of};
-use super::messages::{Redirect, Reply, ServerMessage, Welcome};
+use super::messages::{Redirect, Reply, ServerMessage, Welcome, parse};
 use super::options::Options;
 use super::requests::{Request, RoomToJoin, id_from};
 use crate::error::{CloseCode, close_means_reconnect};
@@ -35,7 +35,7 @@ use crate::id::ANONYMOUS_PREFIX;
 use crate::util::backoff::Backoff;
 use catch_up::CatchUp;
 use halves::Halves;
-pub(super) use holes::OpenMessage;
+pub use holes::OpenMessage;
 use holes::{Append, Holes};
 use pace::{Pace, jittered};
 use progress::{Acks, Seen, Stream};
@@ -68,11 +68,11 @@ fn after(now: Instant, wait: Duration) -> Instant {
 
 /// A connection of this client. Numbers are used once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ConnectionId(u64);
+pub struct ConnectionId(u64);
 
 /// A connection that the machine wants the driver to make.
 #[derive(Debug)]
-pub(super) struct Attempt {
+pub struct Attempt {
     pub id: ConnectionId,
     pub node: Target,
     pub path: String,
@@ -86,7 +86,7 @@ pub(super) struct Attempt {
 
 /// What has happened on a connection.
 #[derive(Debug)]
-pub(super) enum Input {
+pub enum Input {
     /// Bytes have arrived.
     Heard,
     /// A text message: its content, and the text. The redirect of a handshake has no text.
@@ -95,15 +95,32 @@ pub(super) enum Input {
     Ended(Error),
 }
 
+impl Input {
+    /// Parses a text message.
+    pub fn text(text: String) -> Self {
+        Self::Text(parse(&text), text)
+    }
+
+    /// Returns the input for a handshake that was answered with a redirect to `url`.
+    pub fn redirect(url: String) -> Self {
+        let redirect = Redirect {
+            url,
+            reason: "not_owner".to_owned(),
+            after_ms: 0,
+        };
+        Self::Text(Ok(ServerMessage::Redirect(redirect)), String::new())
+    }
+}
+
 /// The reply to a request, or the reason why it has failed.
-pub(super) type Outcome = Result<Box<Reply>, SendError>;
+pub type Outcome = Result<Box<Reply>, SendError>;
 
 /// Waits for an outcome, and has a permit for one request.
-pub(super) type Caller = (oneshot::Sender<Outcome>, OwnedSemaphorePermit);
+pub type Caller = (oneshot::Sender<Outcome>, OwnedSemaphorePermit);
 
 /// Type of a request, as far as the client's state depends on it.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub enum Kind {
     /// A message with qos 0: it must not be sent again on another connection.
     AtMostOnce,
     /// A stored message: it is sent again, unless the client has become another sender.
@@ -200,7 +217,7 @@ enum Stage {
 
 /// All state of a client. It gets the time and the input of connections, and decides what to write and when to connect.
 #[derive(Debug)]
-pub(super) struct Machine {
+pub struct Machine {
     options: Options,
     started: Instant,
     random: StdRng,
@@ -239,10 +256,10 @@ pub(super) struct Machine {
     /// Events for the program. Connections are not read beyond [`Options::events_ahead`].
     events: VecDeque<Event>,
     halves: Halves,
-    pub inbox: Stream,
+    inbox: Stream,
     /// Messages to everyone, and of rooms that are neither joined nor followed by `catch_up`. Its positions mean nothing.
     elsewhere: Stream,
-    pub acks: Acks,
+    acks: Acks,
 
     rooms: BTreeMap<String, Room>,
     /// Time of the next attempt to rejoin rooms.
@@ -343,6 +360,16 @@ impl Machine {
             self.ack_taken(now);
         }
         Some(event)
+    }
+
+    /// Acknowledges the inbox up to this position, within 100 ms.
+    pub fn ack(&mut self, now: Instant, position: Position) {
+        self.acks.want(now, position);
+    }
+
+    /// Returns the position of the last message of the inbox that the program has taken.
+    pub fn position(&self) -> Option<&Position> {
+        self.inbox.taken.as_ref()
     }
 
     /// Ends the client when all requests have their replies, or after the close timeout.

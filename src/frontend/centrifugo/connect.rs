@@ -29,6 +29,7 @@ use crate::protocol::JoinRoom;
 use crate::protocol::centrifugo::{channel_of, stream_of};
 use crate::router::{Recovery, SessionConfig};
 use crate::runtime::clock::NodeClock;
+use crate::runtime::random;
 use crate::store::Resume;
 use crate::websocket::frame::FrameLimits;
 
@@ -228,7 +229,7 @@ impl Opening {
             deferred: Vec::new(),
             readings: Readings::default(),
             inbox: Inbox::new(inbox_position(connect, &principal.user)),
-            nonce: rand::random(),
+            nonce: random::bits(),
             unnumbered: 0,
         };
         client.join_at_connect(rooms);
