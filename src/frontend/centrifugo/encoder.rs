@@ -204,12 +204,12 @@ impl Encoder<'_> {
             (Phase::Joining { .. } | Phase::Connected, _) if has_expired => {
                 format.close(Some(CONNECTION_EXPIRED), "connection expired")
             }
+            (Phase::Connecting { .. }, Some(_)) if has_expired => {
+                self.send(token_expired(id, &close.reason));
+                format.close(Some(CONNECTION_EXPIRED), "connection expired")
+            }
             (Phase::Connecting { .. }, Some(code)) => {
-                self.send(if has_expired {
-                    token_expired(id, &close.reason)
-                } else {
-                    refused(id, code, &close.reason)
-                });
+                self.send(refused(id, code, &close.reason));
                 format.close(close.code, &close.reason)
             }
             _ => format.close(close.code, &close.reason),

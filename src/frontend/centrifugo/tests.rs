@@ -750,15 +750,9 @@ fn a_client_with_an_expired_token_is_told_to_reconnect() {
     let expected = [frame::close(Some(3005), "connection expired")];
     assert_eq!(buffers(&mut welcomed(), close.clone()), expected);
     let error = Some(ErrorCode::NotAllowed);
-    let refused = buffers(
-        &mut client(&json!({})),
-        Close {
-            error,
-            ..close.clone()
-        },
-    );
+    let refused = buffers(&mut client(&json!({})), Close { error, ..close });
     assert_eq!(replies(&refused[..1])[0]["error"]["code"], 109);
-    assert_eq!(refused[1..], [close.frame()]);
+    assert_eq!(refused[1..], expected);
 }
 
 #[test]
