@@ -150,7 +150,9 @@ pub struct Registration {
     pub resume: Option<Resume>,
     /// True if no owner has confirmed the reader yet, with a position if it wants one. The limit of sessions applies to it.
     pub new: bool,
-    /// Time in milliseconds for which that limit ignores the session, because it was told to move. 0 if it counts.
+    /// True once any owner has taken the reader. One that is still `new` was taken while its stream was unavailable, and its user is online.
+    pub is_admitted: bool,
+    /// Time in milliseconds for which the limit of sessions ignores the session, because it was told to move. 0 if it counts.
     pub leaving_ms: u64,
 }
 

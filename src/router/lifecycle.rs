@@ -17,8 +17,7 @@ impl Router {
     ///
     /// The router does not watch tokens. So a node opens and closes its sessions through `session::Rights`.
     pub fn open(&self, config: SessionConfig) -> Arc<Session> {
-        let has_inbox = !config.is_raw && !config.principal.user.is_anonymous();
-        let resume = has_inbox.then_some(config.resume);
+        let resume = config.has_inbox().then_some(config.resume);
         let outbound_bytes_max = self.config.node.limits.outbound_bytes_max;
         let id = SessionId(self.next_session.fetch_add(1, Ordering::Relaxed));
         let account = &config.principal.user.account();

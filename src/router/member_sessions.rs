@@ -283,9 +283,7 @@ impl Router {
                 }
             });
         }
-        if session.needs_subscriptions {
-            session.prune_positions();
-        }
+        session.note_index_read();
     }
 
     /// Makes a session a listener whose user may be a member, and lets a gate wait for its next check. The caller then

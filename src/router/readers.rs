@@ -117,7 +117,8 @@ impl Router {
         let mut known = shard.directory.subscribers(&key).iter();
         let is_known = known.any(|known| known.session == session && known.node == *node);
         if it.new && !key.is_room() && !is_known {
-            if !ctx.may_serve(&key) {
+            // The limit can be checked exactly only when all sessions have registered. One that is open already cannot wait for that.
+            if !it.is_admitted && !ctx.may_serve(&key) {
                 return (Outcome::Busy, Answer::None);
             }
             if !self.has_place(shard, ctx, &key) {
@@ -151,7 +152,9 @@ impl Router {
                 }
                 // In both cases the reader registers again. Until then it gets only transient messages, and its user is online.
                 (Err(Outcome::Unreachable), _) => {}
-                (Ok(_) | Err(Outcome::Busy), _) if !it.new || is_known && !key.is_room() => {
+                (Ok(_) | Err(Outcome::Busy), _)
+                    if !it.new || (is_known || it.is_admitted) && !key.is_room() =>
+                {
                     reply.0 = Outcome::Busy;
                 }
                 (resumed, _) => return (resumed.err().unwrap_or(Outcome::Busy), Answer::None),
@@ -304,6 +307,8 @@ impl Router {
                 send_position(ctx, key, start, [&session]);
                 if has_members {
                     self.find_rooms(shard, &session, None);
+                } else if start.is_some() {
+                    session.note_index_read();
                 }
             }
             None => self.room_registered(shard, ctx, key, before, answer),
@@ -328,11 +333,14 @@ impl Router {
                 return;
             }
             self.find_rooms(shard, session, welcome);
-        } else if !session.outbox().open(welcome) {
-            return;
-        } else if start.is_some() {
+        } else {
             // Only an owner that serves the inbox knows that the user has no rooms.
-            session.prune_positions();
+            if start.is_some() {
+                session.note_index_read();
+            }
+            if !session.outbox().open(welcome) {
+                return;
+            }
         }
         self.emit_connected(session);
         self.announce_session(shard, session, true);

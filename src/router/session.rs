@@ -55,6 +55,8 @@ pub struct Session {
     pub(super) gone: AtomicBool,
     /// See [`Self::offer_memberships`]. Changed and read under the lock of the rooms.
     has_first_conversations: AtomicBool,
+    /// See [`Self::has_read_index`].
+    has_read_index: AtomicBool,
     /// The webhooks have got a `connected` event.
     pub(super) event_sent: AtomicBool,
     /// The inbox or a room waits until the client has read more.
@@ -82,7 +84,7 @@ pub struct Session {
     outbox: Outbox,
     outbound_bytes_max: usize,
     pub(super) budget: UserBudget,
-    /// Set by the connection; empty in a simulation.
+    /// Set by the connection; empty in unit tests.
     pub(crate) client: OnceLock<ClientInfo>,
     observer: Arc<Observer>,
 }
@@ -177,6 +179,13 @@ pub struct SessionConfig {
     pub recovery: Recovery,
 }
 
+impl SessionConfig {
+    /// Returns whether the session reads an inbox. Only then can its user be a member of rooms.
+    pub(super) fn has_inbox(&self) -> bool {
+        !self.is_raw && !self.principal.user.is_anonymous()
+    }
+}
+
 /// How a client continues from its position after a break.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Recovery {
@@ -196,6 +205,8 @@ impl Session {
         budget: UserBudget,
         observer: Arc<Observer>,
     ) -> Self {
+        // Without an inbox there is no index to read.
+        let has_read_index = !config.has_inbox();
         let rooms = (!config.room_positions.is_empty()).then(|| {
             let positions = config.room_positions.into_iter().collect();
             Box::new(SessionRooms {
@@ -220,6 +231,7 @@ impl Session {
             recovery: config.recovery,
             gone: AtomicBool::new(false),
             has_first_conversations: AtomicBool::new(false),
+            has_read_index: AtomicBool::new(has_read_index),
             event_sent: AtomicBool::new(false),
             delivery_paused: AtomicBool::new(false),
             is_inbox_next: AtomicBool::new(false),
@@ -522,8 +534,15 @@ impl Session {
         position
     }
 
-    /// Forgets the client's positions in rooms that the user's index has not named.
-    pub(super) fn prune_positions(&self) {
+    /// Returns whether the session has found its user's rooms in the index. Until then, [`MemberStatus::NoMember`] may be wrong for
+    /// any room. That lasts as long as the user's inbox is unavailable, because the index is stored with it.
+    pub(crate) fn has_read_index(&self) -> bool {
+        self.has_read_index.load(Ordering::Acquire)
+    }
+
+    /// Notes that the session is in all rooms of the user's index, and forgets the client's positions in others.
+    pub(super) fn note_index_read(&self) {
+        self.has_read_index.store(true, Ordering::Release);
         if let Some(all) = locked(&self.rooms).as_deref_mut()
             && let Some(conversations) = &mut all.conversations
         {

@@ -29,7 +29,17 @@ pub(super) enum Denial {
     /// The token or the rules refuse it.
     Refused(Refusal),
     /// The backend has to decide.
-    Ask(Question),
+    Ask {
+        question: Question,
+        /// The user may have a membership that would allow the action, so the backend's "no" is not final.
+        may_be_member: bool,
+    },
+}
+
+/// Returns the refusal of an action that depends on a membership which this node cannot know now.
+fn membership_unknown() -> Refusal {
+    let message = "this node does not know yet whether the user is a member";
+    Refusal::new(ErrorCode::Unreachable, message)
 }
 
 /// An action, and the basis on which the session asks for it.
@@ -78,6 +88,8 @@ impl ClientSession<'_> {
         let (access, claims) = (self.router().config.access.load(), self.session.claims());
         let subject =
             |rights| Subject::new(self.session.user(), claims.as_deref()).with_membership(rights);
+        // In the other order, the session could enter its rooms in between, and an outdated `NoMember` would count as certain.
+        let has_read_index = self.session.has_read_index();
         let status = (action.room()).map(|room| self.session.member_status(room));
         let status = status.unwrap_or_default();
         let known = subject(status.grant().map(|grant| grant.rights));
@@ -99,22 +111,21 @@ impl ClientSession<'_> {
             }
             MemberStatus::NoMember | MemberStatus::Member(_) => false,
         };
-        if is_undecided {
-            let message = "the room's node has not said yet whether the user is a member";
-            return Err(Denial::Refused(Refusal::new(
-                ErrorCode::Unreachable,
-                message,
-            )));
-        }
+        // After `not_allowed` a client gives up, so that must wait for the index. A right of the session's own need not.
+        let may_be_member =
+            || status == MemberStatus::NoMember && !has_read_index && differs(Rights::ReadWrite);
         match decision.verdict {
+            _ if is_undecided => Err(Denial::Refused(membership_unknown())),
             Verdict::Allowed => Ok(allowed(&access, &decision, status)),
+            Verdict::Refused if may_be_member() => Err(Denial::Refused(membership_unknown())),
             Verdict::Refused => {
                 let refusal = Refusal::new(ErrorCode::NotAllowed, decision.to_string());
                 Err(Denial::Refused(refusal))
             }
-            Verdict::AskBackend => {
-                Err(Denial::Ask(self.session.question(&known, &decision.action)))
-            }
+            Verdict::AskBackend => Err(Denial::Ask {
+                question: self.session.question(&known, &decision.action),
+                may_be_member: may_be_member(),
+            }),
         }
     }
 
@@ -285,7 +296,16 @@ async fn decide(check: Result<Option<Lease>, Denial>, backend: Option<&dyn Backe
     match (check, backend) {
         (Ok(lease), _) => Ok(lease),
         (Err(Denial::Refused(refusal)), _) => Err(refusal),
-        (Err(Denial::Ask(question)), Some(backend)) => backend.ask(&question).await.map(Some),
-        (Err(Denial::Ask(question)), None) => Err(question.unanswered()),
+        (
+            Err(Denial::Ask {
+                question,
+                may_be_member,
+            }),
+            Some(backend),
+        ) => match backend.ask(&question).await {
+            Err(_) if may_be_member => Err(membership_unknown()),
+            answer => answer.map(Some),
+        },
+        (Err(Denial::Ask { question, .. }), None) => Err(question.unanswered()),
     }
 }

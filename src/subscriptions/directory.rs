@@ -274,6 +274,7 @@ impl<S> Directory<S> {
             since_ms: reader.since_ms,
             resume: reader.resume,
             new: reader.new,
+            is_admitted: reader.is_admitted,
             leaving_ms: reader.leaving.map_or(0, |_| MOVE_TIME_MS),
         };
         Some((registration, former.filter(|former| former != owner)))

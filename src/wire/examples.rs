@@ -718,7 +718,7 @@ fn requests_of_rooms() -> Vec<(&'static str, Request)> {
     ]
 }
 
-fn register(resume: Option<Resume>, new: bool, leaving_ms: u64) -> Request {
+fn register(resume: Option<Resume>, new: bool, is_admitted: bool, leaving_ms: u64) -> Request {
     Request::Register(Registration {
         key: inbox("bob"),
         session: SESSION,
@@ -726,6 +726,7 @@ fn register(resume: Option<Resume>, new: bool, leaving_ms: u64) -> Request {
         since_ms: 1_732_350_000_123,
         resume,
         new,
+        is_admitted,
         leaving_ms,
     })
 }
@@ -769,7 +770,7 @@ fn requests_of_users() -> Vec<(&'static str, Request)> {
         condition: SendCondition::Always,
         trace: trace(),
     };
-    let register = |resume| register(resume, false, 0);
+    let register = |resume| register(resume, false, false, 0);
     vec![
         ("envelope", Request::Envelope(envelope())),
         ("notice", Request::Envelope(notice)),
@@ -778,8 +779,15 @@ fn requests_of_users() -> Vec<(&'static str, Request)> {
         ("append", append(None)),
         ("append behind", append(Some(message().key(&inbox())))),
         ("register from now", register(Some(Resume::Now))),
-        ("register new", self::register(None, true, 0)),
-        ("register leaving", self::register(None, false, 10_350)),
+        ("register new", self::register(None, true, false, 0)),
+        (
+            "register after waiting",
+            self::register(None, true, true, 0),
+        ),
+        (
+            "register leaving",
+            self::register(None, false, false, 10_350),
+        ),
         ("replace", Request::Replace(bob(), SESSION)),
         ("register fresh", register(Some(Resume::Unread))),
         ("register at", register(Some(Resume::After(position(17))))),

@@ -476,6 +476,7 @@ impl Wire for Registration {
             since_ms: self.since_ms,
             resume: self.resume.map(Wire::into_proto),
             is_new: self.new,
+            is_admitted: self.is_admitted,
             leaving_ms: self.leaving_ms,
         }
     }
@@ -488,6 +489,7 @@ impl Wire for Registration {
             since_ms: number(proto.since_ms)?,
             resume: optional(proto.resume)?,
             new: proto.is_new,
+            is_admitted: proto.is_admitted,
             leaving_ms: number(proto.leaving_ms)?,
         })
     }

@@ -43,6 +43,7 @@ fn registered(
         since_ms: 7,
         resume,
         new,
+        is_admitted: false,
         leaving_ms: 0,
     };
     router.with_shard(&key, |shard, ctx, _| {
@@ -86,6 +87,28 @@ fn an_owner_reports_no_user_as_offline_once_it_has_proposed_a_hand_over() {
     pair.run(Duration::from_secs(2));
     let online = ask_online(&old_owner, &user);
     assert_eq!(online, (Outcome::NotOwner, Answer::None));
+}
+
+#[test]
+fn a_new_owner_knows_a_session_that_was_admitted_while_its_inbox_was_unavailable() {
+    for is_admitted in [false, true] {
+        let (router, _) = doubtful();
+        let key = StreamKey::from(&user_of(&router));
+        let registration = Registration {
+            key: key.clone(),
+            session: SessionId(1),
+            nonce: 1,
+            since_ms: 7,
+            resume: Some(Resume::Unread),
+            new: true,
+            is_admitted,
+            leaving_ms: 0,
+        };
+        router.with_shard(&key, |shard, ctx, _| {
+            router.register_subscriber(shard, ctx, &other(), registration)
+        });
+        assert_eq!(router.guest_count(), usize::from(is_admitted));
+    }
 }
 
 #[test]
@@ -144,6 +167,7 @@ fn a_session_that_a_node_registers_while_it_counts_as_down_is_forgotten() {
         since_ms: 7,
         resume: None,
         new: false,
+        is_admitted: false,
         leaving_ms: 0,
     };
     router.peer_requests(

@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 use super::issuer::{Issuer, KeyFile, now};
 use super::{cluster, url, user_of, with_header};
 use crate::docs::markdown;
-use crate::support::Cluster;
 use crate::support::client::Client;
-use crate::support::wait::{PATIENCE, wait_until};
+use crate::support::wait::{PATIENCE, promised, wait_until};
+use crate::support::{Cluster, Signal};
 
 /// Opens a session at a node. Its token has these claims and the user.
 pub(super) fn session(
@@ -314,7 +314,15 @@ pub(super) fn with_backend(
     backend: SocketAddr,
     args: &[&str],
 ) -> Cluster {
-    let reserved = Cluster::reserve(1).with_rules(rules);
+    start_with_backend(Cluster::reserve(1).with_rules(rules), keys, backend, args)
+}
+
+fn start_with_backend(
+    reserved: Cluster,
+    keys: &KeyFile,
+    backend: SocketAddr,
+    args: &[&str],
+) -> Cluster {
     let secret = reserved.directory.join("secret");
     std::fs::write(&secret, "a secret of the backend").expect("the file can be written");
     let secret = secret.to_str().expect("the path is UTF-8");
@@ -324,6 +332,44 @@ pub(super) fn with_backend(
         .with(&["--webhook-secret-file", secret])
         .with(args)
         .started()
+}
+
+#[test]
+fn no_refusal_is_final_while_the_memberships_of_the_user_are_unavailable() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let (address, _) =
+        backend(|question| json!({"allow": question["room"] == "asked:yes"}).to_string());
+    let reserved =
+        Cluster::reserve(2).with_rules("[[room]]\nname = \"asked:*\"\njoin = \"backend\"");
+    let mut cluster = start_with_backend(reserved, &keys, address, &[]);
+    let mut earlier = session(&cluster, 0, &issuer, "bob", &json!({}));
+    cluster.nodes[1].signal(Signal::Stop);
+    assert_eq!(earlier.read_to_close(promised(3 * PATIENCE)).1, Some(1013));
+    let mut alice = session(
+        &cluster,
+        0,
+        &issuer,
+        "alice",
+        &json!({"rooms": {"own": "r"}}),
+    );
+    for room in ["own", "asked:yes"] {
+        assert_eq!(join(&mut alice, room)["status"], "joined", "{room}");
+    }
+    for room in ["other", "asked:no"] {
+        assert_eq!(
+            join(&mut alice, room)["error"]["code"],
+            "unreachable",
+            "{room}"
+        );
+    }
+
+    cluster.nodes[1].signal(Signal::Continue);
+    for room in ["other", "asked:no"] {
+        wait_until(promised(3 * PATIENCE), "the refusal is final", || {
+            join(&mut alice, room)["error"]["code"] == "not_allowed"
+        });
+    }
 }
 
 #[test]
