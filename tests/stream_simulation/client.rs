@@ -1,71 +1,136 @@
-//! Simulated clients. They follow "What a client must do" in `docs/protocol.md`: they resume, drop repeats, and repeat
-//! all sends without a receipt, in order, before they send anything new.
+//! The programs on the users' devices: what they ask of their library, and the checks of what it gives them.
+//!
+//! A program has the Rust client, or a library of Centrifugo. It loses its network now and then, and is started again, with
+//! its positions or without.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
+use std::collections::{BTreeMap, VecDeque};
 
-use bytes::Bytes;
 use rand::RngExt as _;
-use ringpost::id::StreamKey;
-use ringpost::router::Session;
-use ringpost::store::Position;
+use rand::rngs::StdRng;
+use ringpost::client::machine::{Kind, Outcome};
+use ringpost::client::{self, Error, Event, SendError};
+use ringpost::runtime::clock::Clock as _;
+use serde_json::{Value, json};
 
-use super::conversations::Ask;
-use super::gossip::machine_of;
-use super::ledger::{Sent, Target};
+use super::centrifugo_client::CentrifugoClient;
+use super::conversations::{Ask, PADDING};
+use super::excuses::Excuse;
+use super::ledger::{Sent, Target, number_in};
 use super::overload;
-use super::rooms::{Membership, Place};
+use super::rights::Right;
+use super::rooms::{Joined, WantedRoom};
+use super::rust_client::RustClient;
 use super::scenario::{MS, SECOND};
-use super::world::{Event, Pid, World};
+use super::socket::Received;
+use super::world::{self, World};
 
-/// A client without a welcome connects again after this time.
-const PATIENCE: u64 = 8 * SECOND;
 /// Time in which a client that connects without a position gets all waiting messages. Messages that another client acks
 /// during this time may not be sent.
 const CAUGHT_UP: u64 = 10 * SECOND;
 
-/// One device of a user.
+/// How a program behaves.
+#[derive(Debug, Clone, Copy)]
 #[expect(clippy::struct_excessive_bools, reason = "the habits are independent")]
-pub struct Client {
-    pub user: usize,
-    /// The client sends its position when it reconnects.
+pub struct Habits {
+    pub speaks_centrifugo: bool,
+    /// It keeps its position in the inbox over a restart.
     pub resumes: bool,
-    /// The client sometimes sends acks.
+    /// It keeps its positions in rooms over a restart.
+    pub catches_up: bool,
+    /// It acknowledges its inbox from time to time.
     pub acks: bool,
-    /// The client allows the server to move it.
+    /// Its library acknowledges each message.
+    pub acks_at_once: bool,
+    /// It follows redirects.
     pub moves: bool,
+    /// How long its tokens last, if they expire.
+    pub token_seconds: Option<u64>,
     /// Maximum number of sends without a receipt.
     pub window: usize,
     /// Time between two reads.
     pub reads_every: u64,
     /// Typical time between two actions.
     pub rhythm: u64,
-    pub position: Option<Position>,
-    /// Received inbox messages, by their numbers in the ledger.
-    pub seen: BTreeSet<usize>,
+}
+
+impl Habits {
+    fn random(rng: &mut StdRng) -> Self {
+        let is_slow = rng.random_bool(0.1);
+        Self {
+            speaks_centrifugo: rng.random_bool(0.25),
+            resumes: rng.random_bool(0.6),
+            catches_up: rng.random_bool(0.7),
+            acks: rng.random_bool(0.6),
+            acks_at_once: rng.random_bool(0.2),
+            moves: rng.random_bool(0.6),
+            token_seconds: rng.random_bool(0.15).then(|| rng.random_range(4..=9)),
+            window: rng.random_range(1..=8),
+            reads_every: if is_slow {
+                rng.random_range(50 * MS..600 * MS)
+            } else {
+                0
+            },
+            rhythm: rng.random_range(200 * MS..2 * SECOND),
+        }
+    }
+}
+
+/// What speaks to the nodes for a program.
+pub enum Library {
+    Rust(Box<RustClient>),
+    Centrifugo(CentrifugoClient),
+}
+
+/// A request of a program to the Rust client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Call {
+    /// With the message's number in the ledger.
+    Send(usize),
+    SendTransient(usize),
+    Join {
+        room: usize,
+        resumes: bool,
+    },
+    Leave,
+    RenewToken,
+    Chat(Ask),
+}
+
+/// One device of a user.
+pub struct Client {
+    pub user: usize,
+    pub habits: Habits,
+    /// What its tokens allow in each room.
+    pub rights: Vec<Right>,
+    /// When the last of its tokens expires.
+    pub tokens_end_at: u64,
+    /// `None` while the program does not run.
+    pub library: Option<Library>,
+    /// The connections that it has not ended, the oldest first.
+    pub connections: Vec<usize>,
+    /// Before this time it reaches no node.
+    pub offline_until: u64,
+    /// Number of requests so far, for their ids.
+    requests: u64,
+    /// The position in the inbox for its next start.
+    resume: Option<client::Position>,
+    /// The messages that it has got from its inbox since its last ack, by their numbers in the ledger.
+    pub unacked: Vec<usize>,
     /// Last received message from each client to this user and to each room.
     pub last_of: BTreeMap<(usize, Target), usize>,
-    /// The client sends its position when it joins a room again.
-    pub catches_up: bool,
     /// Rooms in which the client wants to be.
-    pub rooms: BTreeMap<usize, Membership>,
+    pub rooms: BTreeMap<usize, WantedRoom>,
     /// Rooms that the client has left, with the last time.
     pub has_left: BTreeMap<usize, u64>,
-    /// Messages without a receipt, in order.
+    /// Messages without an outcome, in order.
     pub pending: VecDeque<usize>,
-    pub connection: Option<usize>,
-    /// Time when the client reconnects.
-    pub back_at: u64,
-    /// How far an owner had committed the acks of the inbox when this client last acted.
-    pub acked: Option<Position>,
     /// The last time when the client began anew in a stream: it was told of a gap, or came without a position.
     pub began_anew: BTreeMap<Target, u64>,
     /// Number of messages when the client was last told of a gap in its inbox.
-    pub gap_before: usize,
+    gap_before: usize,
     /// Time of the last connection without a position, and the number of messages at that time. The client may miss
     /// those of them that other clients of its user have acked.
-    pub fresh: (u64, usize),
-    pub said_last: bool,
+    fresh: (u64, usize),
 }
 
 impl Client {
@@ -75,183 +140,225 @@ impl Client {
         let acked = message.acked_at.is_some_and(|acked| acked < at + CAUGHT_UP);
         number < self.gap_before && message.acked_at.is_some() || number < before && acked
     }
+
+    /// Returns an id that no request of this client has had.
+    pub fn next_id(&mut self) -> String {
+        self.requests += 1;
+        format!("q{}", self.requests)
+    }
 }
 
-/// A room to join, and the position from which to resume.
-pub type Wanted = (usize, Option<Position>);
-
-/// A connection of a client to a node.
-pub struct Connection {
-    pub client: usize,
-    pub pid: Pid,
-    pub made_at: u64,
-    /// The session at the node.
-    pub session: Option<Arc<Session>>,
-    says: VecDeque<Say>,
-    said_at: u64,
-    /// Frames on their way to the client.
-    pub hears: VecDeque<Vec<Bytes>>,
-    pub heard_at: u64,
-    pub next_read: u64,
-    /// The client has left.
-    pub left: bool,
-    pub welcomed: bool,
-    /// Position that the client sent when it connected.
-    pub came_with: Option<Position>,
-    /// Position of the last message on this connection.
-    pub last: Option<Position>,
-    /// Number of sends without a receipt for each message id.
-    pub waiting: BTreeMap<String, u32>,
-    /// Number of requests about rooms.
-    pub requests: u32,
-    /// Rooms of each `join` without a reply, with the positions from which to resume.
-    pub joins: BTreeMap<String, Vec<Wanted>>,
-    pub leaves: BTreeMap<String, usize>,
-    /// The rooms that it has joined while they waited, until it hears of the gap.
-    pub joined_while_waiting: BTreeSet<usize>,
-    pub places: BTreeMap<usize, Place>,
+/// Returns the code of a failure, or `unknown` if the library does not know what has become of the request.
+pub fn code_of(error: &SendError) -> &str {
+    match error {
+        SendError::Failed(failure) => &failure.code,
+        SendError::Unknown(_) => "unknown",
+        _ => "not sent",
+    }
 }
 
-/// A message from a client to its node.
-#[derive(Debug, Clone)]
-pub enum Say {
-    Hello,
-    Send(usize),
-    Ack(Position),
-    Join(String, Vec<Wanted>),
-    Leave(String, usize),
-    Chat(String, Ask),
-    Bye,
-}
-
+// What programs do.
 impl World {
     pub fn make_clients(&mut self) {
         for user in 0..self.scenario.users {
-            for _ in 0..*[1, 1, 2, 3].get(self.rng.random_range(0..4)).unwrap_or(&1) {
-                let rng = &mut self.rng;
-                let client = Client {
+            for _ in 0..[1, 1, 2, 3][self.rng.random_range(0..4)] {
+                let mut habits = Habits::random(&mut self.rng);
+                // The first client sends the last message to each room.
+                let is_first = self.clients.is_empty();
+                habits.speaks_centrifugo &= !is_first;
+                let rights = self.random_rights(habits, is_first);
+                self.clients.push(Client {
                     user,
-                    resumes: rng.random_bool(0.8),
-                    acks: rng.random_bool(0.7),
-                    moves: rng.random_bool(0.7),
-                    window: rng.random_range(1..=8),
-                    reads_every: if rng.random_bool(0.1) {
-                        rng.random_range(50 * MS..600 * MS)
-                    } else {
-                        0
-                    },
-                    rhythm: rng.random_range(200 * MS..2 * SECOND),
-                    position: None,
-                    seen: BTreeSet::new(),
+                    habits,
+                    rights,
+                    tokens_end_at: 0,
+                    library: None,
+                    connections: Vec::new(),
+                    offline_until: 0,
+                    requests: 0,
+                    resume: None,
+                    unacked: Vec::new(),
                     last_of: BTreeMap::new(),
-                    catches_up: rng.random_bool(0.7),
                     rooms: BTreeMap::new(),
                     has_left: BTreeMap::new(),
                     pending: VecDeque::new(),
-                    connection: None,
-                    back_at: 0,
-                    acked: None,
                     began_anew: BTreeMap::new(),
                     gap_before: 0,
                     fresh: (0, 0),
-                    said_last: false,
-                };
-                let first = rng.random_range(0..3 * SECOND);
-                self.clients.push(client);
-                self.after(first, Event::Wake(self.clients.len() - 1));
+                });
+                // The first nodes have started by then.
+                let first = self.rng.random_range(500 * MS..3 * SECOND);
+                self.after(first, world::Event::Wake(self.clients.len() - 1));
             }
         }
     }
 
-    /// Lets a client do its next action.
+    fn random_rights(&mut self, habits: Habits, must_write: bool) -> Vec<Right> {
+        use Right::{None, Read, ReadWrite, Write};
+        let choices: &[Right] = match (self.scenario.conversations > 0, habits.speaks_centrifugo) {
+            _ if must_write => &[ReadWrite],
+            (false, _) => &[None, Read, ReadWrite, ReadWrite, ReadWrite, ReadWrite],
+            (true, false) => &[None, None, None, Write, ReadWrite],
+            (true, true) => &[None],
+        };
+        let rooms = 0..self.scenario.rooms.max(self.scenario.conversations);
+        (rooms.map(|_| choices[self.rng.random_range(0..choices.len())])).collect()
+    }
+
+    /// Lets a program do its next action.
     pub fn wake(&mut self, client: usize) {
         let floods = self.floods(client);
         let rhythm = if floods {
             overload::RHYTHM
         } else {
-            self.clients[client].rhythm
+            self.clients[client].habits.rhythm
         };
         let next = self.rng.random_range(rhythm / 4..rhythm * 2);
-        self.after(next, Event::Wake(client));
-        let Some(id) = self.clients[client].connection else {
-            if self.clients[client].back_at <= self.now {
-                self.connect(client);
-            }
+        self.after(next, world::Event::Wake(client));
+        if self.clients[client].library.is_none() {
+            self.start_program(client);
+        } else if floods {
+            self.send_burst(client);
+        } else if !self.calm && self.rng.random_bool(0.025) {
+            self.lose_network(client);
+        } else {
+            self.act(client);
+        }
+        self.run_library(client);
+    }
+
+    /// Lets the library of a client do what is due.
+    pub fn run_library(&mut self, client: usize) {
+        match self.clients[client].library {
+            Some(Library::Rust(_)) => self.run_rust_client(client),
+            Some(Library::Centrifugo(_)) => self.run_centrifugo_client(client),
+            None => {}
+        }
+    }
+
+    /// Passes what has arrived on a connection to the client's library.
+    pub fn library_receives(&mut self, id: usize, received: Received) {
+        match self.clients[self.connections[id].client].library {
+            Some(Library::Rust(_)) => self.rust_client_receives(id, received),
+            Some(Library::Centrifugo(_)) => self.centrifugo_client_receives(id, &received),
+            None => {}
+        }
+    }
+
+    /// Returns the newest connection of a client that has had its `welcome`.
+    pub fn welcomed_connection(&self, client: usize) -> Option<usize> {
+        let mut newest_first = self.clients[client].connections.iter().rev().copied();
+        newest_first.find(|id| self.connections[*id].observed.session.is_some())
+    }
+
+    fn start_program(&mut self, client: usize) {
+        self.trace.say(format_args!("client {client} starts"));
+        let library = if self.clients[client].habits.speaks_centrifugo {
+            Library::Centrifugo(CentrifugoClient::default())
+        } else {
+            let resume = self.clients[client].resume.take();
+            Library::Rust(Box::new(self.new_rust_client(client, resume)))
+        };
+        self.clients[client].library = Some(library);
+        for number in self.clients[client].pending.clone() {
+            self.send(client, number);
+        }
+    }
+
+    /// Ends a program without any notice to its node. It starts again at its next action.
+    fn end_program(&mut self, client: usize) {
+        self.trace.say(format_args!("client {client} ends"));
+        let Some(library) = self.clients[client].library.take() else {
             return;
         };
-        let connection = &self.connections[id];
-        if !connection.welcomed {
-            if self.now > connection.made_at + PATIENCE {
-                self.cut(client);
+        let machine = match &library {
+            Library::Rust(library) => Some(&library.machine),
+            Library::Centrifugo(_) => None,
+        };
+        let program = &mut self.clients[client];
+        let position = machine.and_then(|machine| machine.position().cloned());
+        program.resume = position.filter(|_| program.habits.resumes);
+        for (room, wanted) in &mut program.rooms {
+            wanted.end_program(machine, *room, program.habits.catches_up);
+        }
+        self.transients.forget_received(client);
+        self.end_views(client);
+        for id in self.clients[client].connections.clone() {
+            self.break_connection(id);
+        }
+    }
+
+    /// Breaks the connections of a client, and keeps it offline for a while. Its program may end meanwhile.
+    fn lose_network(&mut self, client: usize) {
+        let longest = if self.rng.random_bool(0.15) {
+            9 * SECOND
+        } else {
+            700 * MS
+        };
+        self.clients[client].offline_until = self.now + self.rng.random_range(0..longest);
+        if self.rng.random_bool(0.3) {
+            return self.end_program(client);
+        }
+        for id in self.clients[client].connections.clone() {
+            if !self.connections[id].has_ended {
+                self.break_connection(id);
+                self.library_receives(id, Received::End);
             }
-            return;
         }
-        if floods {
-            return self.send_burst(client, id);
-        }
-        self.note_acks(client);
-        if !self.calm && self.rng.random_bool(0.02) {
-            self.cut(client);
-            return;
-        }
+    }
+
+    fn act(&mut self, client: usize) {
+        let (habits, now) = (self.clients[client].habits, self.clock.now());
         if self.scenario.conversations > 0 {
-            self.chat_wake(client);
+            self.act_in_conversations(client);
         } else {
-            self.write_something(client, id);
+            self.visit_rooms(client);
         }
-    }
-
-    /// Notes how far the inbox of a client is read, if the owner has committed all acks.
-    fn note_acks(&mut self, client: usize) {
-        let inbox = Target::User(self.clients[client].user).key();
-        let acked = self.served(&inbox, |_, copy, committed| {
-            let stream = copy.stream(&inbox).filter(|_| committed == copy.end())?;
-            Some(copy.history().position(stream.read))
-        });
-        self.clients[client].acked = acked.flatten().or(self.clients[client].acked);
-    }
-
-    fn write_something(&mut self, client: usize, id: usize) {
-        let max = self.clients[client].window;
-        let mut burst = if self.quiet {
-            0
-        } else {
-            self.rng.random_range(0..=3)
-        };
-        while burst > 0 && self.clients[client].pending.len() < max {
-            burst -= 1;
-            let users = self.scenario.users;
-            // Some users get more messages than others.
-            let to = self
-                .rng
-                .random_range(0..users)
-                .min(self.rng.random_range(0..users));
-            self.send_new(client, id, Target::User(to));
+        if self.quiet || habits.speaks_centrifugo {
+            return;
         }
-        self.visit_rooms(client, id);
-        if !self.quiet && self.rng.random_bool(0.4) {
-            let repeat = self.clients[client].pending.back().copied();
-            if let Some(number) = repeat {
-                self.send_again(id, number);
-            }
+        if self.rng.random_bool(0.25) {
+            let to = self.random_recipient();
+            self.send_transient(client, to);
         }
-        if !self.quiet
-            && self.clients[client].acks
-            && self.rng.random_bool(0.3)
-            && let Some(position) = self.clients[client].position
-        {
-            // The ack covers all inbox messages that the client has received.
-            for number in self.clients[client].seen.clone() {
-                let message = &mut self.ledger.messages[number];
-                if matches!(message.to, Target::User(_)) {
-                    message.acked_at.get_or_insert(self.now);
+        if self.scenario.conversations == 0 {
+            for _ in 0..self.rng.random_range(0..=3) {
+                if self.clients[client].pending.len() < habits.window {
+                    let to = self.random_recipient();
+                    self.send_new(client, to);
                 }
             }
-            self.say(id, Say::Ack(position));
+            if self.rng.random_bool(0.2) {
+                self.run_rust_client(client);
+                self.repeat_impatiently(client);
+            }
+        }
+        if habits.acks
+            && self.rng.random_bool(0.3)
+            && let Some(library) = self.rust_client(client)
+            && let Some(position) = library.machine.position().cloned()
+        {
+            library.machine.ack(now, position);
         }
     }
 
-    pub fn send_new(&mut self, client: usize, id: usize, to: Target) {
+    fn random_recipient(&mut self) -> Target {
+        let scenario = &self.scenario;
+        let (users, rooms) = (scenario.users, scenario.rooms.max(scenario.conversations));
+        let to_room = if scenario.conversations > 0 {
+            0.7
+        } else {
+            0.15
+        };
+        if rooms > 0 && self.rng.random_bool(to_room) {
+            return Target::Room(self.rng.random_range(0..rooms));
+        }
+        // Some users get more messages than others.
+        Target::User((self.rng.random_range(0..users)).min(self.rng.random_range(0..users)))
+    }
+
+    /// Sends a new stored message.
+    pub fn send_new(&mut self, client: usize, to: Target) {
         let notify = matches!(to, Target::User(_)) && self.rng.random_bool(0.2);
         let from = self.clients[client].user;
         let number = self.ledger.make(client, from, to, notify, self.now);
@@ -259,141 +366,238 @@ impl World {
             self.ledger.messages[number].echo = self.rng.random_bool(0.8);
         }
         self.clients[client].pending.push_back(number);
-        self.send_again(id, number);
+        self.send(client, number);
     }
 
-    pub fn send_again(&mut self, id: usize, number: usize) {
-        self.ledger.messages[number].attempts += 1;
-        let name = self.ledger.messages[number].id.clone();
-        *self.connections[id].waiting.entry(name).or_default() += 1;
-        self.say(id, Say::Send(number));
-    }
-
-    fn connect(&mut self, client: usize) {
-        let nodes = self.pids();
-        if nodes.is_empty() {
-            return;
+    fn send(&mut self, client: usize, number: usize) {
+        let request = self.next_attempt(number);
+        let message = &self.ledger.messages[number];
+        if let (Target::Room(room), false) = (message.to, message.echo) {
+            let id = message.id.clone();
+            if let Some(library) = self.rust_client(client) {
+                library.machine.sent_without_echo(&format!("r{room}"), &id);
+            }
         }
-        let any = nodes[self.rng.random_range(0..nodes.len())];
-        let owner = self.owner_by(any, &Target::User(self.clients[client].user).key());
-        // After the last fault, clients connect to the owner, so that no client has to move.
-        let pid = if !self.calm && self.rng.random_bool(0.5) {
-            any
+        self.request(client, Call::Send(number), Kind::AtLeastOnce, &request);
+    }
+
+    /// Writes the last message again while its receipt is outstanding. Our library never does that, but the protocol allows it.
+    fn repeat_impatiently(&mut self, client: usize) {
+        let last = self.clients[client].pending.back().copied();
+        let Some((id, number)) = self.welcomed_connection(client).zip(last) else {
+            return;
+        };
+        let unanswered = &self.connections[id].observed.unanswered;
+        if unanswered.contains_key(&self.ledger.messages[number].id) {
+            let text = self.next_attempt(number).to_string();
+            self.observe_request(id, text.as_bytes());
+            self.write_texts(id, &[text]);
+        }
+    }
+
+    /// Counts an attempt to send a message, and returns its request.
+    fn next_attempt(&mut self, number: usize) -> Value {
+        let is_large = number.is_multiple_of(self.scenario.large_one_in);
+        let padding = if is_large {
+            self.scenario.large_bytes
         } else {
-            owner.unwrap_or(any)
+            number % 40
         };
-        let came_with = self.clients[client].position;
-        let came_with = came_with.filter(|_| self.clients[client].resumes);
-        let id = self.connections.len();
-        self.connections.push(Connection {
-            client,
-            pid,
-            made_at: self.now,
-            session: None,
-            says: VecDeque::new(),
-            said_at: 0,
-            hears: VecDeque::new(),
-            heard_at: 0,
-            next_read: 0,
-            left: false,
-            welcomed: false,
-            came_with,
-            last: None,
-            waiting: BTreeMap::new(),
-            requests: 0,
-            joins: BTreeMap::new(),
-            leaves: BTreeMap::new(),
-            joined_while_waiting: BTreeSet::new(),
-            places: BTreeMap::new(),
-        });
-        self.clients[client].connection = Some(id);
-        self.trace.say(format_args!(
-            "client {client} connects to {pid:?} as connection {id}"
-        ));
-        self.say(id, Say::Hello);
+        let message = &mut self.ledger.messages[number];
+        message.attempts += 1;
+        json!({
+            "type": "send",
+            "id": message.id,
+            "to": message.to.json(),
+            "body": {"n": number, "pad": String::from(PADDING).repeat(padding)},
+            "notify": message.notify,
+            "echo": message.echo,
+        })
     }
 
-    /// Returns the owner of a stream, as the node `pid` sees it.
-    pub fn owner_by(&self, pid: Pid, stream: &StreamKey) -> Option<Pid> {
-        let topology = self.process(pid)?.router.topology();
-        let Some(owner) = topology.owner_elsewhere(stream.as_str()) else {
-            return Some(pid);
-        };
-        let process = self.machines[machine_of(&owner.id)].process.as_ref();
-        process.map(|process| process.pid)
+    fn renew_token(&mut self, client: usize) {
+        let (id, token) = (self.clients[client].next_id(), self.issue_token(client));
+        let request = json!({"type": "auth", "id": id, "token": token});
+        // A new connection has a newer token, so this one is not repeated there.
+        self.request(client, Call::RenewToken, Kind::AtMostOnce, &request);
+    }
+}
+
+// What programs get.
+impl World {
+    pub fn wrong_at(&mut self, client: usize, what: &str) {
+        self.ledger
+            .fail(format!("the program of client {client}: {what}"));
     }
 
-    /// Sends a message from a client to its node. Messages arrive in order.
-    pub fn say(&mut self, id: usize, say: Say) {
-        let slow = matches!(say, Say::Bye) && self.rng.random_bool(0.3);
-        let longest = if slow { 3 * SECOND } else { 15 * MS };
-        let at = self.now + self.rng.random_range(100..longest);
-        let connection = &mut self.connections[id];
-        connection.said_at = connection.said_at.max(at);
-        connection.says.push_back(say);
-        let after = connection.said_at - self.now;
-        self.after(after, Event::Said(id));
-    }
-
-    pub fn next_said(&mut self, id: usize) -> Option<Say> {
-        self.connections[id].says.pop_front()
-    }
-
-    /// Returns the next message if it is a `send` and has arrived together with the one before.
-    pub fn next_send(&mut self, id: usize) -> Option<usize> {
-        let says = &mut self.connections[id].says;
-        match says.front() {
-            Some(&Say::Send(number)) if self.rng.random_bool(0.7) => {
-                says.pop_front();
-                Some(number)
+    /// Handles the outcome of a request to the Rust client.
+    pub fn take_outcome(&mut self, client: usize, call: Call, outcome: Outcome) {
+        let error = outcome.as_ref().err();
+        match (call, error.map(code_of)) {
+            (Call::Send(number), _) => self.take_send_outcome(client, number, error),
+            (Call::SendTransient(number), _) => self.take_transient_outcome(number, error),
+            (Call::Chat(ask), _) => self.take_chat_outcome(client, ask, error),
+            (Call::Join { room, .. }, Some(code)) => {
+                self.take_join_outcome(client, room, Err(code));
             }
-            _ => None,
-        }
-    }
-
-    /// Ends a client's connection from the client's side.
-    pub fn cut(&mut self, client: usize) {
-        let Some(id) = self.clients[client].connection.take() else {
-            return;
-        };
-        self.trace
-            .say(format_args!("client {client} cuts connection {id}"));
-        self.connections[id].left = true;
-        if self.rng.random_bool(0.5) {
-            // Messages that are still on their way are lost.
-            for say in &mut self.connections[id].says {
-                *say = Say::Bye;
+            (Call::Join { room, resumes }, None) => {
+                let reply = outcome.ok().and_then(|reply| reply.joined);
+                let reply = reply.expect("the receipt of a join has a position");
+                let joined = Joined {
+                    has_position: reply.beginning().is_some(),
+                    starts_now: !resumes,
+                };
+                self.take_join_outcome(client, room, Ok(joined));
+                if reply.recovered == Some(false) {
+                    self.take_gap(client, Target::Room(room));
+                }
+            }
+            // The token may expire on its way to a node that stands still.
+            (Call::Leave | Call::RenewToken, None | Some("unknown" | "not sent"))
+            | (Call::RenewToken, Some("not_allowed")) => {}
+            (Call::Leave | Call::RenewToken, Some(code)) => {
+                self.wrong_at(client, &format!("{call:?} fails with {code}"));
             }
         }
-        self.say(id, Say::Bye);
-        self.comes_back(client);
     }
 
-    /// Handles the end of a connection, no matter which side ended it.
-    pub fn dropped(&mut self, id: usize) {
-        let client = self.connections[id].client;
-        self.connections[id].left = true;
-        if self.clients[client].connection == Some(id) {
-            self.clients[client].connection = None;
-            self.comes_back(client);
+    fn take_send_outcome(&mut self, client: usize, number: usize, error: Option<&SendError>) {
+        let Sent { to, .. } = self.ledger.messages[number];
+        let code = error.map(code_of);
+        if error.is_some_and(SendError::is_definite) {
+            self.ledger.is_refused(number, code.unwrap_or_default());
+        }
+        match (code, self.may_send(client, to)) {
+            // The program has ended, and its next start sends the message again.
+            (Some("unknown" | "not sent"), _) if self.has_library_ended(client) => return,
+            (Some("unknown"), _) => return self.send(client, number),
+            (None | Some("inbox_full"), true)
+            | (Some("not_allowed"), false)
+            | (Some("unreachable" | "rate_limited"), _) => {}
+            (_, may_send) => {
+                let id = &self.ledger.messages[number].id;
+                let text = format!("{id} ends with {error:?}, and has the right: {may_send}");
+                self.wrong_at(client, &text);
+            }
+        }
+        self.clients[client].pending.retain(|sent| *sent != number);
+    }
+
+    /// Returns whether the Rust client has given up, and takes no more requests.
+    pub fn has_library_ended(&mut self, client: usize) -> bool {
+        (self.rust_client(client)).is_none_or(|library| library.machine.end.is_some())
+    }
+
+    /// Handles an event of the Rust client.
+    pub fn take_event(&mut self, client: usize, event: Event) {
+        let room_in = |name: &str| number_in(name, "r").expect("the name of a room");
+        let inbox = Target::User(self.clients[client].user);
+        match event {
+            Event::Message(message) if message.position.is_none() => {
+                self.take_transient(client, &message.id);
+            }
+            Event::Message(message) if self.scenario.conversations == 0 => {
+                self.take_message(client, &message.id);
+            }
+            Event::Message(_) | Event::Changed(_) | Event::Appended(_) | Event::Member { .. } => {
+                self.take_conversation_event(client, &event);
+            }
+            Event::Connected {
+                recovered: Some(false),
+                ..
+            } => self.take_gap(client, inbox),
+            Event::RoomGap { room } => self.take_gap(client, Target::Room(room_in(&room))),
+            Event::Delivered { id, user } => self.ledger.is_delivered(&id, &user),
+            Event::Other(text) if text.contains("token_expiring") => {
+                if self.rng.random_bool(0.7) && !self.has_library_ended(client) {
+                    self.renew_token(client);
+                }
+            }
+            // The token has expired, and the Rust client cannot get another one by itself.
+            Event::Ended(Error::Closed { code: 4501, .. } | Error::Refused { status: 401, .. })
+                if self.clients[client].habits.token_seconds.is_some() =>
+            {
+                self.end_program(client);
+            }
+            Event::NotRejoined { failure, .. } if failure.retry => {}
+            // The observer has checked what of these comes from the node.
+            Event::Connected { .. }
+            | Event::Redirected { .. }
+            | Event::Disconnected { .. }
+            | Event::Error { .. }
+            | Event::Joined { .. }
+            | Event::Left { .. }
+            | Event::Read { .. } => {}
+            other => self.wrong_at(client, &format!("the unexpected event {other:?}")),
         }
     }
 
-    fn comes_back(&mut self, client: usize) {
-        let long = !self.calm && self.rng.random_bool(0.15);
-        let longest = if long { 9 * SECOND } else { 700 * MS };
-        self.clients[client].back_at = self.now + self.rng.random_range(0..longest);
+    /// Notes that a client begins without a position. It does not get the messages that other clients of its user have acked.
+    pub fn begin_fresh(&mut self, client: usize) {
+        let client = &mut self.clients[client];
+        client.fresh = (self.now, self.ledger.messages.len());
+        (client.began_anew).insert(Target::User(client.user), self.now);
     }
 
-    /// Moves one client away from a draining node.
-    pub fn send_a_client_away(&mut self, pid: Pid) {
-        let here: Vec<usize> = (self.clients.iter())
-            .filter_map(|client| client.connection)
-            .filter(|id| self.connections[*id].pid == pid)
-            .collect();
-        if !here.is_empty() {
-            let id = here[self.rng.random_range(0..here.len())];
-            self.cut(self.connections[id].client);
+    /// Handles the news that messages of a stream may be missing.
+    pub fn take_gap(&mut self, client: usize, stream: Target) {
+        self.clients[client].began_anew.insert(stream, self.now);
+        match stream {
+            Target::User(_) => self.clients[client].gap_before = self.ledger.messages.len(),
+            Target::Room(room) if self.scenario.conversations > 0 => self.note_gap(client, room),
+            Target::Room(room) => self.take_room_gap(client, room),
+        }
+    }
+
+    /// Notes that a client acknowledges all that it has got from its inbox.
+    pub fn note_ack(&mut self, client: usize) {
+        for number in self.clients[client].unacked.drain(..) {
+            self.ledger.messages[number]
+                .acked_at
+                .get_or_insert(self.now);
+        }
+    }
+
+    /// Handles a stored message. It must come once, and in the order of its sender.
+    pub fn take_message(&mut self, client: usize, id: &str) {
+        let Some(number) = self.ledger.find(id) else {
+            return self.wrong_at(client, &format!("gets {id}, which no client has sent"));
+        };
+        let Sent { to, made_at, .. } = self.ledger.messages[number];
+        match to {
+            Target::User(_) => self.clients[client].unacked.push(number),
+            Target::Room(room) => self.take_room_message(client, room, id),
+        }
+        let received = &mut self.ledger.messages[number].received;
+        let Some(before) = received.insert(client, self.now) else {
+            return self.check_order(client, number);
+        };
+        let began_anew = self.clients[client].began_anew.get(&to) >= Some(&before);
+        if !self.excuse(Excuse::RepeatAfterGap, began_anew)
+            && !self.excuse_loss(Excuse::StoredAgainAfterLoss, to, made_at)
+        {
+            self.wrong_at(client, &format!("gets {id} again"));
+        }
+    }
+
+    /// Checks that the messages of one client to one user or room arrive in order.
+    fn check_order(&mut self, client: usize, number: usize) {
+        let Sent {
+            client: sender,
+            to,
+            made_at,
+            has_failed,
+            ..
+        } = self.ledger.messages[number];
+        let last = (self.clients[client].last_of.entry((sender, to))).or_insert(number);
+        *last = number.max(*last);
+        let last = *last;
+        if last > number
+            && !self.excuse(Excuse::OrderAfterFailure, has_failed)
+            && !self.excuse_loss(Excuse::StoredAgainAfterLoss, to, made_at)
+        {
+            let [id, later] = [number, last].map(|number| &self.ledger.messages[number].id);
+            self.wrong_at(client, &format!("gets {id} after {later}"));
         }
     }
 }

@@ -9,7 +9,11 @@ use ringpost::id::StreamKey;
 use ringpost::store::{Offset, Position};
 
 use super::ledger::Target;
+use super::scenario::SECOND;
 use super::world::{Pid, World};
+
+/// After nodes have found each other again, they know the sessions and members that concern them within this time.
+pub const CATCH_UP: u64 = 8 * SECOND;
 
 /// A reason to accept what a check would reject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,6 +53,15 @@ pub enum Excuse {
     /// A present user is reported as gone: the node of that user or of the listener had lost touch with another one. Presence
     /// is not stored, and follows gossip.
     GoneWhileApart,
+    /// A transient message to a present user fails with `offline`: the node of that user had lost touch with another one.
+    OfflineWhileApart,
+    /// A removed member gets or sends a transient message: its node had lost touch with another one. No copy confirms these
+    /// messages, so an owner that was replaced passes them on until it notices.
+    RemovedWhileApart,
+    /// A new member gets `not_allowed`: it was added while its session was open, whose node had lost touch with another one.
+    AddedWhileApart,
+    /// A session gets a message after the end of its token: its node has stood still since.
+    ExpiredWhileApart,
 }
 
 /// How often each excuse was used.
@@ -81,6 +94,14 @@ impl World {
     /// Returns whether a node could not talk to another running one at some time from `since` on.
     pub fn was_apart(&self, pid: Pid, since: u64) -> bool {
         self.apart_at.get(&pid) >= Some(&since)
+    }
+
+    /// Like [`Self::was_apart`], for any node to which a client is connected. It looks back further by [`CATCH_UP`].
+    pub fn was_client_apart(&mut self, client: usize, since: u64) -> bool {
+        self.note_who_is_apart();
+        let mut connections = self.clients[client].connections.iter();
+        connections
+            .any(|id| self.was_apart(self.connections[*id].pid, since.saturating_sub(CATCH_UP)))
     }
 
     /// Returns whether a client may be told that it has missed messages of a stream after a position.

@@ -2,10 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use ringpost::id::StreamKey;
+use ringpost::id::{RoomName, StreamKey, UserId};
+use serde_json::{Value, json};
 
-use super::rooms::room_name;
-use super::server::user_id;
+pub fn user_id(user: usize) -> UserId {
+    UserId::new(&format!("u{user}")).expect("a valid name")
+}
+
+pub fn room_name(room: usize) -> RoomName {
+    RoomName::new(&format!("r{room}")).expect("a valid name")
+}
+
+/// Returns the number in a name such as `r2` or `u17`.
+pub fn number_in(name: &str, prefix: &str) -> Option<usize> {
+    name.strip_prefix(prefix)?.parse().ok()
+}
 
 /// The recipient of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,6 +31,14 @@ impl Target {
         match self {
             Self::User(user) => StreamKey::Inbox(user_id(user)),
             Self::Room(room) => StreamKey::Room(room_name(room)),
+        }
+    }
+
+    /// Returns the `to` of a request.
+    pub fn json(self) -> Value {
+        match self {
+            Self::User(user) => json!({"user": user_id(user).as_str()}),
+            Self::Room(room) => json!({"room": room_name(room).as_str()}),
         }
     }
 }
@@ -40,13 +59,20 @@ pub struct Sent {
     pub made_at: u64,
     /// A backend has asked for a removal that may cover the message.
     pub removable: bool,
+    /// How often the program has sent it. The repeats that a library makes by itself do not count.
     pub attempts: u32,
+    /// How often it was written to a connection.
+    pub writes: u32,
     pub accepted: bool,
     /// Number of attempts of which the sender was told that they have not stored the message.
     pub refusals: u32,
     /// A node has given up an attempt. So a repeat may be stored after later messages.
     pub has_failed: bool,
-    /// Clients that have received the message, each with the last time.
+    /// A node has refused an attempt because of overload, even if the library has hidden that from the program.
+    pub was_shed: bool,
+    /// A node has written it to some client.
+    pub was_delivered: bool,
+    /// Clients whose program has received the message, each with the last time.
     pub received: BTreeMap<usize, u64>,
     /// Time of the first ack from a client.
     pub acked_at: Option<u64>,
@@ -101,6 +127,9 @@ impl Ledger {
             made_at: now,
             removable: false,
             attempts: 0,
+            writes: 0,
+            was_shed: false,
+            was_delivered: false,
             accepted: false,
             refusals: 0,
             has_failed: false,
@@ -122,38 +151,22 @@ impl Ledger {
     pub fn is_refused(&mut self, number: usize, code: &str) {
         let message = &mut self.messages[number];
         message.refusals += 1;
-        if message.is_refused() && !message.received.is_empty() {
+        if message.is_refused() && message.was_delivered {
             let text = format!("{} was refused after it was received: {code}", message.id);
             self.fail(text);
         }
     }
 
-    /// Records that a client has received a message. Returns the time when it last got it before, if it did.
-    pub fn is_received(
-        &mut self,
-        number: usize,
-        client: usize,
-        user: usize,
-        body: usize,
-        now: u64,
-    ) -> Option<u64> {
-        let message = &mut self.messages[number];
-        let meant = match message.to {
-            Target::User(to) => to == user,
-            // The reader checks the room.
-            Target::Room(_) => true,
-        };
-        if !meant || body != number || message.attempts == 0 {
-            let text = format!("client {client} must not have {}: {message:?}", message.id);
-            self.fail(text);
-            return None;
+    /// Notes a message that a node has given up, if this text is its receipt. The sender may never hear of that.
+    pub fn note_failure(&mut self, text: &str) {
+        if text.starts_with(r#"{"type":"receipt""#) && text.contains(r#""failed""#) {
+            let receipt: Value = serde_json::from_str(text).expect("a node sends JSON");
+            if let Some(number) = receipt["id"].as_str().and_then(|id| self.find(id)) {
+                self.unknown_outcomes += usize::from(receipt["error"]["code"] == "unknown");
+                self.messages[number].has_failed = true;
+                self.messages[number].was_shed |= receipt["error"]["retry_after_ms"].is_u64();
+            }
         }
-        if message.is_refused() {
-            let text = format!("{} arrived although it was refused", message.id);
-            self.fail(text);
-            return None;
-        }
-        message.received.insert(client, now)
     }
 
     pub fn is_delivered(&mut self, id: &str, by: &str) {

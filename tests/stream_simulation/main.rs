@@ -1,7 +1,22 @@
-//! Simulates whole clusters in one thread: the real router of every node and the real partition map, with simulated links, clients,
-//! clocks, gossip and Raft, all from one seed. Each stream must have one order for all readers, no accepted message may be lost or
-//! repeated, and in the end all nodes must agree. A second workload has `conversations`, and odd seeds have a `feed`. `excuses` has
-//! every exception, and a run prints how often each was used.
+//! Simulates whole clusters in one thread, all from one seed. Each stream must have one order for all readers, no accepted message
+//! may be lost or repeated, nobody may get or send what its rights do not allow, and in the end all nodes must agree. A second
+//! workload has `conversations`, and odd seeds have a `feed`. `excuses` has every exception, and a run prints how often each was used.
+//!
+//! The code that users run is real: a node from its handshakes, tokens and sessions in both client protocols down to its router
+//! and its partitions, the decisions about the partition map, and the state machine of the Rust client. Sockets, links, disks,
+//! clocks, gossip and Raft are simulated.
+//!
+//! | files | subject |
+//! | --- | --- |
+//! | `run`, `world`, `scenario`, `faults`, `overload` | a run, its events, and what goes wrong in it |
+//! | `node`, `tasks`, `network`, `gossip`, `agreement`, `disks` | the nodes, and what is between them |
+//! | `connection`, `socket` | between a client and a node |
+//! | `rust_client`, `centrifugo_client` | the libraries of clients |
+//! | `client`, `rooms`, `transient`, `rights`, `conversations/` | the programs that use these, and the checks of what they get |
+//! | `observer`, `order` | checks of what a node says, before a library sees it |
+//! | `removals`, `feed`, `archive` | backends |
+//! | `ledger`, `copies`, `verdict`, `excuses` | the record of all messages, and the checks of what is left in the end |
+//! | `stories`, `narrow` | single scenarios that are written by hand |
 //!
 //! `RINGPOST_SIM_RUNS=10000 cargo test --profile checked --test stream_simulation` runs 10,000 seeds. `RINGPOST_SIM_SEED=7`
 //! runs one seed and prints its events.
@@ -10,8 +25,10 @@
 mod agreed;
 mod agreement;
 mod archive;
+mod centrifugo_client;
 mod client;
 mod clock;
+mod connection;
 mod conversations;
 mod copies;
 #[path = "../support/difference.rs"]
@@ -20,21 +37,31 @@ mod disks;
 mod excuses;
 mod faults;
 mod feed;
+#[expect(
+    dead_code,
+    reason = "the clients send no fragments and no binary frames"
+)]
+#[path = "../support/frames.rs"]
+mod frames;
 mod gossip;
 mod ledger;
 mod narrow;
 mod network;
 mod node;
+mod observer;
 mod order;
 mod overload;
-mod reader;
 mod removals;
+mod rights;
 mod rooms;
 mod run;
+mod rust_client;
 mod scenario;
-mod server;
+mod socket;
 mod stories;
+mod tasks;
 mod trace;
+mod transient;
 mod verdict;
 mod world;
 
@@ -101,8 +128,8 @@ fn simulate(workload: Workload) {
     let count = seeds.end - seeds.start;
     let (sum, failed) = run_all(workload, seeds, shown.is_some());
     println!(
-        "{count} seeds: {} messages, {} of them accepted, {} found at consumers of the feed",
-        sum.messages, sum.accepted, sum.checks.events
+        "{count} seeds: {} messages, {} of them accepted, {} found at consumers of the feed; {} deliveries of transient ones",
+        sum.messages, sum.accepted, sum.checks.events, sum.transients
     );
     if workload == Workload::Conversations {
         println!("{:?}", sum.checks);

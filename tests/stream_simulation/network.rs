@@ -10,6 +10,7 @@ use ringpost::router::{PeerLink, ReplyQueue, Router};
 use ringpost::wire::{Replies, Requests, Wire as _};
 
 use super::gossip::node_id;
+use super::node::ticket_key;
 use super::scenario::{MS, SECOND};
 use super::world::{Event, Pid, World};
 
@@ -267,6 +268,7 @@ impl World {
         };
         carrier.failures = 0;
         if opens {
+            link.ticket_key.get_or_init(|| ticket_key(to));
             link.set_reachable(true);
             router.link_connected(&link);
             self.touch(from);

@@ -5,8 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::RngExt as _;
+use ringpost::ClientSide;
+use ringpost::auth::login::TicketKey;
 use ringpost::config::{Config, Shares};
-use ringpost::id::Generation;
+use ringpost::error::CloseCode;
+use ringpost::id::{Generation, StreamKey};
 use ringpost::map::Standing;
 use ringpost::partition::PartitionConfig;
 use ringpost::router::{ArchiveRequest, PeerLink, Router, RouterConfig, TICK};
@@ -17,11 +20,16 @@ use super::agreed::applicant;
 use super::disks::Disk;
 use super::feed;
 use super::gossip::{Known, Record, machine_of, node_id};
+use super::rights::SECRET_FILE;
 use super::scenario::{MS, SECOND, Scenario};
+use super::tasks::Tasks;
 use super::world::{Event, Pid, World};
 
 /// After this time, a node that has found no other node serves clients alone.
 const BOOTSTRAP_GRACE: u64 = 5 * SECOND;
+
+/// Time that the clients of a draining node have for their move.
+const MOVE_TIME: u64 = 5 * SECOND;
 
 #[derive(Default)]
 pub struct Machine {
@@ -36,6 +44,8 @@ pub struct Machine {
 pub struct Process {
     pub pid: Pid,
     pub router: Arc<Router>,
+    pub client_side: ClientSide,
+    pub tasks: Tasks,
     pub journal: Option<Arc<Journal>>,
     /// One for each consumer of the feed.
     pub senders: [feed::Sender; 2],
@@ -57,7 +67,10 @@ pub struct Process {
     pub incoming: Vec<usize>,
     /// Number of streams that each machine has opened to this node.
     pub newest: BTreeMap<usize, u64>,
+    /// The connections of clients that this node has accepted and not ended.
     pub connections: Vec<usize>,
+    /// When a drain has told the sessions to move.
+    moves_began_at: Option<u64>,
     /// Time from the end of this node to the next start on its machine.
     pub restart: Option<u64>,
 }
@@ -92,10 +105,26 @@ const LIMITS: StreamLimits = StreamLimits {
     when_full: ringpost::store::WhenFull::Refuse,
 };
 
-fn config(scenario: &Scenario) -> RouterConfig {
+/// Returns the key of the tickets for a node. Other nodes learn it when they connect.
+pub fn ticket_key(pid: Pid) -> TicketKey {
+    TicketKey(
+        [pid.machine.to_le_bytes()[0], pid.start.to_le_bytes()[0]]
+            .repeat(16)
+            .try_into()
+            .expect("32 bytes"),
+    )
+}
+
+fn config(scenario: &Scenario, pid: Pid) -> RouterConfig {
     let mut settings = Config::new(node_id(0));
     settings.limits.request_timeout = Duration::from_micros(scenario.request_timeout);
+    settings.users.jwt_secrets = vec![SECRET_FILE.into()];
+    settings.users.leeway = Duration::ZERO;
+    settings.users.expiry_warning = Duration::from_secs(2);
+    // Otherwise the processors of this machine would decide how many logins a node lets in at a time.
+    settings.threads = Some(1);
     let mut config = RouterConfig::new(&settings, Arc::default());
+    config.ticket_key = Some(ticket_key(pid));
     config.streams = PartitionConfig {
         feed: feed::config(scenario),
         min_copies: scenario.min_copies,
@@ -145,8 +174,8 @@ impl World {
         let known = Known::from([(number, me)]);
         let view = self.rings.view(number, &known, false);
         let first_session = self.rng.random_range(0..1 << 40);
-        let clock = Arc::clone(&self.clock);
-        let config = config(&self.scenario);
+        let tasks = Tasks::new(&self.clock);
+        let (config, clock) = (config(&self.scenario, pid), Arc::clone(&tasks.clock));
         let (mut router, mut journal) = (Router::new(view, config, first_session, clock), None);
         let directory = self
             .scenario
@@ -163,10 +192,13 @@ impl World {
         self.agreement.log.start(applicant, clock_zero);
         let (router, archive_requests) = router.with_archive();
         let router = Arc::new(router);
+        let client_side = tasks.run(|| ClientSide::start(Arc::clone(&router)));
         self.machines[number].process = Some(Process {
             pid,
             senders: feed::CONSUMERS.map(|it| feed::Sender::new(&router, it)),
             router,
+            client_side: client_side.expect("the secret can be read"),
+            tasks,
             journal,
             archive_requests,
             is_syncing: false,
@@ -180,6 +212,7 @@ impl World {
             incoming: Vec::new(),
             newest: BTreeMap::new(),
             connections: Vec::new(),
+            moves_began_at: None,
             restart: None,
         });
         self.trace.say(format_args!("{pid:?} starts"));
@@ -310,10 +343,12 @@ impl World {
         if process.router.fan_out_next() {
             self.touch(pid);
         }
+        self.serve_clients(pid);
+        self.note_orders(pid);
+        self.begin_sync(pid);
         self.submit_proposals(pid);
         self.send_requests(pid);
         self.send_replies(pid);
-        self.write_clients(pid);
     }
 
     pub fn pause(&mut self, pid: Pid, time: u64) {
@@ -343,6 +378,7 @@ impl World {
     /// Ends a node and all its connections.
     pub fn end_process(&mut self, pid: Pid, silent: bool) {
         self.note_floors();
+        self.end_connections(pid, if silent { 3 * SECOND } else { 50 * MS });
         let Some(process) = self.machines[pid.machine].process.take() else {
             return;
         };
@@ -364,14 +400,11 @@ impl World {
             };
             self.after(notice, Event::Lost(stream));
         }
-        for connection in process.connections {
-            let notice = if silent {
-                self.rng.random_range(0..3 * SECOND)
-            } else {
-                self.rng.random_range(0..50 * MS)
-            };
-            self.take_session(connection);
-            self.after(notice, Event::Dropped(connection));
+        // What had reached the node while it stood still now finds that it has ended.
+        for event in process.deferred {
+            if matches!(event, Event::ReachesNode(_)) {
+                self.after(0, event);
+            }
         }
     }
 
@@ -425,6 +458,38 @@ impl World {
         self.spread(pid.machine, pid.machine, me);
     }
 
+    /// Tells the sessions of a draining node to move, and closes those that cannot, or have not in time.
+    fn move_sessions(&mut self, pid: Pid) {
+        let now = self.now;
+        let Some(process) = self.process_mut(pid) else {
+            return;
+        };
+        let began_at = *process.moves_began_at.get_or_insert(now);
+        for session in process.router.sessions_by_shard().flatten() {
+            let must_close = if began_at == now {
+                !process.router.move_session(&session)
+            } else {
+                now > began_at + MOVE_TIME
+            };
+            if must_close {
+                session
+                    .outbox()
+                    .finish(CloseCode::Restart, "the node stops");
+            }
+        }
+        self.touch(pid);
+    }
+
+    /// Returns the owner of a stream, as the node `pid` sees it.
+    pub fn owner_by(&self, pid: Pid, stream: &StreamKey) -> Option<Pid> {
+        let topology = self.process(pid)?.router.topology();
+        let Some(owner) = topology.owner_elsewhere(stream.as_str()) else {
+            return Some(pid);
+        };
+        let process = self.machines[machine_of(&owner.id)].process.as_ref();
+        process.map(|process| process.pid)
+    }
+
     pub fn leave_if_drained(&mut self, pid: Pid) {
         let Some(process) = self.process(pid) else {
             return;
@@ -435,7 +500,7 @@ impl World {
         let (lacking, leaving) = (process.router.under_replicated(), process.me().leaving);
         let (restarts, is_done) = (process.me().restarts, sessions == 0 && !holds);
         if sessions > 0 {
-            self.send_a_client_away(pid);
+            self.move_sessions(pid);
         } else if holds && lacking == 0 && !leaving {
             self.announce_drain(pid, true);
         }
@@ -456,7 +521,7 @@ impl World {
             ..process.me()
         };
         self.send_replies(pid);
-        self.write_clients(pid);
+        self.serve_clients(pid);
         self.spread(pid.machine, pid.machine, me);
         self.sync(pid);
         self.end_process(pid, false);

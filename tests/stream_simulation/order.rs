@@ -73,9 +73,10 @@ impl World {
         id: usize,
         stream: Target,
         (since, next): (Position, Position),
+        recovered: bool,
         value: &Value,
     ) {
-        if value["recovered"] == false {
+        if !recovered {
             if !self.may_have_gap(stream, since) {
                 self.wrong(
                     id,

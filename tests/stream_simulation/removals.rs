@@ -12,9 +12,9 @@ use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 
 use super::excuses::Excuse;
 use super::gossip::Known;
+use super::ledger::user_id;
 use super::ledger::{Sent, Target};
 use super::scenario::{MS, SECOND};
-use super::server::user_id;
 use super::world::{Event, Pid, World};
 
 /// Time between two steps of a removal.

@@ -1,22 +1,19 @@
-//! How clients use rooms: they join, resume from their position or start anew, send, and leave.
+//! Rooms without members: how programs join and leave them, and the checks of their subscriptions and their presence.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use rand::RngExt as _;
-use ringpost::id::{NodeId, RoomName, SessionId, UserId};
-use ringpost::protocol::{Join, JoinRoom};
-use ringpost::router::Router;
-use ringpost::store::{Position, Resume};
+use ringpost::client::{self, machine::Machine};
+use ringpost::id::{NodeId, RoomName, UserId};
+use ringpost::store::Position;
 use serde_json::Value;
 
-use super::client::{Client, Say, Wanted};
+use super::client::{Call, Client};
 use super::excuses::Excuse;
 use super::gossip::node_id;
-use super::ledger::Target;
-use super::reader::position_of;
+use super::ledger::{Target, number_in, room_name, user_id};
+use super::observer::{position_of, text_of};
 use super::scenario::SECOND;
-use super::server::user_id;
 use super::world::World;
 
 /// After this time in a room on one connection, a client must not be reported as gone.
@@ -26,311 +23,346 @@ const SURELY_THERE: u64 = 8 * SECOND;
 /// report the user as gone.
 const HASTY: u64 = 4 * SECOND;
 
-/// A room in which a client wants to be.
+/// A room in which a program wants to be.
 #[derive(Debug)]
-pub struct Membership {
-    /// Position from which the client resumes, or `None` for new messages only.
-    pub position: Option<Position>,
-    /// Number of the first message that the client has to get.
+pub struct WantedRoom {
+    stage: Stage,
+    /// Number of the first message that the program has to get.
     pub from: usize,
 }
 
-/// State of a connection in a room.
 #[derive(Debug)]
-pub enum Place {
-    /// The client has sent a `join`. No message may come before the receipt.
-    Asked,
+enum Stage {
+    /// The program has to join, from this position or for new messages only.
+    Out(Option<client::Position>),
+    Joining(Option<client::Position>),
+    /// The library keeps the program in the room. It has no position there if the room was unavailable at the join.
+    In {
+        has_position: bool,
+    },
+}
+
+impl WantedRoom {
+    /// Prepares the join after the next start of the program.
+    pub fn end_program(&mut self, machine: Option<&Machine>, room: usize, keeps_position: bool) {
+        let position = match &mut self.stage {
+            Stage::Out(since) | Stage::Joining(since) => since.take(),
+            Stage::In { .. } => {
+                machine.and_then(|machine| machine.room_position(&format!("r{room}")).cloned())
+            }
+        };
+        self.stage = Stage::Out(position.filter(|_| keeps_position));
+    }
+}
+
+/// The outcome of a join, as the program sees it.
+#[derive(Debug, Clone, Copy)]
+pub struct Joined {
+    pub has_position: bool,
+    /// Only new messages follow.
+    pub starts_now: bool,
+}
+
+/// A session in a room, as the replies on its connection show it.
+#[derive(Debug)]
+pub enum Subscription {
     In {
         since: u64,
         /// Position of the last message here, or the start position. `None` after a gap.
         last: Option<Position>,
     },
+    /// The client has asked to leave, and messages may come until the receipt.
     Leaving,
 }
 
-pub fn room_name(room: usize) -> RoomName {
-    RoomName::new(&format!("r{room}")).expect("a valid name")
-}
-
 fn room_of(value: &Value) -> Option<usize> {
-    value["room"].as_str()?.strip_prefix('r')?.parse().ok()
+    number_in(text_of(&value["room"]), "r")
 }
 
+// What programs do and get.
 impl World {
-    /// Lets a client join and leave rooms, and send to them.
-    pub fn visit_rooms(&mut self, client: usize, id: usize) {
-        let rooms = self.scenario.rooms;
-        if rooms == 0 {
-            return;
+    /// Lets a program join and leave rooms.
+    pub fn visit_rooms(&mut self, client: usize) {
+        if !self.quiet && self.scenario.rooms > 0 {
+            let room = self.rng.random_range(0..self.scenario.rooms);
+            let program = &mut self.clients[client];
+            match program.rooms.get(&room).map(|wanted| &wanted.stage) {
+                None if self.rng.random_bool(0.15) => {
+                    let is_new = !program.has_left.contains_key(&room);
+                    let wants_all =
+                        is_new && program.habits.catches_up && self.rng.random_bool(0.4);
+                    let wanted = WantedRoom {
+                        stage: Stage::Out(wants_all.then(|| client::Position::new("0", 0))),
+                        from: if wants_all { 0 } else { usize::MAX },
+                    };
+                    program.rooms.insert(room, wanted);
+                }
+                Some(Stage::In { .. }) if self.rng.random_bool(0.03) => self.leave(client, room),
+                _ => {}
+            }
         }
-        if !self.quiet {
-            let room = self.rng.random_range(0..rooms);
-            let wanted = self.clients[client].rooms.contains_key(&room);
-            let is_in = matches!(
-                self.connections[id].places.get(&room),
-                Some(Place::In { .. })
+        let mut joins = Vec::new();
+        for (room, wanted) in &mut self.clients[client].rooms {
+            if let Stage::Out(since) = &wanted.stage {
+                joins.push((*room, since.clone()));
+                wanted.stage = Stage::Joining(since.clone());
+            }
+        }
+        for (room, since) in joins {
+            self.join(client, room, since.as_ref());
+        }
+    }
+
+    /// Asks the library to join a room.
+    pub fn join(&mut self, client: usize, room: usize, since: Option<&client::Position>) {
+        if self.clients[client].habits.speaks_centrifugo {
+            // These programs keep no other position.
+            return self.subscribe(client, room, since.map(|_| Position::START));
+        }
+        let (id, name) = (self.clients[client].next_id(), room_name(room));
+        let resumes = since.is_some();
+        self.call(client, Call::Join { room, resumes }, |machine, caller| {
+            machine.join(&id, name.as_str(), since, caller)
+        });
+    }
+
+    fn leave(&mut self, client: usize, room: usize) {
+        let program = &mut self.clients[client];
+        program.rooms.remove(&room);
+        program.has_left.insert(room, self.now);
+        if program.habits.speaks_centrifugo {
+            return self.unsubscribe(client, room);
+        }
+        let (id, name) = (program.next_id(), room_name(room));
+        self.call(client, Call::Leave, |machine, caller| {
+            machine.leave(&id, name.as_str(), caller)
+        });
+    }
+
+    /// Handles the outcome of a join: where it begins, or the code of its error.
+    pub fn take_join_outcome(&mut self, client: usize, room: usize, outcome: Result<Joined, &str>) {
+        let is_right = match (outcome, self.right(client, room).may_read()) {
+            (Ok(_), may_read) => may_read,
+            (Err("not_allowed"), may_read) => !may_read,
+            (Err(code), _) => matches!(code, "unreachable" | "unknown" | "not sent"),
+        };
+        if !is_right {
+            return self.wrong_at(
+                client,
+                &format!("the join of r{room} ends with {outcome:?}"),
             );
-            if !wanted && self.rng.random_bool(0.15) {
-                let new = !self.clients[client].has_left.contains_key(&room);
-                let all = new && self.clients[client].catches_up && self.rng.random_bool(0.4);
-                let membership = Membership {
-                    position: all.then_some(Position::START),
-                    from: if all { 0 } else { usize::MAX },
-                };
-                self.clients[client].rooms.insert(room, membership);
-            } else if is_in && self.rng.random_bool(0.03) {
-                self.leave_room(client, id, room);
-            }
-            let max = self.clients[client].window;
-            if self.clients[client].pending.len() < max && self.rng.random_bool(0.2) {
-                self.send_new(client, id, Target::Room(room));
-            }
         }
-        self.join_again(client, id);
-    }
-
-    /// Joins the rooms in which the client wants to be and its connection is not.
-    pub fn join_again(&mut self, client: usize, id: usize) {
-        let places = &self.connections[id].places;
-        let wanted = self.clients[client].rooms.iter();
-        let mut missing: Vec<_> = wanted
-            .filter(|(room, _)| !places.contains_key(room))
-            .map(|(room, membership)| (*room, membership.position))
-            .collect();
-        if !self.clients[client].catches_up {
-            for (_, since) in &mut missing {
-                *since = None;
-            }
+        if self.scenario.conversations > 0 {
+            return self.note_join(client, room, outcome.is_ok());
         }
-        if missing.is_empty() {
-            return;
-        }
-        if self.rng.random_bool(0.5) {
-            self.join(id, missing);
-        } else {
-            for room in missing {
-                self.join(id, vec![room]);
-            }
-        }
-    }
-
-    fn join(&mut self, id: usize, rooms: Vec<Wanted>) {
-        let connection = &mut self.connections[id];
-        connection.requests += 1;
-        let name = format!("join{}", connection.requests);
-        for (room, _) in &rooms {
-            connection.places.insert(*room, Place::Asked);
-        }
-        connection.joins.insert(name.clone(), rooms.clone());
-        self.say(id, Say::Join(name, rooms));
-    }
-
-    fn leave_room(&mut self, client: usize, id: usize, room: usize) {
-        self.clients[client].rooms.remove(&room);
-        self.clients[client].has_left.insert(room, self.now);
-        let connection = &mut self.connections[id];
-        connection.requests += 1;
-        let name = format!("leave{}", connection.requests);
-        connection.places.insert(room, Place::Leaving);
-        connection.leaves.insert(name.clone(), room);
-        self.say(id, Say::Leave(name, room));
-    }
-
-    /// Handles a `join` at the node.
-    pub fn ask_to_join(&mut self, id: usize, router: &Router, name: &str, rooms: Vec<Wanted>) {
-        let Some(session) = self.connections[id].session.clone() else {
+        let program = &mut self.clients[client];
+        let Some(wanted) = program.rooms.get_mut(&room) else {
             return;
         };
-        if session.outbox().is_closing() {
-            return;
-        }
-        let single = rooms.len() == 1;
-        let rooms = (rooms.into_iter())
-            .map(|(room, since)| JoinRoom::new(room_name(room), since.map(Resume::After)));
-        let join = Join {
-            id: Cow::Borrowed(name),
-            rooms: rooms.collect(),
-            single,
-            expires_at: None,
-            token_data: None,
-        };
-        if let Some(mut joining) = router.begin_join(&session, join) {
-            while router.join_next(&mut joining) {}
-        }
-    }
-
-    /// Handles the receipt of a `join` or `leave`. Returns `false` if the receipt is for another request.
-    pub fn room_receipt(&mut self, id: usize, name: &str, value: &Value) -> bool {
-        if let Some(room) = self.connections[id].leaves.remove(name) {
-            if value["status"] != "left" {
-                self.wrong(id, "an invalid receipt of a leave", value);
-            }
-            self.connections[id].places.remove(&room);
-            return true;
-        }
-        let Some(rooms) = self.connections[id].joins.remove(name) else {
-            return false;
-        };
-        if let [(room, since)] = &rooms[..] {
-            self.joined(id, *room, *since, value);
-        } else {
-            for (index, (room, since)) in rooms.iter().enumerate() {
-                self.joined(id, *room, *since, &value["rooms"][index]);
-            }
-        }
-        true
-    }
-
-    fn joined(&mut self, id: usize, room: usize, since: Option<Position>, value: &Value) {
-        let client = self.connections[id].client;
-        if let Some(code) = value["error"]["code"].as_str() {
-            if !matches!(code, "unreachable" | "unknown") {
-                self.wrong(id, "a failed join", value);
-            }
-            // The client tries again.
-            self.connections[id].places.remove(&room);
-            return;
-        }
-        let recovered = value["recovered"].as_bool();
-        let (Some(position), true) = (position_of(value), recovered.is_some() == since.is_some())
-        else {
-            return self.wrong(id, "an invalid receipt of a join", value);
-        };
-        // Nobody knows the position of a room that waits.
-        let has_start = since.is_some() || position != Position::START;
-        if !has_start {
-            self.connections[id].joined_while_waiting.insert(room);
-        }
-        let place = Place::In {
-            since: self.now,
-            last: has_start.then_some(position),
-        };
-        self.connections[id].places.insert(room, place);
-        let next = self.ledger.messages.len();
-        if let Some(since) = since {
-            self.check_recovered(id, Target::Room(room), (since, position), value);
-        }
-        if recovered == Some(false) {
-            self.misses(id, room);
-        }
-        if since.is_none() {
-            // The client starts where its node is, which may be before messages that the client got from another node.
-            let client = &mut self.clients[client];
-            client.began_anew.insert(Target::Room(room), self.now);
-            client
-                .last_of
-                .retain(|(_, to), _| *to != Target::Room(room));
-        }
-        if let Some(membership) = self.clients[client].rooms.get_mut(&room) {
-            membership.position = Some(position);
-            if since.is_none() {
-                membership.from = next;
-            }
-        }
-    }
-
-    /// Handles the news that a client may miss messages of a room.
-    fn misses(&mut self, id: usize, room: usize) {
-        let client = self.connections[id].client;
-        (self.clients[client].began_anew).insert(Target::Room(room), self.now);
-        if self.may_forget(Target::Room(room)) && self.floor(Target::Room(room)) > 0 {
-            let next = self.ledger.messages.len();
-            if let Some(membership) = self.clients[client].rooms.get_mut(&room) {
-                membership.from = membership.from.max(next);
-            }
-        }
-        // All stored messages follow, including those that the client already has.
-        let last_of = &mut self.clients[client].last_of;
-        last_of.retain(|(_, to), _| *to != Target::Room(room));
-        if let Some(Place::In { last, .. }) = self.connections[id].places.get_mut(&room) {
-            *last = None;
-        }
-    }
-
-    /// Handles an `error`. The server uses it to tell members of a room that messages are missing.
-    pub fn miss_in_room(&mut self, id: usize, value: &Value) {
-        let Some(room) = room_of(value).filter(|_| value["code"] == "unknown") else {
-            return self.wrong(id, "an unexpected error", value);
-        };
-        // The gap is behind the position of the node, which may be older than that of the client.
-        let began_late = self.connections[id].joined_while_waiting.remove(&room);
-        if self.excuse(Excuse::JoinedWhileWaiting, began_late) {
-            let (client, next) = (self.connections[id].client, self.ledger.messages.len());
-            if let Some(membership) = self.clients[client].rooms.get_mut(&room) {
-                membership.from = membership.from.max(next);
-            }
-        } else if !self.may_have_gap(Target::Room(room), Position::START) {
-            self.wrong(id, "needless news of a gap in a room", value);
-        }
-        self.misses(id, room);
-    }
-
-    /// Handles a message of a room.
-    pub fn receive_in_room(
-        &mut self,
-        id: usize,
-        (room, number): (usize, usize),
-        position: Position,
-        value: &Value,
-    ) {
-        let client = self.connections[id].client;
-        if value["stream"].as_str() != Some(&format!("room:r{room}")) {
-            return self.wrong(id, "a message of another room", value);
-        }
-        match self.connections[id].places.get_mut(&room) {
-            Some(Place::In { last, .. }) => {
-                if let Some(last) = last.replace(position) {
-                    self.check_step(id, Target::Room(room), (last, position), value);
+        match (outcome, &mut wanted.stage) {
+            (Ok(joined), stage) => {
+                let has_position = joined.has_position;
+                *stage = Stage::In { has_position };
+                if joined.starts_now {
+                    // The session starts where its node is, which may be before messages that the client got from another node.
+                    wanted.from = self.ledger.messages.len();
+                    program.began_anew.insert(Target::Room(room), self.now);
+                    program
+                        .last_of
+                        .retain(|(_, to), _| *to != Target::Room(room));
                 }
             }
-            Some(Place::Leaving) => {}
-            Some(Place::Asked) | None => {
-                return self.wrong(id, "a message of a room without a join", value);
-            }
-        }
-        let message = &self.ledger.messages[number];
-        let own = self.connections[id].waiting.contains_key(&message.id);
-        if !message.echo && own && message.attempts == 1 {
-            return self.wrong(id, "an unwanted echo", value);
-        }
-        if let Some(membership) = self.clients[client].rooms.get_mut(&room) {
-            membership.position = Some(position);
+            (Err("not_allowed"), _) => _ = program.rooms.remove(&room),
+            (Err(_), Stage::Joining(since)) => wanted.stage = Stage::Out(since.take()),
+            (Err(_), _) => {}
         }
     }
 
-    /// Handles the news that a user has joined or left a room.
-    pub fn hear_who_is_there(&mut self, id: usize, joined: bool, value: &Value) {
-        let me = self.clients[self.connections[id].client].user;
-        let user: Option<usize> = value["user"]
-            .as_str()
-            .and_then(|u| u.strip_prefix('u')?.parse().ok());
-        let (Some(room), Some(user)) = (room_of(value), user) else {
-            return self.wrong(id, "invalid news of a room", value);
-        };
-        if user == me || !self.connections[id].places.contains_key(&room) {
-            return self.wrong(id, "unwanted news of a room", value);
+    /// Checks that the program is in the room of a stored message.
+    pub fn take_room_message(&mut self, client: usize, room: usize, id: &str) {
+        match self.clients[client]
+            .rooms
+            .get_mut(&room)
+            .map(|wanted| &mut wanted.stage)
+        {
+            Some(Stage::In { has_position }) => *has_position = true,
+            _ => self.wrong_at(client, &format!("gets {id} of r{room}, which it is not in")),
         }
-        let there = |client: &Client| {
-            let connection = client.connection.filter(|_| client.user == user);
-            let place = connection.and_then(|id| self.connections[id].places.get(&room));
-            matches!(place, Some(Place::In { since, .. }) if since + SURELY_THERE < self.now)
-        };
-        let leaves = |client: &Client| {
-            let left = client.has_left.get(&room).filter(|_| client.user == user);
-            left.is_some_and(|at| at + HASTY > self.now)
-        };
-        if joined || self.clients.iter().any(leaves) {
+    }
+
+    /// Handles the library's news that messages of a room may be missing.
+    pub fn take_room_gap(&mut self, client: usize, room: usize) {
+        let stream = Target::Room(room);
+        let stage = self.clients[client]
+            .rooms
+            .get(&room)
+            .map(|wanted| &wanted.stage);
+        let began_late = matches!(
+            stage,
+            Some(Stage::In {
+                has_position: false
+            })
+        );
+        if !began_late && !self.may_have_gap(stream, Position::START) {
+            return self.wrong_at(client, &format!("needless news of a gap in r{room}"));
+        }
+        let has_dropped = self.may_forget(stream) && self.floor(stream) > 0;
+        let program = &mut self.clients[client];
+        if let Some(wanted) = program
+            .rooms
+            .get_mut(&room)
+            .filter(|_| began_late || has_dropped)
+        {
+            wanted.from = wanted.from.max(self.ledger.messages.len());
+        }
+        // All stored messages follow, including some from before those that the program has.
+        program.last_of.retain(|(_, to), _| *to != stream);
+    }
+}
+
+// What nodes say.
+impl World {
+    /// Checks the receipt of a `join`, which has one room or a list.
+    pub fn observe_joins(&mut self, id: usize, request: &Value, receipt: &Value) {
+        if !receipt["error"].is_null() {
             return;
         }
-        let since = self.now.saturating_sub(SURELY_THERE);
-        let present = self.clients.iter().filter(|client| there(client));
-        let nodes: Vec<_> = present
-            .filter_map(|it| Some(self.connections[it.connection?].pid))
+        let outcomes: Vec<_> = match request["rooms"].as_array() {
+            Some(rooms) => (rooms.iter().zip(0..))
+                .map(|(room, index)| (room, &receipt["rooms"][index]))
+                .collect(),
+            None => vec![(request, receipt)],
+        };
+        for (asked, outcome) in outcomes {
+            if let (Some(room), Some(start)) = (room_of(asked), position_of(outcome)) {
+                let (since, recovered) =
+                    (position_of(&asked["since"]), outcome["recovered"].as_bool());
+                self.observe_join(id, room, (since, start), recovered, outcome);
+            } else if outcome["error"].is_null() {
+                self.wrong(id, "neither a position nor an error for a room", receipt);
+            }
+        }
+    }
+
+    /// Checks where a session begins in a room that it has joined after `since`.
+    pub fn observe_join(
+        &mut self,
+        id: usize,
+        room: usize,
+        (since, start): (Option<Position>, Position),
+        recovered: Option<bool>,
+        value: &Value,
+    ) {
+        match (since, recovered) {
+            (Some(since), Some(recovered)) => {
+                self.check_recovered(id, Target::Room(room), (since, start), recovered, value);
+            }
+            (None, None) => {}
+            _ => return self.wrong(id, "an invalid receipt of a join", value),
+        }
+        let observed = &mut self.connections[id].observed;
+        // Nobody knows the position of a room that is unavailable.
+        let has_start = since.is_some() || start != Position::START;
+        if !has_start {
+            observed.joined_while_waiting.insert(room);
+        }
+        let last = (has_start && recovered != Some(false)).then_some(start);
+        // A `leave` may have followed the `join`.
+        if !matches!(observed.rooms.get(&room), Some(Subscription::Leaving)) {
+            let since = self.now;
+            observed
+                .rooms
+                .insert(room, Subscription::In { since, last });
+        }
+    }
+
+    /// Notes a request `leave`.
+    pub fn observe_leave(&mut self, id: usize, request: &Value) {
+        let rooms = &mut self.connections[id].observed.rooms;
+        rooms.extend(room_of(request).map(|room| (room, Subscription::Leaving)));
+    }
+
+    /// Checks the receipt of a `leave`.
+    pub fn observe_left(&mut self, id: usize, request: &Value, receipt: &Value) {
+        match room_of(request).filter(|_| receipt["status"] == "left") {
+            Some(room) => _ = self.connections[id].observed.rooms.remove(&room),
+            None => self.wrong(id, "an invalid receipt of a leave", receipt),
+        }
+    }
+
+    /// Checks an `error` that says that messages of a room may be missing.
+    pub fn observe_gap(&mut self, id: usize, room: usize, error: &Value) {
+        let observed = &mut self.connections[id].observed;
+        observed
+            .conversations
+            .entry(room)
+            .or_default()
+            .note_gap(self.now);
+        if let Some(Subscription::In { last, .. }) = observed.rooms.get_mut(&room) {
+            *last = None;
+        }
+        let began_late = observed.joined_while_waiting.remove(&room);
+        // The gap is behind the position of the node, which may be older than that of the client.
+        if !self.excuse(Excuse::JoinedWhileWaiting, began_late)
+            && !self.may_have_gap(Target::Room(room), Position::START)
+        {
+            self.wrong(id, "needless news of a gap in a room", error);
+        }
+    }
+
+    /// Checks that a session is in the room of a message, and that a stored one follows the last.
+    pub fn observe_in_room(&mut self, id: usize, room: usize, at: Option<Position>, value: &Value) {
+        match self.connections[id].observed.rooms.get_mut(&room) {
+            Some(Subscription::In { last, .. }) => {
+                if let Some(at) = at
+                    && let Some(last) = last.replace(at)
+                {
+                    self.check_step(id, Target::Room(room), (last, at), value);
+                }
+            }
+            Some(Subscription::Leaving) => {}
+            None => self.wrong(id, "a message of a room without a join", value),
+        }
+    }
+
+    /// Checks the news that a user has joined or left a room.
+    pub fn observe_presence(&mut self, id: usize, has_joined: bool, value: &Value) {
+        let (Some(room), Some(user)) = (room_of(value), number_in(text_of(&value["user"]), "u"))
+        else {
+            return self.wrong(id, "invalid news of a room", value);
+        };
+        // Members hear of subscribers, too, and the model of conversations does not know who has subscribed.
+        if self.scenario.conversations > 0 {
+            return;
+        }
+        let connection = &self.connections[id];
+        if user == self.clients[connection.client].user
+            || !connection.observed.rooms.contains_key(&room)
+        {
+            return self.wrong(id, "unwanted news of a room", value);
+        }
+        let devices = || self.clients.iter().filter(|client| client.user == user);
+        let leaves =
+            |client: &Client| (client.has_left.get(&room)).is_some_and(|at| at + HASTY > self.now);
+        if has_joined || devices().any(leaves) {
+            return;
+        }
+        // The node takes Centrifugo's clients out of a room when it gives them a new position.
+        let staying = devices().filter(|client| !client.habits.speaks_centrifugo);
+        let connections = staying.flat_map(|client| &client.connections);
+        let nodes: Vec<_> = connections
+            .map(|id| &self.connections[*id])
+            .filter(|connection| {
+                matches!(connection.observed.rooms.get(&room),
+                    Some(Subscription::In { since, .. }) if since + SURELY_THERE < self.now)
+            })
+            .map(|connection| connection.pid)
             .collect();
         if nodes.is_empty() {
             return;
         }
         self.note_who_is_apart();
+        let since = self.now.saturating_sub(SURELY_THERE);
         let was_apart = nodes.iter().all(|pid| self.was_apart(*pid, since))
             || self.was_apart(self.connections[id].pid, since);
         if !self.excuse(Excuse::GoneWhileApart, was_apart) {
@@ -347,23 +379,22 @@ impl World {
             let process = self.process(pid)?;
             view.get_or_insert_with(|| process.router.topology().view.clone());
             let reports = process.router.room_reports();
-            let mut members: BTreeMap<RoomName, BTreeSet<SessionId>> = BTreeMap::new();
+            let mut members: BTreeMap<RoomName, BTreeSet<String>> = BTreeMap::new();
             for id in &process.connections {
                 let connection = &self.connections[*id];
-                let client = &self.clients[connection.client];
-                if connection.places.len() != client.rooms.len() {
+                let (client, observed) = (&self.clients[connection.client], &connection.observed);
+                if !observed.rooms.keys().eq(client.rooms.keys()) {
                     return Some(format!(
-                        "client {} is not in the rooms it wants",
-                        connection.client
+                        "connection {id} is in {:?}, and not in {:?}",
+                        observed.rooms, client.rooms
                     ));
                 }
-                for (room, place) in &connection.places {
-                    if !matches!(place, Place::In { .. }) {
-                        return Some(format!("connection {id} is still {place:?} in r{room}"));
-                    }
-                    let name = room_name(*room);
-                    let session = connection.session.as_ref()?.id();
-                    members.entry(name.clone()).or_default().insert(session);
+                for room in observed.rooms.keys() {
+                    let (name, session) = (room_name(*room), observed.session.clone()?);
+                    members
+                        .entry(name.clone())
+                        .or_default()
+                        .insert(session.clone());
                     let sessions = clients.entry(name.clone()).or_default();
                     sessions.push((user_id(client.user), session));
                     let users = there.entry(name).or_default();
@@ -372,7 +403,7 @@ impl World {
                 }
             }
             for (room, report) in &reports {
-                let known: BTreeSet<_> = report.members.iter().copied().collect();
+                let known: BTreeSet<_> = report.members.iter().map(ToString::to_string).collect();
                 let members = members.remove(room).unwrap_or_default();
                 if known != members || report.restless {
                     return Some(format!(
@@ -404,7 +435,9 @@ impl World {
                 }
                 let counts = (report.clients.clients, report.clients.users);
                 let known = report.clients.entries.into_iter();
-                let mut known: Vec<_> = known.map(|it| (it.user, it.session)).collect();
+                let mut known: Vec<_> = known
+                    .map(|entry| (entry.user, entry.session.to_string()))
+                    .collect();
                 let sessions = clients.get(&room).filter(|_| holds);
                 let mut sessions = sessions.cloned().unwrap_or_default();
                 known.sort();

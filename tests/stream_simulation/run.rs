@@ -28,6 +28,8 @@ pub struct Run {
     pub hash: u64,
     pub messages: usize,
     pub accepted: usize,
+    /// Deliveries of transient messages.
+    pub transients: u64,
     pub checks: Checks,
     pub excuses: Excuses,
 }
@@ -37,6 +39,7 @@ impl Run {
     pub fn add(&mut self, other: Self) {
         self.messages += other.messages;
         self.accepted += other.accepted;
+        self.transients += other.transients;
         self.checks.add(other.checks);
         for (excuse, count) in other.excuses {
             *self.excuses.entry(excuse).or_default() += count;
@@ -113,6 +116,7 @@ pub fn finish(mut world: World) -> Result<Run, String> {
         (end + CALM + LAST_WORDS, |world| {
             world.check_last_words();
             world.check_received();
+            world.check_transients(world.now - LAST_WORDS);
             world.check_conversations(world.now - SECOND);
             world.check_feed();
             world.check_archive_pages();
@@ -135,6 +139,7 @@ pub fn finish(mut world: World) -> Result<Run, String> {
         hash: world.trace.hash(),
         accepted: accepted.count() + confirmed,
         messages: world.ledger.messages.len() + sent,
+        transients: world.transients.deliveries,
         checks: world.chat.checks,
         excuses: world.excuses,
     })

@@ -6,9 +6,9 @@ use ringpost::store::PartitionLog;
 
 use super::excuses::Excuse;
 use super::gossip::node_id;
+use super::ledger::user_id;
 use super::ledger::{Sent, Target};
 use super::node::Process;
-use super::server::user_id;
 use super::world::World;
 
 impl World {
@@ -155,18 +155,17 @@ impl World {
     /// Checks that every client has its accepted messages, and that no sender waits for a receipt.
     pub fn check_received(&mut self) {
         for id in 0..self.clients.len() {
-            let client = &self.clients[id];
-            let Some(connection) = client.connection else {
-                return self.ledger.fail(format!("client {id} is not connected"));
+            let [connection] = self.clients[id].connections[..] else {
+                let connections = &self.clients[id].connections;
+                return (self.ledger)
+                    .fail(format!("client {id} has the connections {connections:?}"));
             };
-            for (name, count) in self.connections[connection].waiting.clone() {
-                if count > 0
-                    && !self
+            let unanswered = self.connections[connection].observed.unanswered.keys();
+            for name in unanswered.cloned().collect::<Vec<_>>() {
+                if !(self.ledger.find(&name)).is_some_and(|number| self.may_wait(number)) {
+                    return self
                         .ledger
-                        .find(&name)
-                        .is_some_and(|number| self.may_wait(number))
-                {
-                    return self.ledger.fail(format!("{name} has no receipt"));
+                        .fail(format!("{name} of client {id} has no reply"));
                 }
             }
         }
@@ -190,8 +189,7 @@ impl World {
         let is_meant = match message.to {
             Target::User(user) => user == client.user,
             Target::Room(room) => {
-                let membership = client.rooms.get(&room);
-                membership.is_some_and(|membership| membership.from <= number)
+                (client.rooms.get(&room)).is_some_and(|wanted| wanted.from <= number)
                     && (message.echo || message.client != id)
             }
         };
@@ -215,29 +213,30 @@ impl World {
             || self.excuse(Excuse::MissedLost, is_announced)
     }
 
-    /// Lets every client send one more message.
+    /// Lets every client that can send do so once more, to a user and to a room, stored and transient.
     pub fn last_words(&mut self) {
         for client in 0..self.clients.len() {
-            if let Some(id) = self.clients[client].connection
-                && self.connections[id].welcomed
-            {
-                let to = (self.clients[client].user + 1) % self.scenario.users;
-                self.send_new(client, id, Target::User(to));
-                if self.scenario.rooms > 0 {
-                    self.send_new(client, id, Target::Room(client % self.scenario.rooms));
-                }
-                self.clients[client].said_last = true;
+            if self.welcomed_connection(client).is_none() {
+                return self
+                    .ledger
+                    .fail(format!("client {client} is not connected"));
+            } else if self.clients[client].habits.speaks_centrifugo {
+                continue;
             }
+            let user = Target::User((self.clients[client].user + 1) % self.scenario.users);
+            let room = client.checked_rem(self.scenario.rooms).map(Target::Room);
+            for to in [user].into_iter().chain(room) {
+                self.send_transient(client, to);
+                if self.scenario.conversations == 0 {
+                    self.send_new(client, to);
+                }
+            }
+            self.run_rust_client(client);
         }
     }
 
     pub fn check_last_words(&mut self) {
         for id in 0..self.clients.len() {
-            if !self.clients[id].said_last {
-                return self
-                    .ledger
-                    .fail(format!("client {id} could not send at the end"));
-            }
             let pending = self.clients[id].pending.clone();
             if !pending.iter().all(|number| self.may_wait(*number)) {
                 let text = format!("client {id} still waits for {pending:?}");

@@ -8,11 +8,13 @@ use std::sync::Arc;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use ringpost::router::PeerLink;
+use ringpost::runtime::random;
 use ringpost::store::Offset;
 
 use super::agreement::Agreement;
-use super::client::{Client, Connection};
+use super::client::Client;
 use super::clock::VirtualClock;
+use super::connection::Connection;
 use super::conversations::Chat;
 use super::excuses::Excuses;
 use super::feed::Backend;
@@ -24,6 +26,7 @@ use super::order::Order;
 use super::removals::Removal;
 use super::scenario::{Fault, MS, SECOND, Scenario};
 use super::trace::Trace;
+use super::transient::Transients;
 
 /// A node, identified by its machine and the number of its start there.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -78,9 +81,10 @@ pub enum Event {
     Lost(usize),
     // Clients.
     Wake(usize),
-    Said(usize),
-    Heard(usize),
-    Dropped(usize),
+    Timer(usize),
+    // Connections of clients.
+    ReachesNode(usize),
+    ReachesClient(usize),
 }
 
 #[derive(Debug)]
@@ -112,7 +116,7 @@ impl Ord for Queued {
 
 pub struct World {
     pub now: u64,
-    pub clock: Arc<VirtualClock>,
+    pub clock: VirtualClock,
     pub rng: StdRng,
     pub scenario: Scenario,
     pub trace: Trace,
@@ -133,6 +137,7 @@ pub struct World {
     pub clients: Vec<Client>,
     pub connections: Vec<Connection>,
     pub ledger: Ledger,
+    pub transients: Transients,
     pub chat: Chat,
     /// One for each consumer of the feed.
     pub backends: [Backend; 2],
@@ -154,11 +159,11 @@ pub struct World {
 
 impl World {
     pub fn new(scenario: Scenario, seed: u64, trace: Trace) -> Self {
-        let clock = Arc::new(VirtualClock::new());
+        random::seed_thread(seed);
         let machines = 0..scenario.machines;
         let mut world = Self {
             now: 0,
-            clock,
+            clock: VirtualClock::new(),
             rng: StdRng::seed_from_u64(seed ^ 0x5eed),
             trace,
             intakes: machines.clone().map(|_| Intake::default()).collect(),
@@ -179,6 +184,7 @@ impl World {
             clients: Vec::new(),
             connections: Vec::new(),
             ledger: Ledger::default(),
+            transients: Transients::default(),
             chat: Chat::default(),
             backends: Default::default(),
             removals: Vec::new(),
@@ -292,9 +298,9 @@ impl World {
             Event::Silent(stream) => self.is_it_silent(stream),
             Event::Lost(stream) => self.stream_lost(stream),
             Event::Wake(client) => self.wake(client),
-            Event::Said(connection) => self.said(connection),
-            Event::Heard(connection) => self.heard(connection),
-            Event::Dropped(connection) => self.dropped(connection),
+            Event::Timer(client) => self.run_library(client),
+            Event::ReachesNode(connection) => self.reaches_node(connection),
+            Event::ReachesClient(connection) => self.reaches_client(connection),
         }
     }
 
@@ -317,7 +323,7 @@ impl World {
                 Some(self.streams[*stream].from)
             }
             // If the node has ended, the client has to notice that now.
-            Event::Said(connection) => {
+            Event::ReachesNode(connection) => {
                 Some(self.connections[*connection].pid).filter(|pid| self.process(*pid).is_some())
             }
             Event::Fault(_)
@@ -333,8 +339,8 @@ impl World {
             | Event::Backend
             | Event::Silent(_)
             | Event::Wake(_)
-            | Event::Heard(_)
-            | Event::Dropped(_) => None,
+            | Event::Timer(_)
+            | Event::ReachesClient(_) => None,
         }
     }
 

@@ -9,9 +9,9 @@ use ringpost::protocol::conversation::{MemberOptions, MemberUpdate};
 use super::fact::Fact;
 use super::model::Change;
 use crate::ledger::Target;
-use crate::rooms::room_name;
+use crate::ledger::room_name;
+use crate::ledger::user_id;
 use crate::scenario::{MS, SECOND};
-use crate::server::user_id;
 use crate::world::{Event, Pid, World};
 
 /// Time between two looks at the calls.

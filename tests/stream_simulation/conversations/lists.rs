@@ -3,21 +3,21 @@
 use serde_json::Value;
 
 use super::fact::LastLoss;
-use super::number_in;
 use super::viewer::message_number;
 use crate::excuses::Excuse;
-use crate::ledger::Target;
+use crate::ledger::{Target, number_in};
+use crate::observer::text_of;
 use crate::world::World;
 
 /// Returns the entry of a list for a room.
 pub fn entry_for(list: &Value, room: usize) -> Option<&Value> {
     let mut entries = list["rooms"].as_array()?.iter();
-    entries.find(|it| number_in(&it["room"], "r") == Some(room))
+    entries.find(|it| number_in(text_of(&it["room"]), "r") == Some(room))
 }
 
 impl World {
     /// Handles the reply to a `rooms` that was sent at `asked`.
-    pub(super) fn listed(&mut self, id: usize, asked: u64, list: &Value) {
+    pub fn listed(&mut self, id: usize, asked: u64, list: &Value) {
         let client = self.connections[id].client;
         let Some(entries) = list["rooms"].as_array() else {
             return;
@@ -28,7 +28,9 @@ impl World {
             return self.wrong(id, "a list with a wrong sum or order", list);
         }
         let unavailable = list["unavailable"].as_array().into_iter().flatten();
-        let unavailable: Vec<usize> = unavailable.filter_map(|it| number_in(it, "r")).collect();
+        let unavailable: Vec<usize> = unavailable
+            .filter_map(|it| number_in(text_of(it), "r"))
+            .collect();
         for room in (0..self.chat.rooms.len()).filter(|it| !unavailable.contains(it)) {
             let (entry, loss) = (entry_for(list, room), self.last_loss(Target::Room(room)));
             if entry.is_some() {
@@ -42,7 +44,6 @@ impl World {
         if unavailable.is_empty() {
             self.chat.devices[client].list = Some((list.clone(), asked));
         }
-        self.catch_up(client);
     }
 
     fn check_entry(
@@ -82,7 +83,7 @@ impl World {
         last: Option<&Value>,
     ) -> Result<(), String> {
         let room = &self.chat.rooms[room];
-        let last = last.map(|it| &room.messages[message_number(it)]);
+        let last = last.map(|it| &room.messages[message_number(text_of(&it["id"]))]);
         if last.is_some_and(|last| room.is_hidden(user, last) && !loss.is_since(last.sent.began)) {
             return Err("the last message is hidden".to_owned());
         }

@@ -3,13 +3,13 @@
 //!
 //! The model knows only when each request began and ended. So it gives bounds, which meet whenever nothing is under way.
 //!
-//! Not covered: the rights `r`, a `join` that rests on a membership, clocks that differ, and the cancel after 60 s.
+//! Not covered: the rights `r`, a `join` of the Rust client that rests on a membership, clocks that differ, and the cancel after 60 s.
 //!
 //! | files | subject |
 //! | --- | --- |
 //! | `fact` | a request with its times, and what a loss means for it |
 //! | `model`, `text` | one conversation: who is a member, what is unread, and which texts a message may have |
-//! | `backend`, `writer`, `viewer` | those who act: backends, and the two halves of a client |
+//! | `backend`, `writer`, `viewer` | those who act: backends, and programs that write and read |
 //! | `lists`, `verdict` | checks of each list of rooms, and those after the last fault |
 
 mod backend;
@@ -24,22 +24,20 @@ mod writer;
 use std::collections::BTreeMap;
 
 use rand::RngExt as _;
+use ringpost::client::machine::Kind;
+use ringpost::client::{Position, SendError};
 use ringpost::id::StreamKey;
-use ringpost::protocol::Page;
-use ringpost::protocol::conversation::RoomsQuery;
-use ringpost::router::{Batches, Router};
-use ringpost::store::Position;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use self::backend::Call;
 use self::fact::LastLoss;
 use self::model::Conversation;
-pub use self::text::PADDING;
-use self::viewer::View;
+pub use self::text::{PADDING, Text};
+pub use self::viewer::{Entry, LiveRoom};
+use self::viewer::{Following, View};
 use self::writer::Write;
-use super::client::Say;
+use super::client;
 use super::ledger::Target;
-use super::rooms::room_name;
 use super::world::{Event, Pid, World};
 
 /// The model of all conversations, and the state of those who act in them.
@@ -118,35 +116,27 @@ impl Checks {
     }
 }
 
-/// What a client knows of conversations.
+/// What a program knows of conversations.
 #[derive(Default)]
 struct Device {
-    /// The client catches up by `join`, and so has a right of its own. Otherwise it uses `history`.
-    joins: bool,
     views: BTreeMap<usize, View>,
-    /// Sends and changes without a final outcome.
+    /// Sends and changes without a final outcome. They outlast a restart of the program.
     writes: Vec<Write>,
-    /// The requests on the present connection that have no reply, each with its time.
-    asked: BTreeMap<String, (Ask, u64)>,
-    requests: u64,
-    welcomed_at: u64,
     /// The last list that had all rooms, with the time of its request.
     list: Option<(Value, u64)>,
 }
 
-/// A client's request about conversations.
-#[derive(Debug, Clone, Copy)]
+/// A program's request about conversations.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ask {
     Write(Write),
     Rooms,
-    History { room: usize, since: Position },
-    Join { room: usize, since: Position },
-    Read { room: usize, number: usize },
-}
-
-/// Returns the number in a name such as `r2` or `m17`.
-fn number_in(name: &Value, prefix: &str) -> Option<usize> {
-    name.as_str()?.strip_prefix(prefix)?.parse().ok()
+    History,
+    /// With its number among the reads of the room.
+    Read {
+        room: usize,
+        number: usize,
+    },
 }
 
 impl World {
@@ -158,11 +148,9 @@ impl World {
         let rooms = (0..self.scenario.conversations)
             .map(|it| Conversation::new(Target::Room(it).key(), may_drop));
         self.chat.rooms = rooms.collect();
-        let devices = self.clients.iter().map(|_| Device {
-            joins: self.rng.random_bool(0.25),
-            ..Device::default()
-        });
-        self.chat.devices = devices.collect();
+        self.chat
+            .devices
+            .resize_with(self.clients.len(), Device::default);
         self.after(0, Event::Backend);
     }
 
@@ -170,20 +158,30 @@ impl World {
         LastLoss(self.losses(stream).last().map(|loss| loss.decided_at))
     }
 
-    /// Lets a client begin on a new connection.
-    pub fn chat_welcomed(&mut self, client: usize) {
-        let device = &mut self.chat.devices[client];
-        device.asked.clear();
-        device.welcomed_at = self.now;
-        device.views.values_mut().for_each(View::reconnect);
-        self.ask(client, Ask::Rooms);
-        self.repeat_writes(client);
-    }
-
-    /// Lets a client do its next actions.
-    pub fn chat_wake(&mut self, client: usize) {
-        self.repeat_writes(client);
-        self.catch_up(client);
+    /// Lets a program do its next actions. Those with a library of Centrifugo only read.
+    pub fn act_in_conversations(&mut self, client: usize) {
+        if self.clients[client].habits.speaks_centrifugo {
+            return;
+        }
+        for write in self.chat.devices[client].writes.clone() {
+            if !self.awaits(client, client::Call::Chat(Ask::Write(write))) {
+                self.send_write(client, write);
+            }
+        }
+        for room in 0..self.chat.rooms.len() {
+            let view = self.chat.devices[client].views.get(&room);
+            let has_joined = view.is_some_and(|view| view.following == Following::Joined);
+            let is_joining = self.awaits(
+                client,
+                client::Call::Join {
+                    room,
+                    resumes: true,
+                },
+            );
+            if self.right(client, room).may_read() && !has_joined && !is_joining {
+                self.join(client, room, Some(&Position::new("0", 0)));
+            }
+        }
         if self.quiet {
             return;
         }
@@ -192,105 +190,53 @@ impl World {
             let room = self.rng.random_range(0..self.chat.rooms.len());
             self.read(client, room);
         }
-        if self.rng.random_bool(0.4) {
-            self.ask(client, Ask::Rooms);
+        if self.rng.random_bool(0.4) && !self.awaits(client, client::Call::Chat(Ask::Rooms)) {
+            self.list(client);
+        }
+        if self.rng.random_bool(0.15) && !self.awaits(client, client::Call::Chat(Ask::History)) {
+            self.load_history(client);
         }
     }
 
-    fn ask(&mut self, client: usize, ask: Ask) {
-        let connection = self.clients[client].connection;
-        let Some(id) = connection.filter(|id| self.connections[*id].welcomed) else {
-            return;
-        };
-        if let Ask::Write(write) = ask {
-            self.fact_of(write).attempts += 1;
-        }
-        let device = &mut self.chat.devices[client];
-        device.requests += 1;
-        let name = match &ask {
-            Ask::Write(write) => write.id(),
-            _ => format!("q{}", device.requests),
-        };
-        device.asked.insert(name.clone(), (ask, self.now));
-        self.say(id, Say::Chat(name, ask));
+    fn awaits(&mut self, client: usize, call: client::Call) -> bool {
+        (self.rust_client(client)).is_some_and(|library| library.awaits(call))
     }
 
-    /// Handles a request at the node, as its session would.
-    pub fn chat_request(&mut self, id: usize, router: &Router, name: &str, ask: Ask) {
-        let session = self.connections[id].session.clone();
-        let Some(session) = session.filter(|it| !it.outbox().is_closing()) else {
-            return;
-        };
+    /// Lets a program ask for a room's history from its beginning. The observer checks the page.
+    fn load_history(&mut self, client: usize) {
+        let request = json!({
+            "type": "history",
+            "id": self.clients[client].next_id(),
+            "stream": format!("room:r{}", self.rng.random_range(0..self.chat.rooms.len())),
+            "since": {"epoch": "0", "offset": 0},
+            "limit": 1000,
+        });
+        self.request(
+            client,
+            client::Call::Chat(Ask::History),
+            Kind::Other,
+            &request,
+        );
+    }
+
+    /// Lets a program ask for its rooms. The observer checks the reply, as it does that to the library's own requests.
+    fn list(&mut self, client: usize) {
+        let request = json!({"type": "rooms", "id": self.clients[client].next_id()});
+        self.request(
+            client,
+            client::Call::Chat(Ask::Rooms),
+            Kind::Other,
+            &request,
+        );
+    }
+
+    /// Handles the outcome of a program's request.
+    pub fn take_chat_outcome(&mut self, client: usize, ask: Ask, error: Option<&SendError>) {
         match ask {
-            Ask::Write(write) => {
-                let mut batches = Batches::default();
-                router.enqueue(&session, &self.request_for(write), &mut batches);
-                router.flush(&session, &mut batches);
-            }
-            Ask::Rooms => router.rooms(&session, name, RoomsQuery::default()),
-            Ask::History { room, since } => {
-                let page = Page {
-                    at: Some(since),
-                    is_latest: false,
-                    limit: if self.quiet { 1000 } else { 20 },
-                    with_changes: true,
-                };
-                match session.member_status(&room_name(room)).grant() {
-                    // The session would refuse it.
-                    None => self.forget_request(id, name),
-                    grant => router.history_by(&session, name, Some(room_name(room)), page, grant),
-                }
-            }
-            Ask::Join { room, since } => {
-                self.ask_to_join(id, router, name, vec![(room, Some(since))]);
-            }
-            Ask::Read { room, number } => {
-                let at = self.chat.rooms[room].reads[number].position;
-                router.mark_read(&session, name, room_name(room), Some(at));
-            }
+            Ask::Write(write) => self.written(client, write, error),
+            Ask::Read { room, number } => self.take_read_outcome(client, room, number, error),
+            Ask::Rooms | Ask::History => {}
         }
-    }
-
-    fn forget_request(&mut self, id: usize, name: &str) {
-        let client = self.connections[id].client;
-        if self.clients[client].connection == Some(id) {
-            self.chat.devices[client].asked.remove(name);
-        }
-    }
-
-    /// Handles a frame that a client gets. Returns false if it is not about conversations.
-    pub fn chat_hears(&mut self, id: usize, value: &Value) -> bool {
-        let client = self.connections[id].client;
-        let Some(device) = self.chat.devices.get_mut(client) else {
-            return false;
-        };
-        match value["type"].as_str().unwrap_or_default() {
-            "receipt" | "rooms" | "history" => {
-                let name = value["id"].as_str().unwrap_or_default();
-                match device.asked.remove(name) {
-                    None => return false,
-                    Some((Ask::Write(write), _)) => self.written(id, write, value),
-                    Some((Ask::Rooms, at)) => self.listed(id, at, value),
-                    Some((Ask::History { room, since }, at)) => {
-                        self.paged(id, room, (since, at), value);
-                    }
-                    Some((Ask::Join { room, since }, _)) => self.has_joined(id, room, since, value),
-                    Some((Ask::Read { room, number }, _)) => self.has_read(id, room, number, value),
-                }
-            }
-            "message" | "changed" | "appended" => match number_in(&value["stream"], "room:r") {
-                Some(room) => self.hears_live(id, room, value),
-                None => return false,
-            },
-            "member" => self.hears_of_member(id, value),
-            "error" => match number_in(&value["room"], "r") {
-                Some(room) if value["code"] == "unknown" => self.hears_of_live_gap(id, room, value),
-                _ => return false,
-            },
-            "read" | "joined" | "left" => {}
-            _ => return false,
-        }
-        true
     }
 
     /// Notes the order in which a node has the messages. Only that says what a position covers.

@@ -64,8 +64,6 @@ pub struct Conversation {
 pub struct Standing {
     pub is_member: bool,
     pub may_be_member: bool,
-    /// A call has removed the user, and no addition has begun since.
-    pub is_removed: bool,
     /// The membership has begun by this time.
     pub began_by: u64,
     /// The membership has not begun before this call.
@@ -136,12 +134,7 @@ impl Conversation {
         {
             let holds = fact.holds(from, loss);
             match change {
-                Change::Remove if holds => {
-                    standing = Standing {
-                        is_removed: true,
-                        ..Standing::default()
-                    };
-                }
+                Change::Remove if holds => standing = Standing::default(),
                 Change::Remove => standing.is_member = false,
                 Change::Add { .. } => {
                     if !standing.is_member {
@@ -149,7 +142,7 @@ impl Conversation {
                     }
                     standing.is_member |= holds;
                     standing.began_with.get_or_insert(*fact);
-                    (standing.may_be_member, standing.is_removed) = (true, false);
+                    standing.may_be_member = true;
                 }
             }
         }

@@ -29,8 +29,6 @@ pub struct Message {
     pub first_word: String,
     /// It is sent as a text that will grow.
     pub is_open: bool,
-    /// The right to send it rests on the membership.
-    pub needs_membership: bool,
     pub sent: Fact,
     /// The author begins one only when the one before is confirmed.
     pub revisions: Vec<(Revision, Fact)>,

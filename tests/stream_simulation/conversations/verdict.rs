@@ -5,14 +5,14 @@ use std::fmt::Debug;
 
 use ringpost::store::{Key, MessageState, PartitionLog};
 
-use super::Ask;
 use super::lists::entry_for;
 use super::model::Change;
-use super::text::Text;
-use super::viewer::Stage;
+use super::text::{Message, Text};
+use super::viewer::View;
 use crate::excuses::Excuse;
 use crate::ledger::Target;
-use crate::server::user_id;
+use crate::ledger::user_id;
+use crate::run::CALM;
 use crate::world::World;
 
 /// What the owner of a room has.
@@ -22,20 +22,33 @@ struct Stored {
 }
 
 impl World {
+    /// Returns the clients that make requests: those with the Rust client, in a scenario with conversations.
+    fn writers(&self) -> Vec<usize> {
+        let clients = 0..self.chat.devices.len();
+        clients
+            .filter(|client| !self.clients[*client].habits.speaks_centrifugo)
+            .collect()
+    }
+
     /// Lets all clients ask for their rooms.
     pub fn list_all(&mut self) {
-        for client in 0..self.chat.devices.len() {
-            self.ask(client, Ask::Rooms);
+        for client in self.writers() {
+            self.list(client);
+            self.run_rust_client(client);
         }
     }
 
-    /// Lets half of the clients read their rooms, and one send to each.
+    /// Lets half of the clients read their rooms, and the first one send to each.
     pub fn read_and_send(&mut self) {
-        for room in 0..self.chat.rooms.len() {
-            for client in (0..self.chat.devices.len()).step_by(2) {
+        for client in self.writers().into_iter().step_by(2) {
+            for room in 0..self.chat.rooms.len() {
                 self.read(client, room);
+                if client == 0 {
+                    self.send_message(client, room);
+                    self.send_transient(client, Target::Room(room));
+                }
             }
-            self.send_message(room % self.clients.len(), room, false);
+            self.run_rust_client(client);
         }
     }
 
@@ -45,7 +58,12 @@ impl World {
             let checked = self.stored(room).and_then(|stored| {
                 self.check_stored(room, &stored)?;
                 (0..self.clients.len()).try_for_each(|client| {
-                    let checked = self.check_client(client, room, &stored, listed_since);
+                    let mut checked = self.check_texts(client, room, &stored);
+                    if !self.clients[client].habits.speaks_centrifugo {
+                        checked = self
+                            .check_list(client, room, &stored, listed_since)
+                            .and(checked);
+                    }
                     checked.map_err(|wrong| {
                         self.show_room(room, self.clients[client].user);
                         format!("client {client} (u{}) {wrong}", self.clients[client].user)
@@ -147,7 +165,8 @@ impl World {
         })
     }
 
-    fn check_client(
+    /// Checks the last list of a client.
+    fn check_list(
         &mut self,
         client: usize,
         number: usize,
@@ -183,14 +202,22 @@ impl World {
             }
             return Err(format!("is a member: {is_member}, and has the list {list}"));
         }
-        if !is_member {
-            return Ok(());
-        }
-        let view = device
+        Ok(())
+    }
+
+    /// Checks that a program has the texts that its library owes it. A member also has the last message of the run.
+    fn check_texts(&mut self, client: usize, number: usize, stored: &Stored) -> Result<(), String> {
+        let loss = self.last_loss(Target::Room(number));
+        let (room, nothing) = (&self.chat.rooms[number], View::default());
+        let view = self.chat.devices[client]
             .views
             .get(&number)
-            .filter(|it| matches!(it.stage, Stage::Live { .. }));
-        let (view, room) = (view.ok_or("has not caught up")?, &self.chat.rooms[number]);
+            .unwrap_or(&nothing);
+        let is_reader = self.is_known_member(client, number, self.now);
+        let is_owed = |message: &Message| {
+            self.is_owed(client, number, message)
+                || is_reader && message.sent.began >= self.scenario.end + CALM
+        };
         let mut excuses = Vec::new();
         for (number, message) in room.messages.iter().enumerate() {
             let (has, text) = (view.texts.get(&number), stored.texts.get(&number));
@@ -198,7 +225,7 @@ impl World {
                 Some(_) => has == text,
                 None => has.is_some() || !room.keeps(message, self.now, loss),
             };
-            if is_right || room.may_be_hidden(user, message) {
+            if is_right || !is_owed(message) {
                 continue;
             }
             let was_told = view.gap_at >= Some(message.sent.began);

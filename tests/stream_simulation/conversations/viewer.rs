@@ -1,295 +1,336 @@
-//! How clients follow their conversations, and the checks of each message that they get.
+//! What programs have of their conversations, and the checks of each entry on its way there.
 //!
-//! A client reads the history of a room from its position, and holds back the live entries until it has reached them. Or it
-//! joins from its position. Afterwards it relies on the live entries alone.
+//! A program applies the entries that its library gives it, by the three rules of docs/protocol.md. It is the library's work to
+//! fetch what it has missed during a break.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ringpost::store::Position;
+use ringpost::client::{self, Event, MessageState};
+use ringpost::store::{EpochId, Position};
 use serde_json::Value;
 
-use super::text::{Text, WrongText};
-use super::{Ask, number_in};
+use super::text::{Message, Text, WrongText};
 use crate::excuses::Excuse;
-use crate::ledger::Target;
-use crate::reader::position_of;
+use crate::ledger::{Target, number_in};
+use crate::observer::{Delivery, Request, position_of, text_of};
 use crate::world::World;
 
-/// What a client has of one room.
-#[derive(Debug)]
+/// What a program has of one room.
+#[derive(Debug, Default)]
 pub struct View {
-    /// The client has everything up to here.
-    pub at: Position,
-    pub stage: Stage,
+    /// The position of its last entry.
+    pub last: Option<Position>,
     pub texts: BTreeMap<usize, Text>,
-    /// The last time when the client was told that messages may be missing.
+    pub following: Following,
+    /// The last time when the program was told that messages may be missing.
     pub gap_at: Option<u64>,
-    /// The messages that have come live, on this connection and since the last gap or `join`.
+}
+
+/// Which messages of a room a library owes its program.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub enum Following {
+    /// None yet, because the library may have no position in the room.
+    #[default]
+    Nothing,
+    /// Those that are sent after this time, as long as the user stays a member.
+    AsMemberSince(u64),
+    /// All, because the program has joined from the beginning, with a right of its own.
+    Joined,
+}
+
+/// A message or a change, as a program gets it.
+pub enum Entry<'a> {
+    /// A message, or its state after a change.
+    Whole(Text),
+    Appended(&'a str),
+}
+
+/// What one connection has brought of a room without being asked.
+#[derive(Debug, Default)]
+pub struct LiveRoom {
+    /// The last time when the node said that messages may be missing.
+    gap_at: u64,
+    /// The messages since then.
     arrived: BTreeSet<usize>,
 }
 
-#[derive(Debug)]
-pub enum Stage {
-    /// `held` has the live entries since the last request for a page.
-    Behind { held: Vec<Value> },
-    /// The history has shown everything up to `top`, and no later entry has come yet.
-    Live { top: Option<Position> },
-}
-
-impl Default for View {
-    fn default() -> Self {
-        Self {
-            at: Position::START,
-            stage: Stage::Behind { held: Vec::new() },
-            texts: BTreeMap::new(),
-            gap_at: None,
-            arrived: BTreeSet::new(),
-        }
-    }
-}
-
-impl View {
-    pub fn reconnect(&mut self) {
-        self.stage = Stage::Behind { held: Vec::new() };
+impl LiveRoom {
+    pub fn note_gap(&mut self, now: u64) {
+        self.gap_at = now;
         self.arrived.clear();
     }
-
-    /// Applies an entry by the three rules of docs/protocol.md.
-    fn apply(&mut self, entry: &Value) {
-        let number = message_number(entry);
-        if entry["type"] == "appended" {
-            let more = entry["text"].as_str().unwrap_or_default();
-            self.texts
-                .entry(number)
-                .and_modify(|text| text.body += more);
-        } else {
-            self.texts.insert(number, Text::of(message_in(entry)));
-        }
-    }
-
-    fn take_live(&mut self, entry: &Value) {
-        let position = position_of(entry).expect("a stored message has a position");
-        match &mut self.stage {
-            Stage::Behind { held } => held.push(entry.clone()),
-            Stage::Live { top: Some(top) } if top.epoch != position.epoch => {
-                self.stage = Stage::Behind { held: Vec::new() };
-            }
-            Stage::Live { top: Some(top) } if position.offset <= top.offset => {}
-            Stage::Live { top } => {
-                (*top, self.at) = (None, position);
-                self.apply(entry);
-            }
-        }
-    }
 }
 
-fn message_in(entry: &Value) -> &Value {
-    entry.get("message").unwrap_or(entry)
+/// Returns the number of the message with this id.
+pub fn message_number(id: &str) -> usize {
+    (id[1..].parse()).expect("the id of a message is a letter and its number")
 }
 
-/// Returns the number of the message that an entry is or changes.
-pub fn message_number(entry: &Value) -> usize {
-    let id = entry.get("target").unwrap_or(&message_in(entry)["id"]);
-    let number = id.as_str().and_then(|it| it[1..].parse().ok());
-    number.expect("the id of a message ends with its number")
+fn text_in(message: &client::Message) -> Text {
+    let state = match message.state {
+        None => "",
+        Some(MessageState::Open) => "open",
+        Some(MessageState::Cancelled) => "cancelled",
+        Some(MessageState::Edited) => "edited",
+        Some(MessageState::Deleted) => "deleted",
+        Some(_) => "unknown",
+    };
+    Text::new(state, &message.text().unwrap_or_default())
 }
 
+// What programs get.
 impl World {
     pub(super) fn view(&mut self, client: usize, room: usize) -> &mut View {
         self.chat.devices[client].views.entry(room).or_default()
     }
 
-    /// Asks for what a client lacks of its rooms, unless it has asked already.
-    pub(super) fn catch_up(&mut self, client: usize) {
-        let device = &mut self.chat.devices[client];
-        let mut asks = Vec::new();
-        for (&room, view) in &mut device.views {
-            let is_asking = device.asked.values().any(|(ask, _)| {
-                matches!(ask, Ask::History { room: it, .. } | Ask::Join { room: it, .. } if *it == room)
-            });
-            if let (Stage::Behind { held }, false) = (&mut view.stage, is_asking) {
-                held.clear();
-                let since = view.at;
-                asks.push(if device.joins {
-                    Ask::Join { room, since }
-                } else {
-                    Ask::History { room, since }
-                });
-            }
-        }
-        for ask in asks {
-            self.ask(client, ask);
+    /// Forgets what the program of a client had, because it has ended.
+    pub fn end_views(&mut self, client: usize) {
+        if let Some(device) = self.chat.devices.get_mut(client) {
+            device.views.clear();
         }
     }
 
-    /// Handles a page of the history after `since` that was asked for at `asked`.
-    pub(super) fn paged(
-        &mut self,
-        id: usize,
-        room: usize,
-        (since, asked): (Position, u64),
-        page: &Value,
-    ) {
-        let client = self.connections[id].client;
+    /// Notes that a subscription begins without what came before. A real program would load the history now.
+    pub fn begin_view(&mut self, client: usize, room: usize) {
+        *self.view(client, room) = View::default();
+    }
+
+    pub fn note_gap(&mut self, client: usize, room: usize) {
+        self.view(client, room).gap_at = Some(self.now);
+    }
+
+    pub fn note_join(&mut self, client: usize, room: usize, has_succeeded: bool) {
+        if has_succeeded {
+            self.view(client, room).following = Following::Joined;
+        }
+    }
+
+    /// Handles a message, a change or news of a member from the Rust client.
+    pub fn take_conversation_event(&mut self, client: usize, event: &Event) {
+        let (stream, position, id, entry) = match event {
+            Event::Message(message) => {
+                let position = message.position.as_ref().expect("a stored message");
+                (
+                    &message.stream,
+                    position,
+                    &message.id,
+                    Entry::Whole(text_in(message)),
+                )
+            }
+            Event::Changed(change) => {
+                let entry = Entry::Whole(text_in(&change.message));
+                (&change.stream, &change.position, &change.message.id, entry)
+            }
+            Event::Appended(append) => (
+                &append.stream,
+                &append.position,
+                &append.target,
+                Entry::Appended(&append.text),
+            ),
+            Event::Member {
+                room,
+                user,
+                is_member,
+            } if number_in(user, "u") == Some(self.clients[client].user) => {
+                let room = number_in(room, "r").expect("the name of a room");
+                if !is_member && self.view(client, room).following != Following::Joined {
+                    self.view(client, room).following = Following::Nothing;
+                }
+                return;
+            }
+            _ => return,
+        };
+        let room = number_in(stream, "room:r").expect("only rooms have stored messages here");
+        self.view(client, room).last = EpochId::parse(&position.epoch).map(|epoch| Position {
+            epoch,
+            offset: position.offset,
+        });
+        self.take_entry(client, room, id, entry);
+    }
+
+    /// Applies an entry, and checks the text that the program has then.
+    pub fn take_entry(&mut self, client: usize, room: usize, id: &str, entry: Entry<'_>) {
+        let number = message_number(id);
+        let message = &self.chat.rooms[room].messages[number];
+        // The text that an append extends may lack what came while the user was no member.
+        let is_complete = matches!(entry, Entry::Whole(_)) || self.is_owed(client, room, message);
+        let began = message.sent.began;
+        let texts = &mut self.view(client, room).texts;
+        match entry {
+            Entry::Whole(text) => _ = texts.insert(number, text),
+            Entry::Appended(more) => _ = texts.entry(number).and_modify(|text| text.body += more),
+        }
+        if let Some(text) = texts.get(&number).filter(|_| is_complete).cloned()
+            && !self.allows_text(room, number, began, &text)
+        {
+            self.wrong_at(client, &format!("has the wrong text {text:?} for {id}"));
+        }
+        if !self.follows(client, room) {
+            // From here on the library has a position.
+            self.view(client, room).following = Following::AsMemberSince(self.now);
+        }
+    }
+
+    /// Returns whether the program has followed a room without a break in its right.
+    fn follows(&self, client: usize, room: usize) -> bool {
+        let view = self.chat.devices[client].views.get(&room);
+        match view.map(|view| view.following).unwrap_or_default() {
+            Following::Nothing => false,
+            Following::Joined => true,
+            Following::AsMemberSince(since) => self.is_known_member(client, room, since),
+        }
+    }
+
+    /// Returns whether the library has to give its program a message with all its changes, or else news of a gap.
+    pub(super) fn is_owed(&self, client: usize, room: usize, message: &Message) -> bool {
+        let view = self.chat.devices[client].views.get(&room);
+        let is_earlier = matches!(view.map(|view| view.following),
+            Some(Following::AsMemberSince(since)) if message.sent.began <= since);
+        // The changes of a message are hidden with it, also from a client that has got it before.
+        let may_be_hidden = self.chat.rooms[room].may_be_hidden(self.clients[client].user, message);
+        self.follows(client, room) && !is_earlier && !may_be_hidden
+    }
+}
+
+// What nodes say.
+impl World {
+    /// Checks a page of history that a library or its program has asked for.
+    pub fn observe_page(&mut self, id: usize, request: &Request, page: &Value) {
+        let room = number_in(text_of(&request.json["stream"]), "room:r").expect("a room");
         let (Some(entries), Some(top)) = (page["messages"].as_array(), position_of(&page["top"]))
         else {
             return;
         };
-        // A gap that was reported meanwhile may be behind this page.
-        let is_outdated = self.view(client, room).gap_at > Some(asked);
-        self.check_recovered(id, Target::Room(room), (since, top), page);
-        if page["recovered"] == false {
-            self.hears_of_gap(client, room);
-        }
-        for entry in entries {
-            self.check_visible(id, room, entry);
-            // A message comes again at its last change, perhaps in a later page, but always as it is now.
-            self.check_text(id, room, asked, message_in(entry));
-            self.view(client, room).apply(entry);
-        }
-        let view = self.view(client, room);
-        if page["more"] == true || is_outdated {
-            view.at = position_of(page).expect("a page has a position");
-        } else if let Stage::Behind { held } = &mut view.stage {
-            let held = std::mem::take(held);
-            (view.at, view.stage) = (top, Stage::Live { top: Some(top) });
-            for entry in &held {
-                view.take_live(entry);
+        if let Some(since) = position_of(&request.json["since"]) {
+            let recovered = page["recovered"] != false;
+            self.check_recovered(id, Target::Room(room), (since, top), recovered, page);
+            if since == Position::START && recovered && page["more"] != true {
+                self.check_none_missing(id, room, request.written_at, entries);
             }
         }
-        self.catch_up(client);
-    }
-
-    pub(super) fn has_joined(&mut self, id: usize, room: usize, since: Position, receipt: &Value) {
-        let client = self.connections[id].client;
-        if receipt["recovered"] == false {
-            self.hears_of_gap(client, room);
-        }
-        if let Some(position) = position_of(receipt) {
-            self.check_recovered(id, Target::Room(room), (since, position), receipt);
-            let view = self.view(client, room);
-            (view.at, view.stage) = (position, Stage::Live { top: None });
-            view.arrived.clear();
+        for entry in entries {
+            let delivery = self.delivery_of(id, entry);
+            self.check_visible(id, room, &delivery, entry);
+            // A message comes again at its last change, perhaps in a later page, but always as it is now.
+            self.check_text(
+                id,
+                room,
+                request.written_at,
+                entry.get("message").unwrap_or(entry),
+            );
         }
     }
 
-    pub(super) fn hears_live(&mut self, id: usize, room: usize, entry: &Value) {
-        let client = self.connections[id].client;
-        let number = message_number(entry);
-        self.check_visible(id, room, entry);
-        let is_new_room = !self.chat.devices[client].views.contains_key(&room);
-        let view = self.view(client, room);
-        let was_live = matches!(view.stage, Stage::Live { .. });
-        let is_repeat = entry["type"] == "message" && !view.arrived.insert(number);
-        view.take_live(entry);
-        if is_new_room || was_live && matches!(view.stage, Stage::Behind { .. }) {
-            self.catch_up(client);
+    /// Checks that a page with the whole history of a room has each message that the user may see.
+    fn check_none_missing(&mut self, id: usize, number: usize, asked: u64, entries: &[Value]) {
+        let (room, loss) = (
+            &self.chat.rooms[number],
+            self.last_loss(Target::Room(number)),
+        );
+        let user = self.clients[self.connections[id].client].user;
+        let ids = entries.iter().map(|entry| self.delivery_of(id, entry).id);
+        let present: BTreeSet<_> = ids.map(message_number).collect();
+        let missing = room
+            .messages
+            .iter()
+            .enumerate()
+            .position(|(number, message)| {
+                room.keeps(message, asked, loss)
+                    && !room.may_be_hidden(user, message)
+                    && !present.contains(&number)
+            });
+        if let Some(missing) = missing {
+            self.wrong(id, "the history lacks a message", &missing.into());
         }
-        let text = self.view(client, room).texts.get(&number).cloned();
-        let message = &self.chat.rooms[room].messages[number];
-        // The changes of a message are hidden with it, also from a client that has got it before.
-        let text = text
-            .filter(|_| !self.chat.rooms[room].may_be_hidden(self.clients[client].user, message));
-        let began = message.sent.began;
-        if text
-            .as_ref()
-            .is_some_and(|it| !self.allows_text(room, number, began, it))
+    }
+
+    /// Checks a stored message or a change that a node sends by itself.
+    pub fn observe_live_entry(
+        &mut self,
+        id: usize,
+        room: usize,
+        entry: &Delivery<'_>,
+        value: &Value,
+    ) {
+        self.check_visible(id, room, entry, value);
+        let (client, number) = (self.connections[id].client, message_number(entry.id));
+        // A subscription replays what its client has missed, so only the sessions of members get each message just once.
+        let subscribes =
+            self.right(client, room).may_read() || self.clients[client].habits.speaks_centrifugo;
+        let began = self.chat.rooms[room].messages[number].sent.began;
+        if !self.has_token_for(client, self.connections[id].pid, began) {
+            return self.wrong(id, "a message after the end of the token", value);
+        } else if entry.is_change || subscribes {
+            return;
+        }
+        let live = self.connections[id]
+            .observed
+            .conversations
+            .entry(room)
+            .or_default();
+        if !live.arrived.insert(number)
+            && !self.excuse_loss(Excuse::StoredAgainAfterLoss, Target::Room(room), began)
         {
-            self.wrong(id, &format!("the wrong text {text:?} after"), entry);
+            self.wrong(id, "a repeat", value);
         }
-        if entry["type"] == "message" {
-            self.check_none_skipped(id, room, began, entry);
-        }
-        if is_repeat && !self.excuse_loss(Excuse::StoredAgainAfterLoss, Target::Room(room), began) {
-            self.wrong(id, "a repeat", entry);
-        }
+        self.check_none_skipped(id, room, began, value);
     }
 
     /// Checks that a message which was sent at `sent_at` has not overtaken one that the session of a member has to get live.
-    fn check_none_skipped(&mut self, id: usize, number: usize, sent_at: u64, entry: &Value) {
-        let (client, loss) = (
-            self.connections[id].client,
+    fn check_none_skipped(&mut self, id: usize, number: usize, sent_at: u64, value: &Value) {
+        let (connection, room) = (&self.connections[id], &self.chat.rooms[number]);
+        let (user, loss) = (
+            self.clients[connection.client].user,
             self.last_loss(Target::Room(number)),
         );
-        let (device, room) = (&self.chat.devices[client], &self.chat.rooms[number]);
-        let view = &device.views[&number];
-        let since = device.welcomed_at.max(view.gap_at.unwrap_or(0));
-        let skipped = room.messages.iter().enumerate().position(|(number, it)| {
-            let began = it.sent.began;
-            began > since && !view.arrived.contains(&number) && room.keeps(it, sent_at, loss) && {
-                let standing = room.standing(self.clients[client].user, (began, self.now), loss);
-                standing.is_member && standing.began_by < began
-            }
-        });
-        // A client that joins again may have got a message before.
-        if let Some(skipped) = skipped.filter(|_| !device.joins) {
-            self.wrong(id, &format!("message {skipped} has not come before"), entry);
+        let live = &connection.observed.conversations[&number];
+        let since = connection.observed.welcomed_at.max(live.gap_at);
+        let skipped = room
+            .messages
+            .iter()
+            .enumerate()
+            .position(|(number, message)| {
+                let began = message.sent.began;
+                began > since
+                    && !live.arrived.contains(&number)
+                    && room.keeps(message, sent_at, loss)
+                    && {
+                        let standing = room.standing(user, (began, self.now), loss);
+                        standing.is_member && standing.began_by < began
+                    }
+            });
+        if let Some(skipped) = skipped {
+            self.wrong(id, &format!("message {skipped} has not come before"), value);
         }
     }
 
-    pub(super) fn hears_of_member(&mut self, id: usize, event: &Value) {
-        let client = self.connections[id].client;
-        let is_mine = number_in(&event["user"], "u") == Some(self.clients[client].user);
-        let Some(room) = number_in(&event["room"], "r").filter(|_| is_mine) else {
-            return;
-        };
-        if event["member"] == true {
-            self.view(client, room);
-            self.catch_up(client);
-        } else if !self.chat.devices[client].joins {
-            self.view(client, room).stage = Stage::Behind { held: Vec::new() };
-        }
-    }
-
-    /// Handles an `error` about a room. What is still stored of the missing messages is behind the client's position.
-    pub(super) fn hears_of_live_gap(&mut self, id: usize, room: usize, error: &Value) {
-        let client = self.connections[id].client;
-        // The gap is behind the position of the node, which may be older than the client's last page.
-        if !self.may_have_gap(Target::Room(room), Position::START) {
-            self.wrong(id, "needless news of a gap in a conversation", error);
-        }
-        self.hears_of_gap(client, room);
-        if !self.chat.devices[client].joins {
-            self.view(client, room).stage = Stage::Behind { held: Vec::new() };
-            self.catch_up(client);
-        }
-    }
-
-    fn hears_of_gap(&mut self, client: usize, room: usize) {
-        let now = self.now;
-        let view = self.view(client, room);
-        view.gap_at = Some(now);
-        view.arrived.clear();
-    }
-
-    /// Checks that a message has its place, that a member gets no hidden one, and that nobody gets one without a membership.
-    fn check_visible(&mut self, id: usize, room: usize, entry: &Value) {
-        let (client, number) = (self.connections[id].client, message_number(entry));
-        let began = self.chat.rooms[room].messages[number].sent.began;
-        if let Some(position) = position_of(entry).filter(|_| entry["type"] == "message") {
-            self.check_place(id, (Target::Room(room), position), (number, began), entry);
-        }
-        if self.chat.devices[client].joins {
-            return;
-        }
+    /// Checks that a message has its place, that a member gets no hidden one, and that nobody gets one without a right.
+    fn check_visible(&mut self, id: usize, room: usize, entry: &Delivery<'_>, value: &Value) {
+        let (client, number) = (self.connections[id].client, message_number(entry.id));
         let (user, loss) = (
             self.clients[client].user,
             self.last_loss(Target::Room(room)),
         );
-        let room = &self.chat.rooms[room];
-        let message = &room.messages[number];
-        if room.is_hidden(user, message) && !loss.is_since(message.sent.began) {
-            return self.wrong(id, "a hidden message", entry);
+        let message = &self.chat.rooms[room].messages[number];
+        let began = message.sent.began;
+        let is_hidden = self.chat.rooms[room].is_hidden(user, message) && !loss.is_since(began);
+        if is_hidden && !self.right(client, room).may_read() {
+            return self.wrong(id, "a hidden message", value);
         }
-        if !room.standing(user, (began, self.now), loss).may_be_member {
-            self.wrong(id, "a message for somebody who is no member", entry);
+        if let Some(position) = entry.position.filter(|_| !entry.is_change) {
+            self.check_place(id, (Target::Room(room), position), (number, began), value);
+        }
+        if !self.may_be_member(client, room, began) && !self.right(client, room).may_read() {
+            self.wrong(id, "a message for somebody who is no member", value);
         }
     }
 
     /// Checks a message in the reply to a request that was made at `asked`.
     pub(super) fn check_text(&mut self, id: usize, room: usize, asked: u64, message: &Value) {
-        if !self.allows_text(room, message_number(message), asked, &Text::of(message)) {
-            let known = &self.chat.rooms[room].messages[message_number(message)];
+        let number = message_number(text_of(&message["id"]));
+        if !self.allows_text(room, number, asked, &Text::of(message)) {
+            let known = &self.chat.rooms[room].messages[number];
             let text = format!("a wrong text {:?} of {known:?}", Text::of(message));
             self.wrong(id, &text, &message["id"]);
         }

@@ -2,19 +2,20 @@
 
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
-use ringpost::protocol::{Qos, Recipient, RequestId, SendKind, SendMeta, SendRequest};
-use ringpost::store::SendCondition;
-use serde_json::Value;
+use ringpost::client::machine::{Kind, OpenMessage};
+use ringpost::client::{Recipient, SendError};
+use ringpost::store::Position;
+use serde_json::json;
 
 use super::Ask;
 use super::fact::{Fact, LastLoss};
 use super::model::Read;
 use super::text::{Message, PADDING, Revision, Text};
+use crate::client::{Call, code_of};
 use crate::excuses::Excuse;
-use crate::ledger::Target;
+use crate::ledger::{Target, room_name, user_id};
 use crate::run::CALM;
 use crate::scenario::MEMORY_AMPLE;
-use crate::server::user_id;
 use crate::world::World;
 
 /// A request that is stored.
@@ -52,14 +53,13 @@ pub fn letter(room: usize) -> char {
 impl World {
     /// Lets a client send a message, change one of its own, or cancel one.
     pub(super) fn write_more(&mut self, client: usize) {
-        if self.chat.devices[client].writes.len() >= self.clients[client].window {
+        if self.chat.devices[client].writes.len() >= self.clients[client].habits.window {
             return;
         }
         let room = self.rng.random_range(0..self.chat.rooms.len());
         let is_in = self.chat.devices[client].views.contains_key(&room);
         if self.rng.random_bool(if is_in { 0.3 } else { 0.1 }) {
-            let needs_membership = self.rng.random_bool(0.7);
-            self.send_message(client, room, needs_membership);
+            self.send_message(client, room);
         }
         let messages = self.chat.rooms[room].messages.iter().enumerate();
         let own = messages
@@ -103,7 +103,7 @@ impl World {
         format!("m{message}{padding}")
     }
 
-    pub(super) fn send_message(&mut self, client: usize, room: usize, needs_membership: bool) {
+    pub(super) fn send_message(&mut self, client: usize, room: usize) {
         let message = self.chat.rooms[room].messages.len();
         let first_word = Text::new("", &self.first_body(message)).body;
         self.chat.rooms[room].messages.push(Message {
@@ -111,7 +111,6 @@ impl World {
             client,
             user: self.clients[client].user,
             is_open: self.rng.random_bool(0.3),
-            needs_membership,
             sent: Fact::begin(self.now),
             revisions: Vec::new(),
             cancel: None,
@@ -133,65 +132,45 @@ impl World {
             part,
         };
         self.chat.devices[client].writes.push(write);
-        self.ask(client, Ask::Write(write));
+        self.send_write(client, write);
     }
 
-    /// Sends the writes again whose outcome is not known.
-    pub(super) fn repeat_writes(&mut self, client: usize) {
-        for write in self.chat.devices[client].writes.clone() {
-            if !self.chat.devices[client].asked.contains_key(&write.id()) {
-                self.ask(client, Ask::Write(write));
-            }
-        }
-    }
-
-    pub(super) fn request_for(&self, write: Write) -> SendRequest<'static> {
+    /// Gives a write to the library, for the first time or again.
+    pub(super) fn send_write(&mut self, client: usize, write: Write) {
+        self.fact_of(write).attempts += 1;
         let message = &self.chat.rooms[write.room].messages[write.message];
-        let target = RequestId::new(
-            Write {
-                part: Part::Send,
-                ..write
-            }
-            .id(),
-        );
-        let mut meta = SendMeta::default();
-        let (kind, body) = match write.part {
+        let part = Part::Send;
+        let target = Write { part, ..write }.id();
+        let mut kind = Kind::AtLeastOnce;
+        let mut request = match write.part {
             Part::Send => {
-                if message.needs_membership {
-                    meta.condition = SendCondition::Writer;
-                }
-                let kind = if message.is_open {
-                    SendKind::Open
-                } else {
-                    SendKind::Message
-                };
-                (kind, Some(self.first_body(write.message)))
+                json!({"type": "send", "body": self.first_body(write.message), "open": message.is_open})
             }
             Part::Revision(number) => match message.revisions[number].0 {
                 revision @ (Revision::Append | Revision::Finish) => {
+                    let to = Recipient::room(room_name(write.room).as_str());
+                    kind = Kind::Append {
+                        target: Box::new(OpenMessage {
+                            to,
+                            id: target.clone(),
+                        }),
+                        is_last: false,
+                    };
                     let done = revision == Revision::Finish;
-                    (
-                        SendKind::Append { target, done },
-                        Some(format!(" {number}")),
-                    )
+                    json!({"type": "append", "target": target, "text": format!(" {number}"), "done": done})
                 }
-                Revision::Edit => (SendKind::Edit { target }, Some(format!("e{number}"))),
-                Revision::Delete => (SendKind::Delete { target }, None),
+                Revision::Edit => {
+                    json!({"type": "edit", "target": target, "body": format!("e{number}")})
+                }
+                Revision::Delete => json!({"type": "delete", "target": target}),
             },
             Part::Cancel => {
-                let author = Some(user_id(message.user));
-                (SendKind::Cancel { target, author }, None)
+                json!({"type": "cancel", "target": target, "author": user_id(message.user).as_str()})
             }
         };
-        SendRequest {
-            id: write.id().into(),
-            to: Recipient::Stream(Target::Room(write.room).key()),
-            body: Value::from(body).to_string().into(),
-            qos: Qos::AtLeastOnce,
-            notify: false,
-            echo: true,
-            meta: SendMeta { kind, ..meta },
-        }
+        request["id"] = write.id().into();
+        request["to"] = Target::Room(write.room).json();
+        self.request(client, Call::Chat(Ask::Write(write)), kind, &request);
     }
 
     pub(super) fn fact_of(&mut self, write: Write) -> &mut Fact {
@@ -203,44 +182,94 @@ impl World {
         }
     }
 
-    /// Handles the receipt of a write.
-    pub(super) fn written(&mut self, id: usize, write: Write, value: &Value) {
-        let code = value["error"]["code"].as_str();
-        if matches!(code, Some("unknown" | "unreachable")) {
+    /// Handles the outcome of a write. After one that may not be final, the program's next action repeats the write.
+    pub(super) fn written(&mut self, client: usize, write: Write, error: Option<&SendError>) {
+        let (code, now) = (error.map(code_of), self.now);
+        let fact = self.fact_of(write);
+        if error.is_some_and(|error| !error.is_definite()) {
+            // The library has made an attempt of its own, or does not know what has become of this one.
+            fact.attempts += 1;
+        }
+        if matches!(code, Some("unknown" | "unreachable" | "not sent")) {
             return;
         }
-        let loss = self.last_loss(Target::Room(write.room));
-        let client = self.connections[id].client;
-        self.chat.devices[client].writes.retain(|it| *it != write);
-        let now = self.now;
-        let fact = self.fact_of(write);
         if code.is_none() {
             fact.end(now, true);
         }
         // After a refusal, an earlier attempt may still be on its way.
         fact.is_refused = code.is_some() && fact.attempts == 1;
-        let began = fact.began;
-        if !self.is_due(write, began, code, loss) {
-            self.wrong(id, "an outcome that the model does not allow", value);
+        let (began, loss) = (fact.began, self.last_loss(Target::Room(write.room)));
+        self.chat.devices[client]
+            .writes
+            .retain(|other| *other != write);
+        if !self.is_due(client, write, began, code, loss) {
+            let text = format!(
+                "the model does not allow that {} ends with {error:?}",
+                write.id()
+            );
+            self.wrong_at(client, &text);
         }
     }
 
+    /// Returns whether a client's user has been a member all the time from `since` on, and its sessions can know that: they find
+    /// their rooms in the user's index, which a loss may have taken.
+    pub fn is_known_member(&self, client: usize, room: usize, since: u64) -> bool {
+        let (user, loss) = (
+            self.clients[client].user,
+            self.last_loss(Target::Room(room)),
+        );
+        let standing = self.chat.rooms[room].standing(user, (since, self.now), loss);
+        standing.is_member && !standing.may_be_lost_in(self.last_loss(Target::User(user)))
+    }
+
+    /// Returns whether a client may be told that it is no member, for a request that began at `began`.
+    pub fn may_be_refused(&mut self, client: usize, room: usize, began: u64) -> bool {
+        !self.is_known_member(client, room, began) || {
+            // The session learns of an addition by an announcement, which may not have reached it.
+            let opened_at = self.clients[client]
+                .connections
+                .iter()
+                .map(|id| self.connections[*id].made_at)
+                .min();
+            let is_newer = !self.is_known_member(client, room, opened_at.unwrap_or(began));
+            let was_apart = self.was_client_apart(client, began);
+            self.excuse(Excuse::AddedWhileApart, is_newer && was_apart)
+        }
+    }
+
+    /// Returns whether a client's user may have been a member at some time from `since` on.
+    pub fn may_be_member(&self, client: usize, room: usize, since: u64) -> bool {
+        let (user, loss) = (
+            self.clients[client].user,
+            self.last_loss(Target::Room(room)),
+        );
+        self.chat.rooms[room]
+            .standing(user, (since, self.now), loss)
+            .may_be_member
+    }
+
     /// Returns whether a write that began at some time may have this outcome.
-    fn is_due(&self, write: Write, began: u64, code: Option<&str>, loss: LastLoss) -> bool {
+    fn is_due(
+        &mut self,
+        client: usize,
+        write: Write,
+        began: u64,
+        code: Option<&str>,
+        loss: LastLoss,
+    ) -> bool {
         let room = &self.chat.rooms[write.room];
         let message = &room.messages[write.message];
-        let standing = room.standing(message.user, (began, self.now), loss);
+        let has_own_right = self.right(client, write.room).may_write();
         let is_lost = loss.is_since(message.sent.began);
         let is_cancel = write.part == Part::Cancel;
         match (write.part, code) {
-            (Part::Send, None) => !message.needs_membership || !standing.is_removed,
-            (Part::Send, Some("not_allowed")) => {
-                let is_stored = self.has_place(Target::Room(write.room), write.message);
-                message.needs_membership
-                    && !standing.is_member
-                    && (!is_stored || message.sent.attempts > 1)
+            (_, None) => has_own_right || self.may_be_member(client, write.room, began),
+            (part, Some("not_allowed")) => {
+                let is_stored = part == Part::Send
+                    && message.sent.is_refused
+                    && self.has_place(Target::Room(write.room), write.message);
+                !has_own_right && !is_stored && self.may_be_refused(client, write.room, began)
             }
-            (_, None) => true,
             (_, Some("inbox_full")) => room.may_drop,
             (Part::Revision(_) | Part::Cancel, Some("not_found")) => {
                 // An edit or a delete also finds a dropped message, unless the archive has a gap.
@@ -263,29 +292,48 @@ impl World {
         }
     }
 
-    /// Lets a client say that it has read all that it has of a room.
+    /// Lets a program say that it has read all that it has of a room.
     pub(super) fn read(&mut self, client: usize, room: usize) {
         let Some(view) = self.chat.devices[client].views.get(&room) else {
             return;
         };
+        let position = view.last.unwrap_or(Position::START);
         let reads = &mut self.chat.rooms[room].reads;
         reads.push(Read {
             user: self.clients[client].user,
-            position: view.at,
+            position,
             fact: Fact::begin(self.now),
         });
         let number = reads.len() - 1;
-        self.ask(client, Ask::Read { room, number });
+        let request = json!({
+            "type": "read",
+            "id": self.clients[client].next_id(),
+            "room": room_name(room).as_str(),
+            "epoch": position.epoch.to_string(),
+            "offset": position.offset,
+        });
+        self.request(
+            client,
+            Call::Chat(Ask::Read { room, number }),
+            Kind::Other,
+            &request,
+        );
     }
 
-    pub(super) fn has_read(&mut self, id: usize, room: usize, number: usize, value: &Value) {
+    pub(super) fn take_read_outcome(
+        &mut self,
+        client: usize,
+        room: usize,
+        number: usize,
+        error: Option<&SendError>,
+    ) {
         let Read {
             user,
             position,
             fact,
         } = self.chat.rooms[room].reads[number];
         let stream = Target::Room(room);
-        let is_due = match value["error"]["code"].as_str() {
+        let is_due = match error.map(code_of) {
             None => return self.chat.rooms[room].reads[number].fact.end(self.now, true),
             Some("not_allowed") => {
                 let time = (fact.began, self.now);
@@ -301,7 +349,7 @@ impl World {
             Some(_) => fact.began < self.scenario.end + CALM,
         };
         if !is_due {
-            self.wrong(id, "a refused read", value);
+            self.wrong_at(client, &format!("a read of r{room} fails with {error:?}"));
         }
     }
 }

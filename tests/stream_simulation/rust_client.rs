@@ -1,0 +1,243 @@
+//! The state machine of the Rust client, with simulated connections and time in place of its tasks.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use rand::RngExt as _;
+use rand::seq::SliceRandom as _;
+use ringpost::client::machine::{Attempt, Caller, ConnectionId, Input, Kind, Machine, Outcome};
+use ringpost::client::{Error, Options, Position, SendError, Target};
+use ringpost::runtime::clock::Clock as _;
+use serde_json::Value;
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::sync::mpsc::error::TryRecvError;
+use tokio::sync::{Semaphore, oneshot};
+
+use super::client::{Call, Library};
+use super::socket::{Received, handshake};
+use super::world::{Event, World};
+
+/// The Rust client in one run of a program.
+pub struct RustClient {
+    pub machine: Machine,
+    links: Vec<Link>,
+    /// The program's requests that have no outcome yet, the oldest first.
+    calls: Vec<(Call, oneshot::Receiver<Outcome>)>,
+    permits: Arc<Semaphore>,
+    /// The time of the next [`Event::Timer`].
+    timer_at: u64,
+}
+
+/// A connection that the machine has asked for.
+struct Link {
+    id: ConnectionId,
+    /// Its number in the world.
+    connection: usize,
+    node: Target,
+    texts: UnboundedReceiver<Bytes>,
+}
+
+impl RustClient {
+    /// Returns whether a request of the program has no outcome yet.
+    pub fn awaits(&self, call: Call) -> bool {
+        self.calls.iter().any(|(open, _)| *open == call)
+    }
+
+    fn take_outcomes(&mut self) -> Vec<(Call, Outcome)> {
+        let mut outcomes = Vec::new();
+        self.calls.retain_mut(|(call, reply)| {
+            let outcome = reply.try_recv().ok();
+            let is_open = outcome.is_none();
+            outcomes.extend(outcome.map(|outcome| (*call, outcome)));
+            is_open
+        });
+        outcomes
+    }
+}
+
+impl World {
+    /// Returns a new Rust client that knows all machines, and resumes its inbox at a position.
+    pub fn new_rust_client(&mut self, client: usize, resume: Option<Position>) -> RustClient {
+        let habits = self.clients[client].habits;
+        let mut options = Options::default();
+        options.resume = resume;
+        options.keep_trying = true;
+        options.follow_redirects = habits.moves;
+        options.auto_ack = habits.acks_at_once;
+        options.wait_out_overload = !self.is_greedy(client);
+        // With the defaults a client could still be waiting when the run ends.
+        options.connect_timeout = Duration::from_secs(8);
+        options.backoff_max = Duration::from_secs(2);
+        let urls = (0..self.machines.len()).map(|machine| format!("ws://m{machine}:2"));
+        let mut nodes: Vec<Target> = urls.map(|url| url.parse().expect("a URL")).collect();
+        nodes.shuffle(&mut self.rng);
+        RustClient {
+            machine: Machine::new(self.clock.now(), nodes, options, self.rng.random()),
+            links: Vec::new(),
+            calls: Vec::new(),
+            permits: Arc::new(Semaphore::new(Semaphore::MAX_PERMITS)),
+            timer_at: 0,
+        }
+    }
+
+    /// Returns the Rust client of a program, if it has one and runs.
+    pub fn rust_client(&mut self, client: usize) -> Option<&mut RustClient> {
+        match &mut self.clients[client].library {
+            Some(Library::Rust(library)) => Some(library),
+            Some(Library::Centrifugo(_)) | None => None,
+        }
+    }
+
+    /// Gives the machine a request of the program. [`Self::run_rust_client`] writes it.
+    pub fn request(&mut self, client: usize, call: Call, kind: Kind, request: &Value) {
+        let id = request["id"].as_str().expect("a request has an id");
+        let text = request.to_string();
+        self.call(client, call, |machine, caller| {
+            machine.request(id, text, kind, caller)
+        });
+    }
+
+    /// Like [`Self::request`], for a request that `make` gives to the machine.
+    pub fn call(
+        &mut self,
+        client: usize,
+        call: Call,
+        make: impl FnOnce(&mut Machine, Caller) -> Result<(), SendError>,
+    ) {
+        let library = self
+            .rust_client(client)
+            .expect("only a Rust client that runs makes calls");
+        let permit = Arc::clone(&library.permits).try_acquire_owned();
+        let (outcome, reply) = oneshot::channel();
+        library.calls.push((call, reply));
+        let result = make(
+            &mut library.machine,
+            (outcome, permit.expect("there is no limit")),
+        );
+        if let Err(error) = result {
+            (self.ledger).fail(format!("client {client} cannot make {call:?}: {error}"));
+        }
+    }
+
+    /// Gives the machine what has arrived on a connection.
+    pub fn rust_client_receives(&mut self, connection: usize, received: Received) {
+        self.observe_received(connection, &received);
+        let (client, now) = (self.connections[connection].client, self.clock.now());
+        let Some(library) = self.rust_client(client) else {
+            return;
+        };
+        let mut links = library.links.iter();
+        let Some(link) = links.find(|link| link.connection == connection) else {
+            return;
+        };
+        let (node, reason) = (link.node.clone(), String::new());
+        let input = match received {
+            Received::Upgrade | Received::Ping => Input::Heard,
+            Received::Text(text) => Input::text(text),
+            Received::Redirect(url) => Input::redirect(url),
+            Received::Refusal {
+                status,
+                retry_after,
+            } => Input::Ended(Error::Refused {
+                node,
+                status,
+                answer: reason,
+                retry_after,
+            }),
+            Received::Close(code) => Input::Ended(Error::Closed { node, code, reason }),
+            Received::End => Input::Ended(Error::Broken { node, reason }),
+        };
+        library.machine.handle(now, link.id, input);
+        self.run_rust_client(client);
+    }
+
+    /// Does all that the machine wants done now, and gives the program its events and outcomes.
+    pub fn run_rust_client(&mut self, client: usize) {
+        let now = self.clock.now();
+        while let Some(library) = self.rust_client(client) {
+            let events: Vec<_> = std::iter::from_fn(|| library.machine.take_event(now)).collect();
+            let outcomes = library.take_outcomes();
+            let attempt = library.machine.attempt.take();
+            let is_due = (library.machine.next_deadline()).is_some_and(|deadline| deadline <= now);
+            if events.is_empty() && outcomes.is_empty() && attempt.is_none() {
+                if !is_due {
+                    self.write_links(client);
+                    return self.set_timer(client);
+                }
+                library.machine.tick(now);
+            }
+            if let Some(attempt) = attempt {
+                self.make_attempt(client, attempt);
+            }
+            // The outcomes are first, because the last event may end the program.
+            for (call, outcome) in outcomes {
+                self.take_outcome(client, call, outcome);
+            }
+            for event in events {
+                self.take_event(client, event);
+            }
+        }
+    }
+
+    fn make_attempt(&mut self, client: usize, attempt: Attempt) {
+        let host = attempt.node.to_string();
+        let machine = host[1..2]
+            .parse()
+            .expect("there are fewer than ten machines");
+        // After a redirect the ticket in the path logs the client in.
+        let token = attempt.given.then(|| self.issue_token(client));
+        let head = handshake(&host, &attempt.path, token.as_deref());
+        let connection = self.connect(client, machine, head);
+        self.observe_handshake(connection, &attempt.path);
+        if let Some(library) = self.rust_client(client) {
+            library.links.push(Link {
+                id: attempt.id,
+                connection,
+                node: attempt.node,
+                texts: attempt.texts,
+            });
+        }
+    }
+
+    /// Writes what the machine has queued, and closes the connections whose queues it has dropped.
+    fn write_links(&mut self, client: usize) {
+        let Some(library) = self.rust_client(client) else {
+            return;
+        };
+        let mut work = Vec::new();
+        library.links.retain_mut(|link| {
+            let texts: Vec<_> = std::iter::from_fn(|| link.texts.try_recv().ok()).collect();
+            let is_dropped = link.texts.try_recv() == Err(TryRecvError::Disconnected);
+            work.push((link.connection, texts, is_dropped));
+            !is_dropped
+        });
+        for (connection, texts, is_dropped) in work {
+            if !self.connections[connection].has_ended {
+                for text in &texts {
+                    self.observe_request(connection, text);
+                }
+                self.write_texts(connection, &texts);
+            }
+            if is_dropped {
+                self.close(connection);
+            }
+        }
+    }
+
+    fn set_timer(&mut self, client: usize) {
+        let (instant, now) = (self.clock.now(), self.now);
+        let Some(library) = self.rust_client(client) else {
+            return;
+        };
+        let Some(deadline) = library.machine.next_deadline() else {
+            return;
+        };
+        let wait = (deadline - instant).as_nanos().div_ceil(1000);
+        let wait = u64::try_from(wait).expect("no wait is longer than a year");
+        if library.timer_at <= now || now + wait < library.timer_at {
+            library.timer_at = now + wait;
+            self.after(wait, Event::Timer(client));
+        }
+    }
+}
