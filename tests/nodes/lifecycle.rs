@@ -4,13 +4,14 @@
 
 use std::fs;
 use std::io::{ErrorKind, Write as _};
-use std::net::Shutdown;
+use std::net::{Shutdown, TcpStream};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::process::Command;
+use std::time::Duration;
 
 use crate::support::process::Killed;
-use crate::support::{Client, Cluster, Node, PATIENCE, Signal, http, wait_until};
+use crate::support::{Client, Cluster, Node, PATIENCE, Signal, holds_for, http, wait_until};
 
 /// Starts a node whose standard output and error are one full socket, as with a journal that stands still. Returns the
 /// socket's other end, too.
@@ -100,6 +101,57 @@ fn sighup_does_not_end_a_node_that_starts() {
     drop(writer);
     // The node lives to refuse the empty file.
     assert_eq!(process.0.wait().unwrap().code(), Some(2));
+}
+
+#[test]
+fn a_node_refuses_connections_while_it_reads_its_disk() {
+    let cluster = Cluster::reserve(1).with_disks("100ms");
+    let (node, directory) = (&cluster.nodes[0], cluster.directory.join("n1"));
+    fs::create_dir_all(&directory).unwrap();
+    // Nobody writes to this pipe, so the node never gets beyond the first file.
+    let made = Command::new("mkfifo")
+        .arg(directory.join("manifest"))
+        .status();
+    assert!(made.unwrap().success());
+    let mut process = Killed(node.command().spawn().unwrap());
+    holds_for(
+        Duration::from_secs(2),
+        "the node takes no connection",
+        || TcpStream::connect(node.listen).is_err(),
+    );
+    assert_eq!(process.0.try_wait().unwrap(), None);
+}
+
+#[test]
+fn a_drain_closes_no_client_as_long_as_others_move() {
+    let mut cluster = Cluster::of(2, &["--drain-timeout", "2m"]);
+    let users = cluster.users_of(0, "user", 5);
+    let welcomed = users
+        .iter()
+        .map(|user| Client::welcomed(&cluster.nodes[0].url(user)).0);
+    let mut clients: Vec<_> = welcomed.collect();
+    let mut last = clients.pop().unwrap();
+    cluster.nodes[0].signal(Signal::Terminate);
+    last.expect("redirect");
+    // Together they take longer than the 5 s after which a drain gives up on clients that do not move.
+    for client in clients {
+        assert!(last.event(Duration::from_secs(2)).is_none());
+        client.close();
+    }
+    assert_eq!(last.read_to_close(2 * PATIENCE).1, Some(4307));
+}
+
+#[test]
+fn a_drain_that_runs_out_of_time_says_so() {
+    let cluster = Cluster::reserve(3).with(&["--drain-timeout", "2s"]);
+    let mut cluster = cluster.with_disks("100ms").started();
+    cluster.wait_settled(3 * PATIENCE);
+    for node in &mut cluster.nodes[1..] {
+        node.signal(Signal::Stop);
+    }
+    cluster.nodes[0].signal(Signal::Terminate);
+    cluster.nodes[0].wait_exit(2 * PATIENCE);
+    cluster.nodes[0].log_with("--drain-timeout is over before other nodes have taken over");
 }
 
 /// Starts a cluster with stored messages, whose drains would take two minutes, and kills n2.

@@ -1,10 +1,15 @@
 //! `ringpost remove`, and what `ringpost status` says about absent members.
 
+use std::io::{BufRead as _, BufReader};
+use std::process::Stdio;
+use std::time::Duration;
+
 use serde_json::json;
 
 use super::{output, ringpost};
 use crate::support::node::Signal;
-use crate::support::{Client, Cluster, PATIENCE, http, promised, wait_until};
+use crate::support::process::Killed;
+use crate::support::{Client, Cluster, PATIENCE, holds_for, http, promised, wait_until};
 
 /// Runs a command at the first node. Returns its exit code, its output and its errors.
 fn at_first(cluster: &Cluster, line: &str) -> (i32, String, String) {
@@ -78,6 +83,25 @@ fn and_higher_removes_the_nodes_that_a_scale_down_has_stopped() {
 
     let (code, said, error) = at_first(&cluster, "remove --and-higher n5");
     assert!(code == 0 && said.starts_with("no member"), "{said}{error}");
+}
+
+#[test]
+fn and_higher_does_not_take_the_end_of_the_node_that_it_asks_for_a_removal() {
+    let mut cluster = Cluster::reserve(3).with_disks("100ms").started();
+    let line = format!(
+        "remove --and-higher n3 --node http://{}",
+        cluster.nodes[2].admin
+    );
+    let mut command = Killed(ringpost(&line).stdout(Stdio::piped()).spawn().unwrap());
+    let mut said = BufReader::new(command.0.stdout.take().unwrap()).lines();
+    assert!(said.next().unwrap().unwrap().starts_with("n3 lives"));
+    cluster.nodes[2].signal(Signal::Terminate);
+    assert!(cluster.nodes[2].wait_exit(promised(3 * PATIENCE)).success());
+    holds_for(
+        Duration::from_secs(2),
+        "the command waits for another node",
+        || command.0.try_wait().unwrap().is_none(),
+    );
 }
 
 #[test]
