@@ -124,7 +124,14 @@ impl World {
         self.note_who_is_apart();
         let since = since.saturating_sub(CATCH_UP);
         let were_apart = nodes.iter().all(|pid| self.was_apart(*pid, since));
-        nodes.is_empty() || self.excuse(Excuse::OfflineWhileApart, were_apart)
+        let maps = self
+            .processes()
+            .map(|process| process.standing.map.stamp.map);
+        let maps: Vec<_> = maps.collect();
+        let have_other_maps = maps.iter().any(|map| *map != maps[0]);
+        nodes.is_empty()
+            || self.excuse(Excuse::OfflineWhileApart, were_apart)
+            || self.excuse(Excuse::OfflineWithoutMap, have_other_maps)
     }
 
     /// Checks a transient message on a connection.
