@@ -234,6 +234,9 @@ impl World {
             None => vec![(request, receipt)],
         };
         for (asked, outcome) in outcomes {
+            if asked["was_left"] == true {
+                continue;
+            }
             if let (Some(room), Some(start)) = (room_of(asked), position_of(outcome)) {
                 let (since, recovered) =
                     (position_of(&asked["since"]), outcome["recovered"].as_bool());
@@ -276,8 +279,16 @@ impl World {
         }
     }
 
-    /// Notes a request `leave`.
+    /// Notes a request `leave`. Its receipt may overtake that of an earlier list of rooms, which then says nothing about this one.
     pub fn observe_leave(&mut self, id: usize, request: &Value) {
+        for earlier in self.connections[id].observed.unanswered.values_mut() {
+            let rooms = earlier.json.get_mut("rooms").and_then(Value::as_array_mut);
+            for asked in rooms.into_iter().flatten() {
+                if asked["room"] == request["room"] {
+                    asked["was_left"] = true.into();
+                }
+            }
+        }
         let rooms = &mut self.connections[id].observed.rooms;
         rooms.extend(room_of(request).map(|room| (room, Subscription::Leaving)));
     }
