@@ -55,7 +55,7 @@ pub enum Excuse {
     GoneWhileApart,
     /// A transient message to a present user fails with `offline`: the node of that user had lost touch with another one.
     OfflineWhileApart,
-    /// The same, while some nodes lack the partition map of the others. That is a known fault: a node that starts in a cluster
+    /// The same, while the sender's node lacks the map of the user's nodes. That is a known fault: a node that starts in a cluster
     /// without a majority gets no map, and goes by the ring while the others go by their last map.
     OfflineWithoutMap,
     /// A removed member gets or sends a transient message: its node had lost touch with another one. No copy confirms these
