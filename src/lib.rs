@@ -71,6 +71,13 @@ pub mod auth;
 #[cfg(feature = "server")]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod config;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+pub mod conversations;
+#[cfg(feature = "server")]
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+mod delivery;
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod error;
 #[cfg(feature = "server")]
@@ -108,18 +115,26 @@ pub mod partition;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+pub mod presence;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod protocol;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod ring;
 #[cfg(feature = "server")]
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+mod sending;
+#[cfg(feature = "server")]
 #[doc(hidden)]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod store;
 #[cfg(feature = "server")]
+#[doc(hidden)]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-mod subscriptions;
+pub mod subject;
 #[doc(hidden)]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod util;

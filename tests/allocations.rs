@@ -131,7 +131,6 @@ fn a_message_between_two_nodes_needs_few_allocations() {
         found.expect("the node owns some users")
     };
     let ((mut sender, _), (mut receiver, to)) = (at_home(&first), at_home(&second));
-    // The figures are in ARCHITECTURE.md.
     let bounds = [(0, 1, 24), (0, 32, 3), (1, 1, 77), (1, 32, 13)];
     let within = bounds.map(|(qos, together, most)| {
         let count = count([&mut sender, &mut receiver], &to, qos, together);

@@ -22,10 +22,10 @@ const LAYERS: &[&[&str]] = &[
     &["net"],
     &["runtime"],
     // The folders from here on are pure.
-    &["subscriptions"],
+    &["sending", "delivery", "presence", "conversations", "events"],
+    &["subject"],
     &["auth"],
     &["limits"],
-    &["events"],
     &["wire"],
     &["link"],
     &["inspect"],
@@ -51,7 +51,11 @@ const WITHOUT_CIRCLES: &[&str] = &[
     "protocol",
     "router",
     "session",
-    "subscriptions",
+    "sending",
+    "delivery",
+    "presence",
+    "conversations",
+    "subject",
     "limits",
     "events",
     "inspect",
@@ -92,6 +96,41 @@ fn imports_flow_down() {
     );
     let gone: Vec<_> = excepted.difference(&found).collect();
     assert!(gone.is_empty(), "remove from EXCEPTIONS: {gone:#?}");
+}
+
+/// A second `impl` would let the rules of a subject move back to where they can reach all state.
+#[test]
+fn the_router_has_one_impl() {
+    let has_impl = |code: &String| code.lines().any(|line| line.trim() == "impl Router {");
+    let modules = sources().into_iter().filter(|(_, code)| has_impl(code));
+    let modules: Vec<_> = modules.map(|(module, _)| module.join("::")).collect();
+    assert_eq!(modules, ["router::dispatch"]);
+}
+
+/// The maps of the source name many files, and nothing else would notice that one has moved.
+#[test]
+fn the_files_that_the_maps_name_exist() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut missing = Vec::new();
+    for document in ["ARCHITECTURE.md", "CONTRIBUTING.md", "docs/internals.md"] {
+        let text = std::fs::read_to_string(root.join(document)).unwrap();
+        // Text between two backticks is code. `target/` is made by the build, and `x/` stands for any folder.
+        let spans = text.split('`').skip(1).step_by(2);
+        let paths = spans.filter(|span| {
+            let is_path = span.ends_with('/') || span.contains('/') && span.contains('.');
+            let is_elsewhere = ["target/", "x/", "/"]
+                .iter()
+                .any(|start| span.starts_with(start));
+            is_path && !is_elsewhere && !span.contains(' ')
+        });
+        let exists = |path: &&str| root.join(path).exists() || root.join("src").join(path).exists();
+        missing.extend(
+            paths
+                .filter(|path| !exists(path))
+                .map(|path| format!("{document}: {path}")),
+        );
+    }
+    assert!(missing.is_empty(), "{missing:#?}");
 }
 
 fn upward_imports(imports: &Imports) -> BTreeSet<String> {
@@ -137,11 +176,17 @@ fn circles(imports: &Imports, folder: &str) -> Vec<String> {
     found
 }
 
-fn imports() -> Imports {
+/// Returns the code of each module of the library and the program.
+fn sources() -> BTreeMap<Module, String> {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut sources = BTreeMap::new();
     read(&src, &src.join("main.rs"), Vec::new(), &mut sources);
     read(&src, &src.join("lib.rs"), Vec::new(), &mut sources);
+    sources
+}
+
+fn imports() -> Imports {
+    let sources = sources();
     let mut imports = Imports::new();
     for (module, code) in &sources {
         let targets = paths(code)

@@ -231,7 +231,7 @@ impl Admin {
                 seed: seed.to_owned(),
             })
             .collect();
-        let (sessions, guests) = (router.session_count(), router.guest_count());
+        let (sessions, guests) = (router.stats().session_count(), router.stats().guest_count());
         let uneven_zones = topology.view.uneven_zones();
         let unsteady = topology.view.members.iter().filter_map(|member| {
             let reason = member.unsteady.filter(|_| member.takes_copies())?.name();
@@ -255,7 +255,7 @@ impl Admin {
             guests,
             coordinator: standing.coordinator.as_ref().map(NodeId::as_str),
             voters: standing.voters.iter().map(NodeId::as_str).collect(),
-            majority: router.has_majority(),
+            majority: router.cluster.has_majority(),
             absent: absent.map(NodeId::as_str).collect(),
             partitions: Partitions::new(topology.availability()),
             members: members.collect(),

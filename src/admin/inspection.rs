@@ -140,7 +140,7 @@ impl Admin {
         let (inspection, now) = (Inspection::Stats(since_of(query)?), self.router.unix_ms());
         let survey = self
             .inspector
-            .survey(self.router.live_nodes(), &inspection)
+            .survey(self.router.cluster.live_nodes(), &inspection)
             .await;
         let (nodes, missing) = (survey.found, survey.missing);
         Ok(json(
@@ -155,7 +155,7 @@ impl Admin {
 
     /// `GET /v1/config`: the running settings of this node, and those in which others differ.
     pub(super) async fn config(&self) -> Answer {
-        let nodes = self.router.live_nodes();
+        let nodes = self.router.cluster.live_nodes();
         let survey = self
             .inspector
             .survey::<Map<String, Value>>(nodes, &Inspection::Settings);
@@ -180,7 +180,12 @@ impl Admin {
             filter: String,
         }
         check_content_type(request)?;
-        let controls = self.router.controls.get().ok_or_else(not_served)?;
+        let controls = self
+            .router
+            .inspections
+            .controls
+            .get()
+            .ok_or_else(not_served)?;
         let body = Self::body_up_to(body, LOG_FILTER_BYTES_MAX).await?;
         let wanted = serde_json::from_slice::<Wanted>(&body).ok();
         let Some(Wanted { filter }) = wanted.filter(|it| controls.is_log_filter(&it.filter)) else {
@@ -188,7 +193,7 @@ impl Admin {
                 r#"the body must have a filter with a level in each part: {"filter":"info,ringpost=debug"}"#,
             ));
         };
-        let mut nodes = self.router.live_nodes();
+        let mut nodes = self.router.cluster.live_nodes();
         if let Some(only) = parameter(request.uri().query().unwrap_or_default(), "node")? {
             nodes.retain(|it| it.as_str() == only);
             if nodes.is_empty() {

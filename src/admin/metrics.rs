@@ -28,7 +28,7 @@ impl Admin {
         loop {
             // Counting the files of a million connections would take too long.
             let metrics = self.metrics(None);
-            locked(&router.samples).record(router.unix_ms(), &metrics);
+            locked(&router.inspections.samples).record(router.unix_ms(), &metrics);
             drop(metrics);
             tokio::time::sleep(Duration::from_millis(step_ms - router.unix_ms() % step_ms)).await;
         }
@@ -56,8 +56,8 @@ fn count_open_files() -> Option<usize> {
 }
 
 fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
-    let (sessions, guests) = (router.session_count(), router.guest_count());
-    let streams = router.stream_counts();
+    let (sessions, guests) = (router.stats().session_count(), router.stats().guest_count());
+    let streams = router.stats().stream_counts();
     let topology = router.topology();
     let members = |which: fn(&&Member) -> bool| topology.view.members.iter().filter(which).count();
     let depths = topology.links().map(|link| link.depth());
@@ -67,19 +67,19 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
         log_lines_dropped: dropped_lines(),
         sessions,
         guests,
-        member_listeners: router.member_listener_count(),
+        member_listeners: router.stats().member_listener_count(),
         streams_held: streams.held,
         streams_owned: streams.owned,
         removal_marks: streams.marks,
-        inbox_bytes: router.memory().total(),
+        inbox_bytes: router.stats().memory().total(),
         inbox_limit_bytes: router.config.streams.node_bytes_max,
-        promised_bytes: router.memory().promised,
-        feed_bytes: router.feed_bytes(),
+        promised_bytes: router.stats().memory().promised,
+        feed_bytes: router.stats().feed_bytes(),
         feed_lag_seconds: router.feed_lag(Consumer::Webhook).unwrap_or_default(),
         archive_lag_seconds: router.feed_lag(Consumer::Archive).unwrap_or_default(),
-        eviction_waits: router.eviction_waits(),
+        eviction_waits: router.stats().eviction_waits(),
         streams_under_replicated: router.under_replicated(),
-        messages_pending: router.pending_sends(),
+        messages_pending: router.stats().pending_sends(),
         ready: readiness.why_not_ready().is_none(),
         members_alive: members(|it| it.state == MemberState::Alive),
         members_suspect: members(|it| it.state == MemberState::Suspect),
@@ -88,8 +88,8 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
             member.unsteady.is_some() && member.state != MemberState::Down
         }),
         members_absent: topology.placement.absent,
-        min_copies: router.min_copies(),
-        has_majority: router.has_majority(),
+        min_copies: router.cluster.min_copies(),
+        has_majority: router.cluster.has_majority(),
         is_coordinator: topology.standing.coordinator.as_ref() == Some(router.me()),
         partitions_unavailable: topology.availability().unavailable,
         links_connected: topology.links().filter(|link| link.is_connected()).count(),

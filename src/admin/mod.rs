@@ -399,7 +399,7 @@ impl Admin {
                 format!("{why}: try another node"),
             ));
         }
-        if self.router.has_joined() {
+        if self.router.cluster.has_joined() {
             return Ok(());
         }
         let message = "this node has not found its cluster yet: try another, or again in a second";

@@ -111,7 +111,7 @@ impl Admin {
         if is_dry_run {
             return Ok(json(200, to_vec(&report)));
         }
-        let has_majority = self.router.has_majority();
+        let has_majority = self.router.cluster.has_majority();
         match report.state {
             State::Gone | State::Leaving => {}
             State::Live if !has_majority => {

@@ -26,8 +26,8 @@ use crate::error::{ErrorCode, Refusal};
 use crate::id::UserId;
 use crate::metrics::counters::Counters;
 use crate::protocol::check_body;
-use crate::router::AccessCache;
 use crate::runtime::log_throttle::LogThrottle;
+use crate::session::AccessCache;
 use crate::session::{Backend, QUESTIONS_OF_USER_MAX};
 use crate::util::lock::locked;
 

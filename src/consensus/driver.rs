@@ -340,7 +340,7 @@ impl Driver {
             }
             Succession::Rival => {
                 let line = "this node has met another cluster with the same name, and joins it";
-                match router.count_streams_with_data() {
+                match router.stats().count_streams_with_data() {
                     0 => tracing::info!(%node, generation, ?voters, "{line}"),
                     streams => {
                         tracing::warn!(%node, generation, ?voters, streams,

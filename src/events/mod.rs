@@ -4,14 +4,16 @@
 
 mod event;
 mod feed;
+mod full_inboxes;
 mod lost_nodes;
 mod queue;
+pub(crate) mod reader;
 pub(crate) mod signature;
 mod turns;
 
 pub(crate) use self::event::{Event, Payload, body};
 pub use self::feed::{event_id, feed_body};
+pub(crate) use self::full_inboxes::InboxWatch;
 pub(crate) use self::lost_nodes::LostNodes;
-pub(crate) use self::queue::{EventQueue, Pushed, QUEUES, Queueable};
+pub(crate) use self::queue::{EventQueue, Pushed, QUEUES};
 pub use self::queue::{Health, Next, QueueConfig, Response, Settled};
-pub(crate) use self::turns::Turns;

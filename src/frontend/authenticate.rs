@@ -123,7 +123,7 @@ impl Admitted {
             return Ok(Principal::believed(user).into());
         };
         if let Some(ticket) = credentials.ticket {
-            let redirects = router.redirects();
+            let redirects = &router.sessions.redirects;
             return Ok(redirects.redeem_ticket(&router.topology(), ticket)?.into());
         }
         let Some(token) = credentials.token else {

@@ -23,7 +23,7 @@ impl Admitted {
     /// Refuses a new session while the node starts or stops, or has too many logins.
     pub fn check_serving(&self) -> Result<(), Rejection> {
         let router = &self.server.router;
-        let why_not = match (router.is_draining(), router.has_joined()) {
+        let why_not = match (router.cluster.is_draining(), router.cluster.has_joined()) {
             (true, _) => STOPPING,
             (_, false) => STARTING,
             _ if router.slots.is_overloaded() => {
@@ -43,7 +43,7 @@ impl Admitted {
             return Err(OVERLOADED);
         };
         // A drain that has begun meanwhile would not find the session.
-        if router.is_draining() {
+        if router.cluster.is_draining() {
             return Err(STOPPING);
         }
         Ok(slot)

@@ -27,6 +27,7 @@ use crate::limits::work;
 use crate::protocol::{ClientProtocol, Decoded, Input, Outgoing, RawMessage};
 use crate::router::{Session, SessionConfig, Slot};
 use crate::session::{BACKPRESSURE_BYTES, ClientSession, welcome_delay};
+use crate::subject::SessionHandle as _;
 use crate::websocket::frame::{Deflate, Deflated, Event, Violation};
 
 /// Time for the end of a session to be written behind bytes that the client does not read.
@@ -199,7 +200,7 @@ impl<T: Transport> ConnectionDriver<'_, T> {
     async fn open(&mut self) {
         let (server, session) = (self.wire.server, self.wire.session);
         self.session.open();
-        (self.wire.protocol).add_conversations(server.router.first_conversations(session));
+        (self.wire.protocol).add_conversations(session.first_conversations());
         self.take_own_request().await;
         // A client that sends nothing would otherwise have its rooms for free until the end of the session.
         self.session.charge_user();

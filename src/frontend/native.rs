@@ -142,7 +142,7 @@ impl Admitted {
         }
         let principal = self.principal(&head.headers, query).await?;
         let router = &self.server.router;
-        let (topology, redirects) = (router.topology(), router.redirects());
+        let (topology, redirects) = (router.topology(), &router.sessions.redirects);
         let owner = topology.destination(principal.user.as_str());
         // If the client has used the owner's URL, a load balancer has sent it here. A redirect to the same URL could
         // reach any node. `may_lead_to` covers this when all members share a URL, but not while the URL changes.
@@ -229,10 +229,10 @@ impl Admitted {
         query.ticket = None;
         let principal = self.principal(&head.headers, &query).await?;
         let user = &principal.user;
-        let (topology, redirects) = (router.topology(), router.redirects());
+        let (topology, redirects) = (router.topology(), &router.sessions.redirects);
         let view = &topology.view;
         let owner = topology.destination(user.as_str()).or_else(|| view.me());
-        let Some(owner) = owner.filter(|_| router.has_joined()) else {
+        let Some(owner) = owner.filter(|_| router.cluster.has_joined()) else {
             return Err(Rejection::new(503, STARTING));
         };
         // Without a ticket the client stays at the node that it connects to.

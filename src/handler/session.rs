@@ -17,6 +17,7 @@ use crate::error::{CloseCode, ErrorCode};
 use crate::id::{RoomName, SessionId, UserId};
 use crate::protocol::{Close, Outgoing, RawMessage as Message};
 use crate::router;
+use crate::subject::SessionHandle as _;
 use crate::util::lock::locked_ignoring_poison;
 
 /// A client's connection, the common part of [`Session`] and [`RawSession`]. Clones share the connection. After its end

@@ -187,8 +187,8 @@ impl StepAnswer {
             | Self::Count(_)
             | Self::Version(_) => 0,
             Self::Members(page) => page.size(),
-            Self::Summary(it) => it.last.as_ref().map_or(0, |last| last.message.size()),
-            Self::Rooms(rooms) => rooms.iter().map(|it| it.as_str().len() + 2).sum(),
+            Self::Summary(summary) => summary.last.as_ref().map_or(0, |last| last.message.size()),
+            Self::Rooms(rooms) => rooms.iter().map(|room| room.as_str().len() + 2).sum(),
         };
         STEP_BYTES + content
     }

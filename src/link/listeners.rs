@@ -26,11 +26,11 @@ impl MemberGrant {
 }
 
 impl From<Membership> for MemberGrant {
-    fn from(it: Membership) -> Self {
+    fn from(membership: Membership) -> Self {
         Self {
-            rights: it.rights,
-            since: it.since,
-            hides_history: it.hides_history,
+            rights: membership.rights,
+            since: membership.since,
+            hides_history: membership.hides_history,
         }
     }
 }

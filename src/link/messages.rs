@@ -1,5 +1,7 @@
 //! What nodes ask of each other, and what they answer. [`crate::wire`] converts these types to and from protobuf.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use super::conversations::{Step, StepResult, Steps};
@@ -16,7 +18,7 @@ use crate::protocol::presence::{ClientChanges, Clients, Profile};
 use crate::protocol::room::RosterPage;
 use crate::protocol::{Messages, Page};
 use crate::protocol::{RequestId, Shared, TransientMessages};
-use crate::ring::view::Member;
+use crate::ring::view::{Member, View};
 use crate::ring::{Digest, PartitionId};
 use crate::store::{
     Cursor, Eviction, FeedTrim, Key, Message, MessageKey, Offset, Part, Position, Resume,
@@ -26,6 +28,10 @@ use crate::util::trace::TraceContext;
 
 /// Maximum number of steps between nodes for one envelope. Two are enough while all views agree.
 pub const HOPS_MAX: u8 = 4;
+/// A change must not begin so long after it was last known to be wanted, because its caller may have given up. It is the
+/// shortest standstill, and the time for which a change is valid on its way to the owner. Callers time out after seconds,
+/// and a busy machine delays a timer for much less.
+pub const DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// A node in one generation, from a start to its end. State from earlier generations is gone.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -350,7 +356,7 @@ pub enum Request {
     /// Carries out a backend's order for the receiver's sessions, whichever node owns their user.
     Order(Box<SessionOrder>),
     /// Asks the receiver to compact its data directory, or how far it is with the compaction of this number. The answer is
-    /// the number as an [`Answer::Count`]; see `Router::compact` for the outcomes.
+    /// the number as an [`Answer::Count`]; see `JournalHandle::compact` for the outcomes.
     Compact(Option<u64>),
     /// Gives a command to the receiver's session with this secret name, whose client has no WebSocket.
     Command([u8; 16], Box<[u8]>),
@@ -401,6 +407,64 @@ impl Request {
         }
     }
 
+    /// Returns the number of messages that the request forwards for their senders, and the size of their bodies in bytes.
+    pub fn forwarded(&self) -> Option<(u64, usize)> {
+        match self {
+            Self::Envelope(envelope) => Some((envelope.messages(), envelope.body_bytes())),
+            Self::Broadcast(messages) => Some((messages.count(), messages.body_bytes())),
+            Self::Append(append) => {
+                let body_bytes = append.messages.iter().map(Message::body_len).sum();
+                Some((append.messages.len() as u64, body_bytes))
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the partition that a request is about, unless it is about several or about the receiver itself.
+    pub fn partition(&self, view: &View) -> Option<PartitionId> {
+        let name = match self {
+            Self::Replica(partition, _) | Self::Restore(partition, _) => return Some(*partition),
+            Self::Evict(eviction) => return Some(eviction.partition),
+            Self::TrimFeed(trim) => return Some(trim.partition),
+            Self::Save(cursor) => return Some(cursor.partition),
+            Self::Envelope(envelope) => envelope.to.as_str(),
+            Self::Append(append) => append.to.as_str(),
+            Self::Register(registration) => registration.key.as_str(),
+            Self::Deliver(delivery) => delivery.key.as_str(),
+            Self::Clients(changes) => changes.stream.as_str(),
+            Self::Announce(announcement) => announcement.user.as_str(),
+            Self::Unregister(key, _)
+            | Self::Watch { key, .. }
+            | Self::Presence { key, .. }
+            | Self::Ask(Question::History { key, .. } | Question::Clients { key, .. }) => {
+                key.as_str()
+            }
+            Self::Ack(user, _)
+            | Self::Replace(user, _)
+            | Self::Ask(Question::Sessions(user) | Question::IndexNames { user, .. }) => {
+                user.as_str()
+            }
+            Self::Members { room, .. }
+            | Self::Ask(Question::Roster { room, .. } | Question::Membership { room, .. }) => {
+                room.as_str()
+            }
+            Self::Ask(Question::Online(_) | Question::Node | Question::Rooms { .. })
+            | Self::UnderReplicated(..)
+            | Self::Registered(_)
+            | Self::Broadcast(_)
+            | Self::Remove { .. }
+            | Self::SentMarks(_)
+            | Self::Order(_)
+            | Self::Compact(_)
+            | Self::Command(..)
+            | Self::Steps(_)
+            | Self::Clock
+            | Self::Reindex(_)
+            | Self::Inspect(_) => return None,
+        };
+        Some(view.partition(name))
+    }
+
     /// Estimates the bytes that the request takes in a queue and in a batch.
     pub fn size(&self) -> usize {
         const FIXED: usize = 64;
@@ -414,19 +478,28 @@ impl Request {
             }
             Self::Command(_, command) => command.len(),
             Self::Order(order) => match &order.action {
-                SessionAction::Subscribe(it) => it.data.as_deref().map_or(0, str::len),
+                SessionAction::Subscribe(subscribe) => {
+                    subscribe.data.as_deref().map_or(0, str::len)
+                }
                 _ => size_of_val(&order.sessions.spared[..]),
             },
             Self::Restore(_, streams) => streams.iter().map(SavedStream::size).sum(),
             Self::Steps(steps) => steps.all.iter().map(Step::size).sum(),
             Self::Replica(_, message) => message.size(),
-            Self::Deliver(it) => {
-                let messages: usize = it.messages.iter().map(|(_, it)| size(it)).sum();
-                messages + it.members.as_deref().map_or(0, MemberNews::size)
+            Self::Deliver(delivery) => {
+                let messages: usize = delivery
+                    .messages
+                    .iter()
+                    .map(|(_, message)| size(message))
+                    .sum();
+                messages + delivery.members.as_deref().map_or(0, MemberNews::size)
             }
             Self::TrimFeed(trim) => size_of_val(&trim.offsets[..]),
             Self::SentMarks(marks) => FIXED * marks.len(),
-            Self::Members { members, .. } => members.iter().map(|it| NAME + it.info_bytes()).sum(),
+            Self::Members { members, .. } => members
+                .iter()
+                .map(|member| NAME + member.info_bytes())
+                .sum(),
             Self::Clients(changes) => changes.size(),
             Self::Ask(Question::Online(users)) => NAME * users.len(),
             _ => 0,

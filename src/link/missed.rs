@@ -48,10 +48,12 @@ impl Kept {
         let SessionOrder { sessions, action } = &self.order;
         let text = match action {
             SessionAction::Close(Some(custom)) => &custom.reason,
-            SessionAction::Unsubscribe { room: Some(it), .. } => it.as_str(),
+            SessionAction::Unsubscribe {
+                room: Some(room), ..
+            } => room.as_str(),
             _ => "",
         };
-        let user = sessions.user.as_ref().map_or(0, |it| it.as_str().len());
+        let user = sessions.user.as_ref().map_or(0, |user| user.as_str().len());
         ORDER_BYTES + user + text.len() + size_of_val(&sessions.spared[..])
     }
 }
@@ -70,8 +72,8 @@ impl Missed {
         let recent = now.saturating_sub(UNNOTICED);
         let wanted = self.lost.values().copied().fold(recent, Duration::min);
         for queue in [&mut self.closes, &mut self.unsubscribes] {
-            let old = queue.partition_point(|it| it.at < wanted);
-            self.bytes -= queue.drain(..old).map(|it| it.size()).sum::<usize>();
+            let old = queue.partition_point(|kept| kept.at < wanted);
+            self.bytes -= queue.drain(..old).map(|kept| kept.size()).sum::<usize>();
         }
         let mut evicted = 0;
         while self.bytes > BYTES_MAX
@@ -111,8 +113,8 @@ impl Missed {
     pub fn by(&self, member: &PeerId) -> Vec<SessionOrder> {
         let since = self.lost.get(member);
         let all = self.closes.iter().chain(&self.unsubscribes);
-        let missed = all.filter(|it| since.is_some_and(|since| it.at >= *since));
-        missed.map(|it| it.order.clone()).collect()
+        let missed = all.filter(|kept| since.is_some_and(|since| kept.at >= *since));
+        missed.map(|kept| kept.order.clone()).collect()
     }
 
     /// Forgets that a member was lost, because it has got its orders.

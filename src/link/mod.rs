@@ -1,8 +1,7 @@
 //! The link to another node: the queue of requests to it, and the bookkeeping of their replies.
 //!
-//! `messages` has the requests and replies, and [`crate::wire`] their protobuf form. A link repeats nothing: `send_queue` repeats
-//! stored messages until they have an outcome, and `missed` remembers the orders that a lost member did not get.
-//! `rounds` repeats the steps of `conversations`.
+//! `messages` has the requests and replies, and [`crate::wire`] their protobuf form. A link repeats nothing: each
+//! subject repeats what it needs, and `missed` remembers the orders that a lost member did not get.
 //!
 //! A link has two lines. Messages of clients wait while the window is full. All other requests (replication,
 //! deliveries, registrations) go first and do not count in the window, because nodes need them to answer each other's
@@ -19,8 +18,6 @@ pub(crate) mod conversations;
 mod listeners;
 mod messages;
 pub(crate) mod missed;
-pub(crate) mod rounds;
-mod send_queue;
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -30,11 +27,10 @@ pub use self::listeners::{
     UpdateKind,
 };
 pub use self::messages::{
-    Answer, Append, ClientReport, Contents, Delivery, Envelope, Extent, HOPS_MAX, MemberReport,
-    PeerId, Question, Registration, Remove, Reply, Request, Routing, Standing, Traced,
+    Answer, Append, ClientReport, Contents, DELAY_MAX, Delivery, Envelope, Extent, HOPS_MAX,
+    MemberReport, PeerId, Question, Registration, Remove, Reply, Request, Routing, Standing,
+    Traced,
 };
-pub(crate) use self::send_queue::SendQueues;
-pub use self::send_queue::{Item, SenderHandle, Source, Ticket};
 use crate::error::Outcome;
 
 #[derive(Debug)]
@@ -248,7 +244,10 @@ impl<T> Link<T> {
         self.forget_answered();
         for line in [&mut self.others, &mut self.messages] {
             let late = line.remove(|waiting| waiting.deadline <= now);
-            expired.extend(late.into_iter().map(|it| (it, Outcome::Unreachable)));
+            expired.extend(
+                late.into_iter()
+                    .map(|context| (context, Outcome::Unreachable)),
+            );
         }
         expired
     }
@@ -265,7 +264,9 @@ impl<T> Link<T> {
     pub fn take_unsent(&mut self) -> Vec<(Request, Option<T>)> {
         self.retired = true;
         let unsent = std::iter::from_fn(|| self.others.pop().or_else(|| self.messages.pop()));
-        unsent.map(|it| (it.request, it.context)).collect()
+        unsent
+            .map(|queued| (queued.request, queued.context))
+            .collect()
     }
 }
 

@@ -34,9 +34,11 @@ impl ClientSide {
         let tokens = Trust::load(&config)?.tokens;
         let (me, counters) = (router.me().clone(), Arc::clone(router.counters()));
         let supervisor = Arc::new(Supervisor::new(me, counters, CancellationToken::new()));
-        let (tasks, parts) = (Tasks::supervised(&supervisor), Parts::around(router));
+        let (tasks, parts) = (Tasks::supervised(&supervisor), Parts::around(router, None));
         let enforcing = leases::enforce(Arc::clone(&parts.rights), None, tasks.clone());
         tasks.spawn_essential("leases", enforcing);
+        let orders = Arc::clone(&parts.orders);
+        tasks.spawn_essential("orders", async move { orders.keep_ordering().await });
         let server = parts.client_server(config, None, tokens, None, Vec::new(), &tasks);
         let server = Arc::new(server);
         Ok(Self { server, supervisor })

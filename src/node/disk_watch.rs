@@ -79,7 +79,7 @@ impl DiskWatch {
             return;
         };
         let (now, before) = (router.clock().since_start(), probation.announced);
-        let state = probation.judge(now, state, !router.others_can_store());
+        let state = probation.judge(now, state, !router.cluster.others_can_store());
         match (before, state) {
             (DiskState::Working, DiskState::Refusing) => {
                 tracing::warn!(node = %router.me(), probation = ?probation.time,

@@ -194,7 +194,7 @@ impl Node {
         router.apply_view(membership.view());
         // There are no other nodes to ask.
         if config.seeds.iter().all(|seed| *seed == ready.peer) {
-            router.join();
+            router.cluster.found();
         }
         let key_fetchers = KeyFetcher::all(&config, &trust);
         let gate = Gate::new(&config, trust.peers, Arc::clone(&router), parts.relay.key());
@@ -291,7 +291,7 @@ impl Node {
         let router = Arc::clone(&parts.router);
         self.tasks.spawn_essential("beats", async move {
             loop {
-                tokio::time::sleep(router.beat()).await;
+                tokio::time::sleep(router.standstills.beat()).await;
             }
         });
         (self.tasks).spawn_essential("admin listener", Arc::new(admin).run(listener));
@@ -316,8 +316,8 @@ impl Node {
         let backend = self.parts.access_backend.clone();
         let enforcing = leases::enforce(Arc::clone(&self.parts.rights), backend, tasks.clone());
         tasks.spawn_essential("leases", enforcing);
-        let ordering = Arc::clone(router);
-        tasks.spawn_essential("orders", async move { ordering.keep_ordering().await });
+        let orders = Arc::clone(&self.parts.orders);
+        tasks.spawn_essential("orders", async move { orders.keep_ordering().await });
         let telling = tell_of_two_voters(self.ready.id.clone(), self.map.standings());
         tasks.spawn_essential("two voters", telling);
         if let Some(webhooks) = &self.parts.webhooks {
@@ -445,9 +445,9 @@ impl Node {
         let (router, map) = (Arc::clone(&self.parts.router), self.map.clone());
         self.tasks.spawn_essential("proposals", async move {
             loop {
-                router.wait_for_proposals().await;
+                router.cluster.wait_for_proposals().await;
                 tokio::time::sleep(PROPOSALS_GATHER).await;
-                if let Some(record) = router.take_proposals() {
+                if let Some(record) = router.cluster.take_proposals() {
                     map.submit(record);
                     tokio::time::sleep(PROPOSALS_PAUSE).await;
                 }
@@ -461,11 +461,11 @@ impl Node {
             while readiness.has_wrong_clock() {
                 tokio::time::sleep(TICK).await;
             }
-            if !router.has_joined() && readiness.is_alone_in_spite_of_seeds() {
+            if !router.cluster.has_joined() && readiness.is_alone_in_spite_of_seeds() {
                 tracing::warn!(node = %router.me(),
                     "no seed has answered: this node serves clients alone, and goes on trying");
             }
-            router.join();
+            router.cluster.found();
         });
     }
 
@@ -479,6 +479,7 @@ impl Node {
     pub fn offer_controls(&self, controls: impl ProgramControls + 'static) {
         self.parts
             .router
+            .inspections
             .controls
             .get_or_init(|| Box::new(controls));
     }
@@ -512,7 +513,7 @@ impl Node {
     /// Waits until an operator removes this node with `ringpost remove`. The program should then call [`Node::drain`].
     /// While no program waits here, that command is refused for this node.
     pub async fn dismissed(&self) {
-        let mut orders = self.parts.router.is_dismissed.subscribe();
+        let mut orders = self.parts.router.inspections.is_dismissed.subscribe();
         drop(orders.wait_for(|is_dismissed| *is_dismissed).await);
     }
 

@@ -21,7 +21,7 @@ use crate::router::{ArchiveRequest, Hooks, Router, RouterConfig};
 use crate::runtime::clock::SystemClock;
 use crate::runtime::tasks::Tasks;
 use crate::service::{BackendService, Readiness};
-use crate::session::{CommandRelay, Rights, SessionContext};
+use crate::session::{CommandRelay, Orders, Rights, SessionContext};
 use crate::storage::{self, JournalWriter};
 use crate::websocket::frame::{Compressor, FrameLimits};
 use crate::websocket::handshake::AllowedOrigin;
@@ -44,6 +44,7 @@ pub(super) struct Parts {
 
     // These call the router.
     pub rights: Arc<Rights>,
+    pub orders: Arc<Orders>,
     pub service: Arc<BackendService>,
     pub readiness: Arc<Readiness>,
 }
@@ -68,7 +69,6 @@ impl Parts {
         let relay = Arc::new(CommandRelay::new(config.limits.peer_queue_bytes_max));
         let router = router.with_hooks(Hooks {
             events: webhooks.clone().map(|it| it as _),
-            access_cache: access_backend.clone().map(|it| it as _),
             commands: Some(Arc::clone(&relay) as _),
         });
         let (router, archive_requests) = if config.postgres.archive {
@@ -82,27 +82,27 @@ impl Parts {
         let parts = Self {
             gauges,
             webhooks,
-            access_backend,
             relay,
             archive_requests: archive_requests.into(),
-            ..Self::around(router)
+            ..Self::around(router, access_backend)
         };
         Ok((parts, journal_writer))
     }
 
     /// Creates the parts around a router that has no hooks: it sends no webhooks, and passes no commands to the relay.
-    pub fn around(router: Arc<Router>) -> Self {
+    pub fn around(router: Arc<Router>, access_backend: Option<Arc<AccessBackend>>) -> Self {
         let rights = Arc::new(Rights::new(Arc::clone(&router)));
-        router.set_rights(Arc::<Rights>::downgrade(&rights));
+        let access_cache = access_backend.clone().map(|backend| backend as _);
         let queue_bytes_max = router.config.node.limits.peer_queue_bytes_max;
         Self {
+            orders: Orders::start(&router, Arc::clone(&rights), access_cache),
             rights,
             service: Arc::new(BackendService::new(Arc::clone(&router))),
             readiness: Arc::new(Readiness::new(Arc::clone(&router))),
             router,
             gauges: Arc::default(),
             webhooks: None,
-            access_backend: None,
+            access_backend,
             relay: Arc::new(CommandRelay::new(queue_bytes_max)),
             archive_requests: Mutex::default(),
         }

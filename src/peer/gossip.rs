@@ -426,7 +426,7 @@ impl GossipPool {
         let is_us = is_one_host && nodes.clone().any(|node| node == router.me());
         if is_us && self.seeds.len() == 1 {
             // There are no other nodes to ask.
-            router.join();
+            router.cluster.found();
         }
         let has_answered = is_us || nodes.any(|node| node != router.me());
         let failures = || answers.iter().filter_map(|answer| answer.as_ref().err());

@@ -348,7 +348,7 @@ pub(super) fn answer(
     let span = span::link(gate.router.me(), &link.peer.node);
     spawner.spawn(Arc::clone(&link).run(call.into_inner()).instrument(span));
     let mut answer = Response::new(link.into_replies());
-    if let Some(key) = gate.router.redirects().ticket_key() {
+    if let Some(key) = gate.router.sessions.redirects.ticket_key() {
         metadata::set(answer.metadata_mut(), TICKET_KEY, &key.0);
     }
     if let Some(continued) = continued {

@@ -8,10 +8,9 @@ use arc_swap::ArcSwap;
 use crate::auth::access::Access;
 use crate::auth::login::TicketKey;
 use crate::config::{Config, millis};
+use crate::delivery::FAN_OUT_WORK;
 use crate::partition::{FeedConfig, PartitionConfig};
 use crate::store::{FeedFilter, StreamLimits, WhenFull, share};
-use crate::subscriptions::directory::DELIVERY_BYTES;
-use crate::subscriptions::rooms::FAN_OUT_WORK;
 
 /// The settings of a router. Simulations change some that a node's configuration does not have.
 #[derive(Debug, Clone)]
@@ -27,9 +26,6 @@ pub struct RouterConfig {
     pub ticket_key: Option<TicketKey>,
 }
 
-/// With so many queued bytes, a session gets no earlier messages of rooms until its client has read more. With half of
-/// them, it gets no stored messages of its inbox.
-pub const PACED_BYTES: usize = 2 * DELIVERY_BYTES;
 /// Maximum number of a room's messages that a node with listeners has not received, a guess. At this limit senders wait.
 const ROOM_UNDELIVERED_MAX: usize = 8192;
 /// Maximum size of these messages.

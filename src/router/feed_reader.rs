@@ -1,114 +1,51 @@
-//! Takes the events of one consumer from the partitions that this node owns, and removes them when the consumer has them.
-//!
-//! The reader's queue has only the places of events. Each attempt reads them again, so it has no text that was deleted
-//! meanwhile, and nothing of a partition that has another owner now.
-//!
-//! An event for many users is sent in [parts](FeedEvent::part), and leaves the feed with its last one. Only the reader knows
-//! which of them the consumer has, so the next owner sends them all again.
+//! Lets a consumer of the feed read some shards of a router. [`Reader`] has the rules.
 
-use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::time::Instant;
 
-use super::state::Router;
-use crate::events::{EventQueue, Health, Next, QueueConfig, Queueable, Response, Settled, Turns};
-use crate::id::{StreamKey, UserId};
-use crate::store::{Consumer, EventKind, FeedEvent, Position};
-use crate::util::lock::locked;
-use crate::util::map::Map;
+use super::continuation::Continuation;
+use super::dispatch::Router;
+use crate::events::reader::{Reader, Shards};
+use crate::events::{Health, QueueConfig, Response, Settled};
+use crate::id::StreamKey;
+use crate::partition::{Context, PartitionSet};
+use crate::store::{Consumer, FeedEvent};
 
-/// Maximum number of events in the queue. It is reached only while events fail; further streams wait then.
-const QUEUED_MAX: usize = 10_000;
-
-/// Stands for one part of an event in the queue.
-#[derive(Debug)]
-struct EventRef {
-    stream: StreamKey,
-    at: Position,
-    part: usize,
-    /// Number of the event's parts.
-    parts: usize,
-    sender: UserId,
-    size: usize,
-}
-
-impl EventRef {
-    fn new(at: Position, event: &Arc<FeedEvent>, part: usize) -> Self {
-        let sender = match (event.record(), &event.kind) {
-            (Some(record), _) => record.message.sender(),
-            (_, EventKind::Member { user, .. } | EventKind::Read { user, .. }) => user.clone(),
-            // No user has chosen the content, so only the stream can be suspect.
-            _ => UserId::new(event.stream.as_str()).expect("every room name is a valid user id"),
-        };
-        Self {
-            stream: event.stream.clone(),
-            at,
-            part,
-            parts: event.parts(),
-            sender,
-            size: event.part(part).size(),
-        }
-    }
-}
-
-impl Queueable for EventRef {
-    type Lane = StreamKey;
-
-    fn lane(&self) -> &StreamKey {
-        &self.stream
-    }
-
-    fn sender(&self) -> UserId {
-        self.sender.clone()
-    }
-
-    fn size(&self) -> usize {
-        self.size
-    }
-}
-
-/// The events of which some parts are done, and others are not. It takes a byte for each part.
-#[derive(Debug, Default)]
-struct PartsDone(Map<(StreamKey, Position), Vec<bool>>);
-
-impl PartsDone {
-    /// Returns the parts of an event that are still to be sent.
-    fn left(&self, at: Position, event: &FeedEvent) -> impl Iterator<Item = usize> + use<'_> {
-        let done = (event.parts() > 1)
-            .then(|| self.0.get(&(event.stream.clone(), at)))
-            .flatten();
-        (0..event.parts()).filter(move |part| done.is_none_or(|done| !done[*part]))
-    }
-
-    /// Records that a part is taken or given up. Returns true if it was the last one of its event.
-    fn finish(&mut self, part: &EventRef) -> bool {
-        if part.parts == 1 {
-            return true;
-        }
-        let key = (part.stream.clone(), part.at);
-        let done = (self.0.entry(key.clone())).or_insert_with(|| vec![false; part.parts]);
-        done[part.part] = true;
-        !done.contains(&false) && self.0.swap_remove(&key).is_some()
-    }
-}
-
-/// Reads some shards of a node's feed for one consumer, with one batch at a time.
+/// Reads a part of a node's feed for one consumer, with one batch at a time.
 #[derive(Debug)]
 pub struct FeedReader {
+    shards: SomeShards,
+    reader: Reader,
+}
+
+/// The shards `first`, `first + step`, and so on.
+#[derive(Debug)]
+struct SomeShards {
     router: Arc<Router>,
-    consumer: Consumer,
-    /// This reader has the shards `number`, `number + readers`, and so on.
-    number: usize,
-    readers: usize,
-    config: QueueConfig,
-    queue: EventQueue<EventRef>,
-    turns: Turns,
-    done: PartsDone,
-    in_flight: Vec<Arc<EventRef>>,
+    first: usize,
+    step: usize,
+}
+
+impl Shards for SomeShards {
+    type Waiter = Continuation;
+
+    fn with_stream<R>(
+        &self,
+        stream: &StreamKey,
+        work: impl FnOnce(&mut PartitionSet<Continuation>, &Context<'_>) -> R,
+    ) -> R {
+        (self.router).with_shard(stream, |shard, ctx| work(&mut shard.streams, ctx))
+    }
+
+    fn look_at_each(&self, mut look: impl FnMut(&PartitionSet<Continuation>)) {
+        let shards = &self.router.shards;
+        for index in (self.first..shards.count()).step_by(self.step) {
+            look(&shards.lock(index).streams);
+        }
+    }
 }
 
 impl FeedReader {
-    /// Creates one of several `readers`. `config` must have no limit that drops events.
+    /// Creates the reader with this `number`, from 0, of so many `readers`. `config` must have no limit that drops events.
     pub fn new(
         router: Arc<Router>,
         consumer: Consumer,
@@ -116,21 +53,18 @@ impl FeedReader {
         config: QueueConfig,
     ) -> Self {
         Self {
-            router,
-            consumer,
-            number,
-            readers,
-            config,
-            queue: EventQueue::new(config),
-            turns: Turns::default(),
-            done: PartsDone::default(),
-            in_flight: Vec::new(),
+            shards: SomeShards {
+                router,
+                first: number,
+                step: readers,
+            },
+            reader: Reader::new(consumer, config),
         }
     }
 
     /// Returns true if the reader has had all events that it knew of.
     pub fn is_idle(&self) -> bool {
-        self.queue.len() == 0 && self.turns.is_empty()
+        self.reader.is_idle()
     }
 
     /// Waits for the next batch. [`Self::settle`] has to follow.
@@ -139,144 +73,20 @@ impl FeedReader {
             if let Some(events) = self.try_batch() {
                 return events;
             }
-            self.router.feed_wake.notified().await;
+            self.shards.router.feed_has_events.notified().await;
         }
     }
 
     /// Returns the next batch, if one is due. [`Self::settle`] has to follow.
     pub fn try_batch(&mut self) -> Option<Vec<Arc<FeedEvent>>> {
-        self.refill();
-        while let Next::Send(batch) = self.queue.next(self.router.now()) {
-            let (mut events, mut outdated) = (Vec::with_capacity(batch.len()), HashSet::new());
-            for run in batch.chunk_by(|one, next| one.stream == next.stream) {
-                let (stream, before) = (&run[0].stream, events.len());
-                self.router.with_shard(stream, |shard, ctx, _| {
-                    let read = |queued: &Arc<EventRef>| {
-                        let event = shard.streams.event(ctx, self.consumer, stream, queued.at)?;
-                        Some(event.part(queued.part))
-                    };
-                    events.extend(run.iter().map_while(read));
-                });
-                outdated.extend((events.len() - before < run.len()).then(|| stream.clone()));
-            }
-            if outdated.is_empty() {
-                self.in_flight = batch;
-                return Some(events);
-            }
-            // The later events of these streams go, too. They would overtake one that is only held up.
-            self.queue.withdraw(&outdated);
-        }
-        None
-    }
-
-    /// Adds about a batch of events to the queue.
-    fn refill(&mut self) {
-        if self.queue.len() >= QUEUED_MAX / 2 {
-            self.queue.shed_blocked();
-        }
-        let (queued, queued_bytes) = (self.queue.len(), self.queue.bytes());
-        let (batch, batch_bytes) = (self.config.batch_events_max, self.config.batch_bytes_max);
-        // The queue keeps its order. So it is kept short, and the turns decide whose events are next.
-        let has_batch = queued >= batch || queued_bytes > batch_bytes;
-        if queued >= QUEUED_MAX || has_batch && !self.queue.has_suspects() {
-            return;
-        }
-        let now = self.router.now();
-        if self.turns.wants_streams(now) {
-            self.find_streams(now);
-        }
-        let mut lanes = HashMap::<_, HashSet<_>>::new();
-        for event in self.queue.events() {
-            (lanes.entry(event.stream.clone()).or_default()).insert((event.at, event.part));
-        }
-        let has_space = |queue: &EventQueue<_>| queue.bytes() <= queued_bytes + batch_bytes;
-        let mut served = HashSet::new();
-        while self.queue.len() < queued + batch
-            && has_space(&self.queue)
-            && let Some(stream) = self.turns.take()
-        {
-            // A stream that is held up needs later events, too: only they can show that the consumer takes others.
-            let known = lanes.remove(&stream).unwrap_or_default();
-            let has_enough = known.len() >= batch || !known.is_empty() && queued >= QUEUED_MAX / 4;
-            // A stream waits twice if its first event has another payer than at the last search.
-            if has_enough || !served.insert(stream.clone()) {
-                continue;
-            }
-            self.router.with_shard(&stream, |shard, ctx, _| {
-                let waiting = shard.streams.waiting_events(ctx, self.consumer, &stream);
-                let parts = waiting.into_iter().flatten().flat_map(|(at, event)| {
-                    (self.done.left(at, event)).map(move |part| (at, event, part))
-                });
-                for (at, event, part) in parts.take(batch) {
-                    if !has_space(&self.queue) {
-                        break;
-                    }
-                    if !known.contains(&(at, part)) {
-                        self.queue.push(now, EventRef::new(at, event, part));
-                    }
-                }
-            });
-        }
-    }
-
-    /// Gives the streams with events their turns, and forgets the parts of events that are gone.
-    fn find_streams(&mut self, now: Instant) {
-        let mut streams = Vec::new();
-        for shard in self
-            .router
-            .shards
-            .iter()
-            .skip(self.number)
-            .step_by(self.readers)
-        {
-            let shard = locked(shard);
-            streams.extend(
-                shard
-                    .streams
-                    .lanes(self.consumer)
-                    .filter_map(|(stream, lane)| {
-                        Some((lane.values().next()?.payer(), stream.clone()))
-                    }),
-            );
-        }
-        self.turns.add(now, streams);
-        self.done.0.retain(|(stream, at), _| {
-            self.router.with_shard(stream, |shard, ctx, _| {
-                shard.streams.has_event(ctx, self.consumer, stream, *at)
-            })
-        });
+        self.reader
+            .next_batch(self.shards.router.now(), &self.shards)
     }
 
     /// Handles the consumer's answer to the last batch. The readers of one consumer share `health`. `random` is uniform
     /// over all `u32`.
     pub fn settle(&mut self, response: Response, health: &mut Health, random: u32) -> Settled {
-        let settled = self
-            .queue
-            .settle(self.router.now(), response, health, random);
-        let batch = std::mem::take(&mut self.in_flight);
-        if settled.again {
-            return settled;
-        }
-        for run in batch.chunk_by(|one, next| one.stream == next.stream) {
-            let (stream, done) = (&run[0].stream, &mut self.done);
-            self.router.with_shard(stream, |shard, ctx, _| {
-                if !shard.streams.owns_since(ctx, stream, run[0].at.epoch) {
-                    // The next owner sends them again.
-                } else if response == Response::Taken {
-                    let whole = run.iter().filter(|part| done.finish(part));
-                    let offsets = whole.map(|part| part.at.offset).collect();
-                    shard.streams.settle(ctx, self.consumer, stream, offsets);
-                } else {
-                    for refused in run {
-                        let (part, is_last) =
-                            ((refused.at.offset, refused.part), done.finish(refused));
-                        shard
-                            .streams
-                            .give_up_part(ctx, self.consumer, stream, part, is_last);
-                    }
-                }
-            });
-        }
-        settled
+        let now = self.shards.router.now();
+        (self.reader).settle(now, &self.shards, response, health, random)
     }
 }

@@ -1,115 +1,92 @@
-//! What the data directory needs of the shards: they get their copies back at the start, and learn what was written.
+//! The journal of a node with a data directory, as the router sees it.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::state::Router;
-use super::state::journal::{Compactions, JournalHandle};
-use crate::config::millis;
+use tokio::sync::Notify;
+
 use crate::error::Outcome;
 use crate::link::Answer;
 use crate::partition::LocalDisk;
-use crate::ring::PartitionId;
 use crate::ring::view::DiskState;
-use crate::store::{Changes, Journal, PART_BYTES, PartitionLog, Replay};
-use crate::util::lock::locked;
+use crate::store::Journal;
+use crate::subject::Response;
 
-impl Router {
-    /// Begins to repeat the changes that an earlier process of this node has written.
-    pub fn replay(&self, journal: &Arc<Journal>) -> Replay {
-        Replay::new(journal, &self.budget, self.wall_clock_at_zero())
-    }
+/// The journal in which the shards record their changes, and the way to wake its writer.
+#[derive(Debug)]
+pub struct JournalHandle {
+    pub(crate) journal: Arc<Journal>,
+    /// Notified when something must be written at once.
+    pub(crate) urgent: Arc<Notify>,
+    pub(crate) compactions: Arc<Compactions>,
+}
 
-    /// Returns the wall clock at the time 0 of this node, in milliseconds since the Unix epoch.
-    pub fn wall_clock_at_zero(&self) -> u64 {
-        self.unix_ms()
-            .saturating_sub(millis(self.clock.since_start()))
-    }
+/// The compactions that operators have asked for, by their numbers from 1.
+#[derive(Debug, Default)]
+pub(crate) struct Compactions {
+    /// The last request.
+    pub requested: AtomicU64,
+    /// The last request that the writer has carried out, with all before it.
+    pub done: AtomicU64,
+}
 
-    /// Returns the time of this node's own clock.
-    pub(crate) fn since_start(&self) -> Duration {
-        self.clock.since_start()
-    }
-
-    /// Records all changes in a journal from now on. `copies` are those of an earlier process.
-    #[must_use]
-    pub fn with_journal(
-        mut self,
-        handle: JournalHandle,
-        mut copies: BTreeMap<PartitionId, Vec<PartitionLog>>,
-    ) -> Self {
-        // Other nodes get these marks before this one serves any copy.
-        let (now, left_ms) = (millis(self.clock.since_start()), self.sent_marks_ms());
-        for copy in copies.values().flatten() {
-            self.sent.add_from(now, copy, left_ms);
+impl JournalHandle {
+    /// Creates the handle of a journal for which no compaction was requested yet.
+    pub fn new(journal: Arc<Journal>) -> Self {
+        Self {
+            journal,
+            urgent: Arc::default(),
+            compactions: Arc::default(),
         }
-        for shard in &self.shards {
-            (locked(shard).streams).attach_journal(&handle.journal, &mut copies);
-        }
-        self.journal = Some(handle);
-        self
-    }
-
-    /// Continues with what has waited for the disk.
-    pub fn changes_written(&self) {
-        self.with_shards_that(
-            |shard| shard.streams.awaits_disk(),
-            |shard, ctx, _| shard.streams.changes_written(ctx),
-        );
-        self.run_jobs();
-    }
-
-    /// Returns the copies of a partition as records for the disk; see [`Journal::checkpoint`].
-    pub fn checkpoint_of(&self, id: PartitionId) -> Vec<Changes> {
-        let (now, clock) = (millis(self.clock.since_start()), self.wall_clock_at_zero());
-        let shard = locked(self.mutex_of(id));
-        shard.streams.of(id).checkpoint(now, clock, PART_BYTES)
     }
 
     /// Asks for a compaction of the data directory, or looks at the one with this number. Answers with the number, and with
     /// `Busy` until the compaction is `Done`, or `Unreachable` while the disk has failed.
-    pub(crate) fn compact(&self, number: Option<u64>) -> (Outcome, Answer) {
-        let Some(handle) = &self.journal else {
-            return (Outcome::Done, Answer::Count(0));
-        };
-        let Compactions { requested, done } = &*handle.compactions;
+    pub(super) fn compact(&self, number: Option<u64>) -> Response {
+        let Compactions { requested, done } = &*self.compactions;
         // A higher number is one of an earlier process.
         let number =
             number.filter(|number| (1..=requested.load(Ordering::Acquire)).contains(number));
         let number = number.unwrap_or_else(|| {
             let number = requested.fetch_add(1, Ordering::AcqRel) + 1;
-            handle.urgent.notify_one();
+            self.urgent.notify_one();
             number
         });
         let outcome = if done.load(Ordering::Acquire) >= number {
             Outcome::Done
-        } else if handle.journal.has_failed() {
+        } else if self.journal.has_failed() {
             Outcome::Unreachable
         } else {
             Outcome::Busy
         };
-        (outcome, Answer::Count(number))
+        let answer = Answer::Count(number);
+        Response { outcome, answer }
     }
 
-    /// Returns what the state of this node's disk means for its partitions.
+    /// Returns what the state of the disk means for the partitions.
     pub(super) fn local_disk(&self) -> LocalDisk {
-        match &self.journal {
-            Some(handle) if handle.journal.refuses() => LocalDisk::Refusing,
-            _ => LocalDisk::Usual,
+        if self.journal.refuses() {
+            LocalDisk::Refusing
+        } else {
+            LocalDisk::Usual
         }
     }
 
-    /// Returns the state of this node's disk, or `None` without a data directory.
-    pub(crate) fn disk_state(&self) -> Option<DiskState> {
-        let journal = &self.journal.as_ref()?.journal;
-        Some(if journal.refuses() {
+    /// Returns the state of the disk, as other nodes and operators see it.
+    pub(crate) fn disk_state(&self) -> DiskState {
+        if self.journal.refuses() {
             DiskState::Refusing
-        } else if journal.has_failed() {
+        } else if self.journal.has_failed() {
             DiskState::Failed
         } else {
             DiskState::Working
-        })
+        }
+    }
+
+    /// Wakes the writer if the changes that wait must be written at once.
+    pub(crate) fn wake_writer(&self) {
+        if self.journal.take_urgency() {
+            self.urgent.notify_one();
+        }
     }
 }

@@ -59,7 +59,13 @@ impl Observer {
 
     /// Gives an observation to the tails that it concerns.
     pub fn show(&self, kind: ActivityKind, seen: &Observation<'_>) {
-        if self.is_tailed() && self.subjects.load().iter().any(|it| seen.concerns(it)) {
+        if self.is_tailed()
+            && self
+                .subjects
+                .load()
+                .iter()
+                .any(|subject| seen.concerns(subject))
+        {
             let unix_ms = self.clock.unix_ms();
             locked(&self.tails).record(kind, seen, &self.node, unix_ms);
         }
@@ -73,7 +79,7 @@ impl Observer {
         messages: impl Iterator<Item = Message<'a>>,
     ) {
         if self.is_tailed() {
-            messages.for_each(|it| self.show(kind, &seen.with_message(&it)));
+            messages.for_each(|message| self.show(kind, &seen.with_message(&message)));
         }
     }
 
@@ -82,11 +88,11 @@ impl Observer {
         let kind = ActivityKind::Delivered;
         let show_page = |stream: &StreamKey, page: &[StoredMessage], detail| {
             let seen = Observation { detail, ..*client };
-            self.show_each(kind, &seen, page.iter().map(|it| it.view(stream)));
+            self.show_each(kind, &seen, page.iter().map(|record| record.view(stream)));
         };
         match outgoing {
-            Outgoing::Stored(it) => show_page(&it.stream, &it.messages, None),
-            Outgoing::Transient(it) => self.show_each(kind, client, it.messages()),
+            Outgoing::Stored(stored) => show_page(&stored.stream, &stored.messages, None),
+            Outgoing::Transient(transient) => self.show_each(kind, client, transient.messages()),
             Outgoing::Event(event) if matches!(**event, Event::Welcome(_)) => {
                 self.show(ActivityKind::Connected, client);
             }
@@ -242,8 +248,8 @@ impl Observer {
                 };
                 let detail = format!("copies: {copies}{repeat}");
                 let detail = Some(detail.as_str());
-                messages.for_each(|it| {
-                    self.show(ActivityKind::Accepted, &Observation { detail, ..it });
+                messages.for_each(|message| {
+                    self.show(ActivityKind::Accepted, &Observation { detail, ..message });
                 });
             }
             Receipt::Accepted { .. } | Receipt::Sent => {}
@@ -259,7 +265,7 @@ impl Observer {
     /// Returns the last refusals and closes of a user or room.
     pub(super) fn recent(&self, subject: &StreamKey) -> Vec<Activity> {
         let kept = self.all_kept().into_iter();
-        kept.flat_map(|it| locked(it).about(subject)).collect()
+        kept.flat_map(|log| locked(log).about(subject)).collect()
     }
 
     /// Removes what is kept about a user who is erased.

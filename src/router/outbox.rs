@@ -7,9 +7,10 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 
 use super::backlog::{Backlog, Kind};
-use super::config::PACED_BYTES;
+use crate::delivery::PACED_BYTES;
 use crate::error::CloseCode;
 use crate::protocol::{Close, Event, Outgoing};
+use crate::subject::Queued;
 use crate::util::lock::locked;
 
 /// Maximum number of entries in a batch. More would not fit into one `writev`. An entry has one message or several.
@@ -103,16 +104,6 @@ pub struct OutboxState {
     pub bytes: usize,
 }
 
-/// What has become of an entry for a session.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Queued {
-    Yes,
-    /// The client reads too slowly. The session stays open.
-    Dropped,
-    /// The session is closing, or takes no such entries.
-    Closed,
-}
-
 impl Outbox {
     fn lock(&self) -> MutexGuard<'_, Inner> {
         locked(&self.inner)
@@ -170,7 +161,12 @@ impl Outbox {
     /// has stopped reading.
     pub fn close_if_overrun(&self) {
         let mut inner = self.lock();
-        if !inner.closing && inner.backlog.as_ref().is_some_and(|it| it.is_overrun) {
+        if !inner.closing
+            && inner
+                .backlog
+                .as_ref()
+                .is_some_and(|backlog| backlog.is_overrun)
+        {
             inner.close_as_too_slow();
             inner.wake();
         }
@@ -253,8 +249,12 @@ impl Outbox {
     /// Returns the code with which either side has closed the session, and the reason for people.
     pub(super) fn ending(&self) -> (Option<u16>, Box<str>) {
         let inner = self.lock();
-        match inner.ending.as_deref().filter(|it| it.code.is_some()) {
-            Some(it) if inner.close_code.is_some() => (it.code, it.reason.clone()),
+        match inner
+            .ending
+            .as_deref()
+            .filter(|ending| ending.code.is_some())
+        {
+            Some(ending) if inner.close_code.is_some() => (ending.code, ending.reason.clone()),
             Some(it) => (it.code, "closed by the client".into()),
             None => (None, "the connection has ended without a close code".into()),
         }

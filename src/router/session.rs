@@ -1,68 +1,69 @@
 //! The router's handle of a client: what it has, what it waits for, and the way to its outbox.
 
 use std::collections::VecDeque;
-use std::hash::{BuildHasher as _, Hash, RandomState};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwap;
 
 use super::backlog::Kind;
-use super::memberships::{Attachment, Conversations, MemberStatus, Memberships};
 use super::observer::Observer;
-use super::outbox::{Outbox, Queued};
-use super::room_turns::RoomTurns;
-use crate::auth::access::{Action, Basis, Lease, Leased, Question, Subject};
+use super::outbox::Outbox;
+use super::user_work::UserWork;
+use crate::auth::access::{Access, Action, Lease, Leased, Question, Subject};
 use crate::auth::login::{Principal, SessionClaims};
-use crate::config::{Limits, millis};
+use crate::delivery::PACED_BYTES;
 use crate::error::{CloseCode, ErrorCode, Refusal};
-use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
-use crate::inspect::{ClientInfo, Observation};
+use crate::id::{RoomName, SessionId, StreamKey, UserId};
+use crate::inspect::{ActivityKind, ClientInfo, Observation};
 use crate::limits::user_work::UserBudget;
 use crate::link::Contents;
 use crate::metrics::counters::Counters;
-use crate::protocol::presence::{ClientEntry, ProfileFields};
+use crate::protocol::centrifugo::INBOX;
 use crate::protocol::room::PAGE_BYTES;
-use crate::protocol::{
-    Close, Event, Outgoing, Receipt, Reply, SendRequest, Shared, TransientMessages, Welcome,
-};
+use crate::protocol::{Close, Event, JoinRoom, Outgoing, Receipt, Reply, SendRequest, Shared};
 use crate::store::{Position, Resume};
+use crate::subject::{MemberStatus, ProtocolNeeds, Queued, Recovery, SessionHandle, Subscriptions};
 use crate::util::lock::locked;
-use crate::util::map::{Map, Set};
+use crate::util::map::{Set, secret_hash};
 
-/// Maximum number of presence subscriptions of one session. A guess at the size of a few requests.
-pub(super) const WATCHED_MAX: usize = 1024;
 /// Recent sends that are remembered, to detect one id for two recipients. A guess at a client's sends in flight.
 const RECENT_MAX: usize = 64;
-/// Recent sends with `echo` off that are remembered. A guess at the sends without a receipt.
-const MUTED_MAX: usize = 1024;
+
+/// What all sessions of a node share.
+#[derive(Debug)]
+pub(super) struct SessionServices {
+    pub observer: Arc<Observer>,
+    pub counters: Arc<Counters>,
+    pub user_work: UserWork,
+    pub access: Arc<ArcSwap<Access>>,
+}
 
 /// The part of a client's session that the router and other tasks share.
 #[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "independent switches")]
 pub struct Session {
     id: SessionId,
     user: UserId,
-    pub(super) inbox: StreamKey,
+    inbox: StreamKey,
     principal: Mutex<Principal>,
     /// See [`Self::info`].
     info: Mutex<Option<Arc<str>>>,
     pub(super) onward: Box<str>,
     is_raw: bool,
-    pub(super) sees_clients: bool,
-    pub(super) needs_subscriptions: bool,
+    needs: ProtocolNeeds,
     pub(super) may_move: bool,
-    pub(super) recovery: Recovery,
-    pub(super) gone: AtomicBool,
-    /// See [`Self::offer_memberships`]. Changed and read under the lock of the rooms.
+    gone: AtomicBool,
+    /// See [`Self::first_conversations`]. Changed and read under the lock of the subscriptions.
     has_first_conversations: AtomicBool,
     /// See [`Self::has_read_index`].
     has_read_index: AtomicBool,
     /// The webhooks have got a `connected` event.
-    pub(super) event_sent: AtomicBool,
+    event_sent: AtomicBool,
     /// The inbox or a room waits until the client has read more.
-    pub(super) delivery_paused: AtomicBool,
+    delivery_paused: AtomicBool,
     /// A room has fetched a page, so the inbox may add one delivery to a full outbox. Otherwise rooms could starve it.
-    pub(super) is_inbox_next: AtomicBool,
+    is_inbox_next: AtomicBool,
     /// Number of `qos` 1 sends and requested pages without an answer.
     pending: AtomicUsize,
     /// Bytes of their bodies.
@@ -80,80 +81,13 @@ pub struct Session {
     /// See [`Self::set_awaited`]; `None` without any, to save memory. Locked before any other lock.
     awaited: Mutex<Option<Box<Set<RoomName>>>>,
     /// `None` until first used, to save memory.
-    rooms: Mutex<Option<Box<SessionRooms>>>,
+    subscriptions: Mutex<Option<Box<Subscriptions>>>,
     outbox: Outbox,
     outbound_bytes_max: usize,
-    pub(super) budget: UserBudget,
+    budget: UserBudget,
     /// Set by the connection; empty in unit tests.
     pub(crate) client: OnceLock<ClientInfo>,
-    observer: Arc<Observer>,
-}
-
-/// Rooms, presence subscriptions and muted messages of a session.
-#[derive(Debug, Default)]
-struct SessionRooms {
-    names: Set<RoomName>,
-    memberships: Memberships,
-    /// `None` until first used, to save memory.
-    conversations: Option<Box<Conversations>>,
-    watched: Set<StreamKey>,
-    /// What tokens for some of `names` say about the session.
-    infos: Map<RoomName, Arc<str>>,
-    /// The leases of `names` and `watched`, except those that are the default.
-    leases: Map<Leased, Lease>,
-    /// See [`JoinRoom::data`](crate::protocol::JoinRoom::data).
-    data: Map<RoomName, Arc<str>>,
-    /// Hashes of the ids of recent messages that the session does not want back.
-    muted: VecDeque<u64>,
-    /// `None` until a room has to catch up, to save memory.
-    turns: Option<Box<RoomTurns>>,
-}
-
-impl SessionRooms {
-    /// Replaces a lease, and keeps the count of conversations.
-    fn set_lease(&mut self, leased: &Leased, lease: Lease) {
-        let before = if lease == Lease::default() {
-            self.leases.swap_remove(leased)
-        } else {
-            self.leases.insert(leased.clone(), lease)
-        };
-        let was_one = before.is_some_and(|it| it.basis == Basis::Conversation);
-        match (was_one, lease.basis == Basis::Conversation) {
-            (false, true) => self.conversations.get_or_insert_default().count += 1,
-            (true, false) => self.conversations.get_or_insert_default().count -= 1,
-            _ => {}
-        }
-    }
-
-    /// Returns the number of `names` that count in no limit.
-    fn uncounted(&self) -> usize {
-        self.conversations.as_ref().map_or(0, |it| it.count)
-    }
-
-    /// Removes a room or a presence subscription with its lease. Returns whether it was there.
-    fn remove(&mut self, leased: &Leased) -> bool {
-        self.set_lease(leased, Lease::default());
-        match leased {
-            Leased::Room(room) => {
-                if let Some(turns) = &mut self.turns
-                    && !self.memberships.contains_key(room)
-                {
-                    turns.remove(room);
-                }
-                self.data.swap_remove(room);
-                self.infos.swap_remove(room);
-                self.names.swap_remove(room)
-            }
-            Leased::Presence(key) => self.watched.swap_remove(key),
-        }
-    }
-}
-
-/// Numbers of joined rooms, without conversations, and of presence subscriptions.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Subscriptions {
-    pub rooms: usize,
-    pub watched: usize,
+    services: Arc<SessionServices>,
 }
 
 /// What the handshake has found out about a client.
@@ -186,37 +120,17 @@ impl SessionConfig {
     }
 }
 
-/// How a client continues from its position after a break.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Recovery {
-    /// The client recognises repeats. So after a gap it gets all messages that are still stored.
-    Partial,
-    /// The client recognises no repeats, and loads its state anew after a gap. So it gets all that it has missed in a room,
-    /// or nothing; of its inbox at least the unread messages. It also gets [`Event::Position`], so that it sees no gap in a
-    /// quiet stream.
-    AllOrNothing,
-}
-
 impl Session {
     pub(super) fn new(
         id: SessionId,
         config: SessionConfig,
         outbound_bytes_max: usize,
         budget: UserBudget,
-        observer: Arc<Observer>,
+        services: Arc<SessionServices>,
     ) -> Self {
         // Without an inbox there is no index to read.
         let has_read_index = !config.has_inbox();
-        let rooms = (!config.room_positions.is_empty()).then(|| {
-            let positions = config.room_positions.into_iter().collect();
-            Box::new(SessionRooms {
-                conversations: Some(Box::new(Conversations {
-                    count: 0,
-                    positions,
-                })),
-                ..SessionRooms::default()
-            })
-        });
+        let subscriptions = Subscriptions::with_positions(config.room_positions);
         Self {
             id,
             inbox: StreamKey::from(&config.principal.user),
@@ -225,10 +139,12 @@ impl Session {
             principal: Mutex::new(config.principal),
             onward: config.onward,
             is_raw: config.is_raw,
-            sees_clients: config.sees_clients,
-            needs_subscriptions: config.needs_subscriptions,
+            needs: ProtocolNeeds {
+                sees_clients: config.sees_clients,
+                needs_subscriptions: config.needs_subscriptions,
+                recovery: config.recovery,
+            },
             may_move: config.may_move,
-            recovery: config.recovery,
             gone: AtomicBool::new(false),
             has_first_conversations: AtomicBool::new(false),
             has_read_index: AtomicBool::new(has_read_index),
@@ -243,12 +159,12 @@ impl Session {
             recheck: AtomicBool::new(false),
             rights_due_at: Mutex::default(),
             awaited: Mutex::default(),
-            rooms: Mutex::new(rooms),
+            subscriptions: Mutex::new((!subscriptions.is_empty()).then(|| Box::new(subscriptions))),
             outbox: Outbox::default(),
             outbound_bytes_max,
             budget,
             client: OnceLock::new(),
-            observer,
+            services,
         }
     }
 
@@ -281,43 +197,14 @@ impl Session {
         locked(&self.principal).expires_at
     }
 
-    /// Returns when the client needs a fresh token. That is [`Self::expires_at`], unless the backend has logged it in.
-    pub(crate) fn renews_at(&self) -> Option<u64> {
-        let principal = locked(&self.principal);
-        principal.expires_at.filter(|_| !principal.is_of_backend)
-    }
-
     /// Replaces the expiry of the token, and returns the one before.
-    pub(super) fn replace_expiry(&self, expires_at: Option<u64>) -> Option<u64> {
+    pub(crate) fn replace_expiry(&self, expires_at: Option<u64>) -> Option<u64> {
         std::mem::replace(&mut locked(&self.principal).expires_at, expires_at)
     }
 
-    /// Returns the claims of the present token; `None` without a token.
-    pub(crate) fn claims(&self) -> Option<Arc<SessionClaims>> {
-        locked(&self.principal).claims.clone()
-    }
-
-    /// Returns what a token or a backend has last said about the session, a JSON value.
-    pub(crate) fn info(&self) -> Option<Arc<str>> {
-        locked(&self.info).clone()
-    }
-
     /// Replaces [`Self::info`] until the next token that has one.
-    pub(super) fn set_info(&self, info: Arc<str>) {
+    pub(crate) fn set_info(&self, info: Arc<str>) {
         *locked(&self.info) = Some(info);
-    }
-
-    /// Returns the session as a client of its user's inbox.
-    pub(super) fn entry(&self) -> ClientEntry {
-        let profile = ProfileFields {
-            session_info: self.info(),
-            ..ProfileFields::default()
-        };
-        ClientEntry {
-            user: self.user.clone(),
-            session: self.id,
-            profile: profile.into(),
-        }
     }
 
     /// Replaces the token. One without an info leaves [`Self::info`] as it is. Returns `None` if the new token is for another user.
@@ -365,6 +252,23 @@ impl Session {
         self.gone.load(Ordering::Relaxed)
     }
 
+    /// Records that the router removes the session, and takes its subscriptions. Returns `None` if that has happened before.
+    pub(super) fn end(&self) -> Option<Subscriptions> {
+        let was_gone = self.gone.swap(true, Ordering::Relaxed);
+        let subscriptions = || locked(&self.subscriptions).take();
+        (!was_gone).then(|| subscriptions().map_or_else(Subscriptions::default, |all| *all))
+    }
+
+    /// Records that the webhooks get a `connected` event.
+    pub(super) fn note_connected_event(&self) {
+        self.event_sent.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether they have got one.
+    pub(super) fn has_connected_event(&self) -> bool {
+        self.event_sent.load(Ordering::Relaxed)
+    }
+
     /// Returns whether the inbox or a room waits until the client has read more, and clears the mark.
     pub fn take_delivery_paused(&self) -> bool {
         self.delivery_paused.load(Ordering::Relaxed)
@@ -403,26 +307,28 @@ impl Session {
         self.failed_parts.fetch_add(difference, Ordering::Relaxed);
     }
 
-    /// Counts a page of messages or members that the session waits for.
-    pub(super) fn await_page(&self) {
-        self.pending_pages.fetch_add(1, Ordering::Relaxed);
-        self.add_pending(PAGE_BYTES);
-    }
-
     /// Returns whether the session waits for a page or a list.
     pub(crate) fn awaits_page(&self) -> bool {
         self.pending_pages.load(Ordering::Relaxed) > 0
     }
 
-    pub(super) fn end_page(&self) {
-        self.pending_pages.fetch_sub(1, Ordering::Relaxed);
-        self.take_pending(PAGE_BYTES);
-        // The client may get nothing, but may be read again.
-        self.outbox.wake();
+    /// Notes that the session sends a stored message. Refuses an id that it has recently used for another recipient.
+    pub(super) fn begin_stored(
+        &self,
+        to: &StreamKey,
+        send: &SendRequest<'_>,
+    ) -> Result<(), Refusal> {
+        if !self.may_use(&send.id, to) {
+            return Err(ErrorCode::IdReused.into());
+        }
+        if !send.echo {
+            self.change_subscriptions(|all| all.mute(to, &send.id));
+        }
+        Ok(())
     }
 
     /// Returns whether an id is new or was used for the same recipient.
-    pub(super) fn may_use(&self, id: &str, to: &StreamKey) -> bool {
+    fn may_use(&self, id: &str, to: &StreamKey) -> bool {
         let (id, to) = (secret_hash(id), secret_hash(to));
         let mut recent = locked(&self.recent);
         if let Some((_, before)) = recent.iter().find(|(known, _)| *known == id) {
@@ -448,7 +354,7 @@ impl Session {
     }
 
     /// Records that a backend orders the session out of a room, or out of all, before that is carried out.
-    pub(super) fn note_unsubscribe(&self, room: Option<&RoomName>) {
+    pub(crate) fn note_unsubscribe(&self, room: Option<&RoomName>) {
         match (&mut *locked(&self.awaited), room) {
             (Some(awaited), Some(room)) => _ = awaited.swap_remove(room),
             (awaited, _) => *awaited = None,
@@ -463,75 +369,12 @@ impl Session {
         enter: impl FnOnce() -> T,
     ) -> Option<T> {
         let awaited = locked(&self.awaited);
-        let is_awaited = |room| awaited.as_ref().is_some_and(|it| it.contains(room));
-        rooms.iter().all(is_awaited).then(enter)
-    }
-
-    /// Adds rooms to the session. Adds none and returns `false` if the session would have more than `max`. A conversation
-    /// among them becomes a room like any other, which counts, and gets its lease from the caller.
-    pub(super) fn enter(&self, rooms: &[RoomName], max: usize) -> bool {
-        let mut all = locked(&self.rooms);
-        let all = all.get_or_insert_default();
-        let is_conversation = |it: &Leased| {
-            (all.leases.get(it)).is_some_and(|lease| lease.basis == Basis::Conversation)
+        let is_awaited = |room| {
+            awaited
+                .as_ref()
+                .is_some_and(|awaited| awaited.contains(room))
         };
-        let leased = rooms.iter().cloned().map(Leased::Room);
-        let taken_over: Set<_> = leased.filter(is_conversation).collect();
-        let max = max.saturating_add(all.uncounted() - taken_over.len());
-        let has_space = taken_over.is_empty() || all.names.len() <= max;
-        if !(has_space && extend(&mut all.names, rooms, max)) {
-            return false;
-        }
-        for leased in &taken_over {
-            all.set_lease(leased, Lease::default());
-        }
-        true
-    }
-
-    /// Adds a room of which the user is a member, whatever the limits. Returns false if the session is in it already.
-    pub(super) fn enter_conversation(&self, room: &RoomName) -> bool {
-        let mut all = locked(&self.rooms);
-        let all = all.get_or_insert_default();
-        let is_new = all.names.insert(room.clone());
-        if is_new {
-            all.set_lease(
-                &Leased::Room(room.clone()),
-                Lease::new(Basis::Conversation, None),
-            );
-        }
-        is_new
-    }
-
-    /// Returns the rooms of which the user is known to be a member. [`Self::offer_membership`] has all others.
-    pub(super) fn offer_memberships(&self) -> Vec<RoomName> {
-        let mut all = locked(&self.rooms);
-        self.has_first_conversations.store(true, Ordering::Relaxed);
-        let known = all.iter_mut().flat_map(|it| &mut it.memberships);
-        known
-            .filter_map(|(room, it)| it.offer().then(|| room.clone()))
-            .collect()
-    }
-
-    /// Returns whether the session needs a subscription for a membership that was just checked. That is true once for each
-    /// membership, and never before [`Self::offer_memberships`]. `is_another` if an earlier one has ended.
-    pub(super) fn offer_membership(&self, room: &RoomName, is_another: bool) -> bool {
-        let mut all = locked(&self.rooms);
-        let known = all.as_mut().and_then(|it| it.memberships.get_mut(room));
-        known.is_some_and(|it| {
-            it.is_offered &= !is_another;
-            self.has_first_conversations.load(Ordering::Relaxed) && it.offer()
-        })
-    }
-
-    /// Takes the position in a room that the client has come with.
-    pub(super) fn take_position(&self, room: &RoomName) -> Option<Resume> {
-        let mut all = locked(&self.rooms);
-        let positions = &mut all.as_mut()?.conversations.as_mut()?.positions;
-        let position = positions.swap_remove(room);
-        if positions.is_empty() {
-            positions.shrink_to_fit();
-        }
-        position
+        rooms.iter().all(is_awaited).then(enter)
     }
 
     /// Returns whether the session has found its user's rooms in the index. Until then, [`MemberStatus::NoMember`] may be wrong for
@@ -540,284 +383,78 @@ impl Session {
         self.has_read_index.load(Ordering::Acquire)
     }
 
-    /// Notes that the session is in all rooms of the user's index, and forgets the client's positions in others.
-    pub(super) fn note_index_read(&self) {
-        self.has_read_index.store(true, Ordering::Release);
-        if let Some(all) = locked(&self.rooms).as_deref_mut()
-            && let Some(conversations) = &mut all.conversations
-        {
-            (conversations.positions).retain(|room, _| all.memberships.contains_key(room));
-            conversations.positions.shrink_to_fit();
+    /// Returns the conversations of a session that has just got its `welcome`, each from the client's position. The caller
+    /// joins them. From now on the router joins those that are confirmed later.
+    ///
+    /// Only a session whose protocol knows nothing but subscriptions has conversations. A membership itself brings it no
+    /// messages, but a subscription on [`Basis::Conversation`](crate::auth::access::Basis::Conversation), which is like any other.
+    pub(crate) fn first_conversations(&self) -> Vec<JoinRoom> {
+        if !self.needs.needs_subscriptions {
+            return Vec::new();
         }
+        let mut rooms = self.change_subscriptions(|all| {
+            self.has_first_conversations.store(true, Ordering::Relaxed);
+            all.offer_memberships()
+        });
+        rooms.retain(|room| self.may_have_conversation(room));
+        let join = |room| {
+            let position = self.change_subscriptions(|all| all.take_position(&room));
+            JoinRoom::conversation(room, position)
+        };
+        rooms.into_iter().map(join).collect()
     }
 
-    pub(super) fn subscriptions(&self) -> Subscriptions {
-        let all = locked(&self.rooms);
-        all.as_ref()
-            .map_or_else(Subscriptions::default, |all| Subscriptions {
-                rooms: all.names.len() - all.uncounted(),
-                watched: all.watched.len(),
-            })
+    /// Returns whether the session has to stay in a room although its own right ends. If the `status` is in doubt, the check
+    /// ends the subscription when it finds no membership.
+    pub(crate) fn needs_conversation(&self, room: &RoomName, status: MemberStatus) -> bool {
+        self.needs.needs_subscriptions
+            && status != MemberStatus::NoMember
+            && self.may_have_conversation(room)
     }
 
-    /// Returns whether the session has joined or is joining a room. An ended session is in no room.
-    pub(crate) fn is_in(&self, room: &RoomName) -> bool {
-        let all = locked(&self.rooms);
-        // Check `is_gone` last: a join can still add a name after the end.
-        (all.as_ref()).is_some_and(|rooms| rooms.names.contains(room)) && !self.is_gone()
-    }
-
-    /// Returns whether the session's user is a member of a room, as far as this node knows.
-    pub fn member_status(&self, room: &RoomName) -> MemberStatus {
-        let all = locked(&self.rooms);
-        let known = all.as_ref().and_then(|it| it.memberships.get(room));
-        known.map(|it| it.status).unwrap_or_default()
-    }
-
-    /// Returns the position after which a membership brings the session the messages of its room.
-    pub(super) fn member_start(&self, room: &RoomName) -> Option<Position> {
-        let all = locked(&self.rooms);
-        let start = all.as_ref()?.memberships.get(room)?.start;
-        // There the subscription has a position of its own.
-        start.filter(|_| !self.needs_subscriptions)
-    }
-
-    /// Returns whether the session has joined a room, and may do so only because its user is a member.
-    pub(crate) fn has_joined_as_member(&self, room: &RoomName) -> bool {
-        let all = locked(&self.rooms);
-        let lease = (all.as_ref()).and_then(|it| it.leases.get(&Leased::Room(room.clone())));
-        lease.is_some_and(|lease| matches!(lease.basis, Basis::Membership | Basis::Conversation))
-    }
-
-    /// Returns whether the session has joined a room by another right than a membership.
-    pub(crate) fn has_own_right(&self, room: &RoomName) -> bool {
-        self.is_in(room) && !self.has_joined_as_member(room)
-    }
-
-    /// Changes what the session knows of a membership, which is added if it is new. Returns `None` if the session has
-    /// ended. `change` runs under the lock of the rooms.
-    pub(super) fn with_attachment<T>(
-        &self,
-        room: &RoomName,
-        change: impl FnOnce(&mut Attachment) -> T,
-    ) -> Option<T> {
-        let mut all = locked(&self.rooms);
-        // Under this lock: a session that ends later finds the entry.
-        if self.is_gone() {
-            return None;
-        }
-        let known = &mut all.get_or_insert_default().memberships;
-        Some(change(known.entry(room.clone()).or_default()))
-    }
-
-    /// Forgets a membership, and returns what the session knew of it.
-    pub(super) fn detach(&self, room: &RoomName) -> Option<Attachment> {
-        let mut all = locked(&self.rooms);
-        let rooms = all.as_mut()?;
-        if let Some(turns) = rooms.turns.as_mut().filter(|_| !rooms.names.contains(room)) {
-            turns.remove(room);
-        }
-        rooms.memberships.swap_remove(room)
-    }
-
-    /// Returns the rooms in which the session listens as that of a member.
-    pub(super) fn attached(&self) -> Vec<RoomName> {
-        let all = locked(&self.rooms);
-        let rooms = all.iter().flat_map(|it| it.memberships.keys());
-        rooms.cloned().collect()
-    }
-
-    /// Returns the number of [`Self::attached`] rooms.
-    pub(super) fn count_attached(&self) -> usize {
-        let all = locked(&self.rooms);
-        all.as_ref().map_or(0, |rooms| rooms.memberships.len())
+    /// Returns false if a rule lets nobody into a room, or its name would stand for an inbox.
+    pub(super) fn may_have_conversation(&self, room: &RoomName) -> bool {
+        let claims = self.claims();
+        let subject = Subject::new(&self.user, claims.as_deref());
+        !room.as_str().starts_with(INBOX) && !self.services.access.load().is_closed(&subject, room)
     }
 
     /// Returns the rooms that the session has joined, and those in which it listens as that of a member, each once.
     pub(crate) fn all_rooms(&self) -> Vec<RoomName> {
-        let all = locked(&self.rooms);
-        let names = all.iter().flat_map(|rooms| {
-            let attached = rooms.memberships.keys();
-            (rooms.names.iter()).chain(attached.filter(|room| !rooms.names.contains(*room)))
-        });
-        names.cloned().collect()
+        self.subscriptions(Subscriptions::all_rooms)
     }
 
     /// Sets or removes what the client has sent along with its `join` of a room. It is removed with the room.
     pub(crate) fn set_room_data(&self, room: &RoomName, data: Option<Arc<str>>) {
-        let mut all = locked(&self.rooms);
-        let known = &mut all.get_or_insert_default().data;
-        match data {
-            Some(data) => _ = known.insert(room.clone(), data),
-            None => _ = known.swap_remove(room),
-        }
+        self.change_subscriptions(|all| all.set_room_data(room, data));
     }
 
     /// Returns the question for the backend whether the session may do something.
     pub(crate) fn question(&self, subject: &Subject<'_>, action: &Action<'_>) -> Question {
         let data = match action {
-            Action::Join(room) => {
-                (locked(&self.rooms).as_ref()).and_then(|rooms| rooms.data.get(*room).cloned())
-            }
+            Action::Join(room) => self.subscriptions(|all| all.room_data(room)),
             _ => None,
         };
         Question::with_data(subject, action, data.as_deref())
     }
 
-    /// Changes the rooms that wait for a page, if the session listens in `room`. `change` runs under the lock of the rooms.
-    pub(super) fn with_turns<T>(
-        &self,
-        room: &RoomName,
-        change: impl FnOnce(&mut RoomTurns) -> T,
-    ) -> Option<T> {
-        let mut all = locked(&self.rooms);
-        let rooms = (all.as_mut())
-            .filter(|it| it.names.contains(room) || it.memberships.contains_key(room))?;
-        Some(change(rooms.turns.get_or_insert_default()))
-    }
-
-    /// Reads the rooms that wait for a page, if any ever has.
-    pub(super) fn read_turns<T>(&self, read: impl FnOnce(&RoomTurns) -> Option<T>) -> Option<T> {
-        read(locked(&self.rooms).as_ref()?.turns.as_ref()?)
-    }
-
-    /// Returns the rooms that the session has joined or is joining.
-    pub(super) fn room_names(&self) -> Vec<RoomName> {
-        let all = locked(&self.rooms);
-        all.iter().flat_map(|it| &it.names).cloned().collect()
-    }
-
-    /// Returns what the token for a room says about the session, a JSON value.
-    pub(super) fn room_info(&self, room: &RoomName) -> Option<Arc<str>> {
-        locked(&self.rooms).as_ref()?.infos.get(room).cloned()
-    }
-
-    /// Replaces [`Self::room_info`], if the session is in the room.
-    pub(super) fn set_room_info(&self, room: &RoomName, info: Option<Arc<str>>) {
-        let mut all = locked(&self.rooms);
-        match (all.as_mut(), info) {
-            (Some(it), Some(info)) if it.names.contains(room) => {
-                it.infos.insert(room.clone(), info);
-            }
-            (Some(it), _) => _ = it.infos.swap_remove(room),
-            (None, _) => {}
-        }
-    }
-
-    /// Removes a room from the session. Returns whether the session was in it.
-    pub(super) fn leave(&self, room: &RoomName) -> bool {
-        let mut all = locked(&self.rooms);
-        (all.as_mut()).is_some_and(|rooms| rooms.remove(&Leased::Room(room.clone())))
-    }
-
     /// Returns the session's rooms and presence subscriptions.
     pub(crate) fn leased(&self) -> Vec<Leased> {
-        let all = locked(&self.rooms);
-        all.as_ref().map_or_else(Vec::new, |rooms| {
-            let watched = rooms.watched.iter().cloned().map(Leased::Presence);
-            let joined = rooms.names.iter().cloned().map(Leased::Room);
-            joined.chain(watched).collect()
-        })
+        self.subscriptions(Subscriptions::leased)
     }
 
-    /// Returns the leases that are due, and when the first of the others is.
+    /// See [`Subscriptions::leases_due`].
     pub(crate) fn leases_due(&self, now: Instant) -> (Vec<Leased>, Option<Instant>) {
-        let all = locked(&self.rooms);
-        let leases = all.iter().flat_map(|rooms| &rooms.leases);
-        let times = leases.filter_map(|(leased, lease)| Some((leased, lease.due_at()?)));
-        let due = times.clone().filter(|(_, at)| *at <= now);
-        let next = times.map(|(_, at)| at).filter(|at| *at > now).min();
-        (due.map(|(leased, _)| leased.clone()).collect(), next)
+        self.subscriptions(|all| all.leases_due(now))
     }
 
-    /// Replaces a lease by the result of `change`, or removes the room or subscription if that is a refusal. Returns the
-    /// result, or `None` if the session has no such room or subscription. `change` runs under the lock of the rooms, and
-    /// also gets the user's status in the room whose lease this is.
+    /// See [`Subscriptions::update_lease`]. `change` runs under the lock of the subscriptions.
     pub(crate) fn update_lease(
         &self,
         leased: &Leased,
         change: impl FnOnce(Lease, MemberStatus) -> Result<Lease, Refusal>,
     ) -> Option<Result<Lease, Refusal>> {
-        let mut all = locked(&self.rooms);
-        let rooms = all.as_mut().filter(|rooms| match leased {
-            Leased::Room(room) => rooms.names.contains(room),
-            Leased::Presence(key) => rooms.watched.contains(key),
-        })?;
-        let status = match leased {
-            Leased::Room(room) => rooms.memberships.get(room).map(|it| it.status),
-            Leased::Presence(_) => None,
-        };
-        let lease = rooms.leases.get(leased).copied().unwrap_or_default();
-        let changed = change(lease, status.unwrap_or_default());
-        match changed {
-            Ok(lease) => rooms.set_lease(leased, lease),
-            Err(_) => _ = rooms.remove(leased),
-        }
-        Some(changed)
-    }
-
-    /// Removes all rooms, memberships and presence subscriptions, and returns them.
-    pub(super) fn take_rooms(&self) -> (Set<RoomName>, Memberships, Set<StreamKey>) {
-        let rooms = locked(&self.rooms).take();
-        rooms.map_or_else(Default::default, |it| {
-            (it.names, it.memberships, it.watched)
-        })
-    }
-
-    /// Adds presence subscriptions. Adds none and returns `false` if the session would have more than `max`.
-    pub(super) fn watch(&self, keys: &[StreamKey], max: usize) -> bool {
-        let mut all = locked(&self.rooms);
-        extend(&mut all.get_or_insert_default().watched, keys, max)
-    }
-
-    /// Removes a presence subscription. Returns whether there was one.
-    pub(super) fn unwatch(&self, key: &StreamKey) -> bool {
-        let mut all = locked(&self.rooms);
-        (all.as_mut()).is_some_and(|rooms| rooms.remove(&Leased::Presence(key.clone())))
-    }
-
-    /// Returns whether the session has this presence subscription. An ended session has none.
-    pub(super) fn is_watching(&self, key: &StreamKey) -> bool {
-        let all = locked(&self.rooms);
-        (all.as_ref()).is_some_and(|rooms| rooms.watched.contains(key)) && !self.is_gone()
-    }
-
-    /// Records that the session does not want to receive its own message with this id in this stream.
-    pub(super) fn mute(&self, stream: &StreamKey, id: &str) {
-        let mut all = locked(&self.rooms);
-        let muted = &mut all.get_or_insert_default().muted;
-        if muted.len() >= MUTED_MAX {
-            muted.pop_front();
-        }
-        muted.push_back(secret_hash(&(stream, id)));
-    }
-
-    /// Returns whether this is the session's own message, which it does not want to receive.
-    pub(super) fn is_muted(&self, stream: &StreamKey, from: &str, id: &str) -> bool {
-        self.user.as_str() == from
-            && (locked(&self.rooms).as_ref()).is_some_and(|rooms| {
-                !rooms.muted.is_empty() && rooms.muted.contains(&secret_hash(&(stream, id)))
-            })
-    }
-
-    /// Returns the `welcome`, which opens the outbox. `start` is the position in the user's inbox, and whether all messages
-    /// since the client's position are there.
-    pub(super) fn welcome(
-        &self,
-        node: &NodeId,
-        limits: &Limits,
-        start: Option<(Position, Option<bool>)>,
-    ) -> Outgoing {
-        let welcome = Welcome {
-            user: self.user.clone(),
-            session: self.id,
-            node: node.clone(),
-            start,
-            heartbeat_ms: millis(limits.heartbeat_interval),
-            message_bytes_max: limits.message_bytes_max,
-            expires_at: self.renews_at(),
-        };
-        Event::Welcome(Box::new(welcome)).into()
+        self.change_subscriptions(|all| all.update_lease(leased, change))
     }
 
     /// Queues something that must not be dropped, and closes the session if too much of that waits. Returns whether the
@@ -828,7 +465,7 @@ impl Session {
 
     /// Like [`Self::push`]. Operators find a refusal in it with what `request` says.
     fn push_about(&self, request: &Observation<'_>, outgoing: Outgoing) -> bool {
-        self.observer.refusals_in(request, &outgoing);
+        self.services.observer.refusals_in(request, &outgoing);
         (self.outbox).queue(outgoing, Kind::Reply, self.outbound_bytes_max) == Queued::Yes
     }
 
@@ -840,80 +477,17 @@ impl Session {
         self.outbox.queue(outgoing, kind, self.outbound_bytes_max)
     }
 
-    /// Queues stored messages or a page. The caller has waited for space. Returns whether the outbox took them.
-    pub(super) fn push_paced(&self, outgoing: Outgoing) -> bool {
-        self.queue(outgoing, Kind::Paced) == Queued::Yes
-    }
-
-    /// Queues messages with `qos` 0, or drops and counts them.
-    pub(super) fn offer(
-        &self,
-        messages: &Shared<TransientMessages>,
-        counters: &Counters,
-    ) -> Queued {
-        let queued = self.queue(Outgoing::Transient(messages.clone()), Kind::Transient);
-        if queued == Queued::Dropped {
-            counters
-                .slow_reader_messages_dropped
-                .add_many(messages.count());
-            (self.observer).dropped(&self.observed(), messages, "the client reads too slowly");
-        }
-        queued
-    }
-
-    /// Queues an event, or drops and counts it.
-    pub(super) fn offer_event(&self, event: Shared<Event>, counters: &Counters) -> Queued {
-        let queued = self.queue(Outgoing::Event(event), Kind::Event);
-        if queued == Queued::Dropped {
-            counters.slow_reader_events_dropped.add();
-        }
-        queued
-    }
-
-    /// Queues the payload of an envelope, or drops and counts it.
-    pub(super) fn offer_payload(&self, payload: &Contents, counters: &Counters) -> Queued {
-        match payload {
-            Contents::Messages(messages) => self.offer(messages, counters),
-            Contents::Clients(_) if !self.sees_clients => Queued::Closed,
-            Contents::Clients(changes) => {
-                self.offer_event(Shared::new(Event::Clients(changes.clone())), counters)
-            }
-            Contents::Delivered { id, user } => {
-                let (id, user) = (id.clone(), user.clone());
-                self.offer_event(Shared::new(Event::Delivered { id, user }), counters)
-            }
-        }
-    }
-
-    /// Returns whether so much waits for the client that it must get no more stored messages of rooms.
-    pub(super) fn is_lagging(&self) -> bool {
-        self.outbox.is_full(self.outbound_bytes_max)
-    }
-
-    /// Queues a reply, unless it answers a send without an id.
-    pub(crate) fn send_reply(&self, reply: Reply) {
-        if !matches!(reply.ids(), [id] if id.is_empty()) {
-            self.push(reply);
-        }
-    }
-
     /// Queues the receipt of the message `id`.
     pub(crate) fn send_receipt(&self, id: &str, receipt: Receipt) {
         let ids = smallvec::smallvec![id.into()];
         self.send_reply(Reply::Receipts { ids, receipt });
     }
 
-    /// Answers the request `id` with an error.
-    pub(crate) fn fail(&self, id: &str, refusal: impl Into<Refusal>) {
-        let (id, refusal) = (id.into(), refusal.into());
-        self.send_reply(Reply::Failed { id, refusal });
-    }
-
     /// Like [`Self::fail`], for a message. Operators also find the refusal by its recipient.
     pub(crate) fn fail_send(&self, send: &SendRequest<'_>, refusal: impl Into<Refusal>) {
         let (request, refusal) = (self.observed().with_send(&self.user, send), refusal.into());
         if send.id.is_empty() {
-            return (self.observer).refused(&request, refusal.code, &refusal.message);
+            return (self.services.observer).refused(&request, refusal.code, &refusal.message);
         }
         let id = (&*send.id).into();
         self.push_about(&request, Reply::Failed { id, refusal }.into());
@@ -932,11 +506,6 @@ impl Session {
         );
     }
 
-    /// Tells the client that another node did not answer.
-    pub(super) fn unanswered(&self, id: &str, message: &'static str) {
-        self.fail(id, Refusal::new(ErrorCode::Unreachable, message));
-    }
-
     /// Closes the session because its token, or its login by the backend, has expired. Returns false if it was closing already.
     pub(crate) fn expire(&self) -> bool {
         if locked(&self.principal).is_of_backend {
@@ -948,29 +517,195 @@ impl Session {
             ..Close::new(CloseCode::Unauthorized.number(), "the token has expired")
         })
     }
-
-    /// Closes the session after an error for its client.
-    pub fn refuse(&self, code: ErrorCode, message: &str, close: CloseCode) {
-        let error = Some(code);
-        self.outbox.close(Close {
-            error,
-            ..Close::new(close.number(), message)
-        });
-    }
 }
 
-/// Adds values to a set. Adds none and returns `false` if the set would have more than `max`.
-fn extend<T: Hash + Eq + Clone>(set: &mut Set<T>, values: &[T], max: usize) -> bool {
-    let new = values.iter().filter(|value| !set.contains(*value));
-    let may = new.count() <= max.saturating_sub(set.len());
-    if may {
-        set.extend(values.iter().cloned());
+impl SessionHandle for Session {
+    fn id(&self) -> SessionId {
+        self.id
     }
-    may
-}
 
-/// Returns a short hash to store instead of a client's text. The key is random, so clients cannot construct collisions.
-fn secret_hash<T: Hash + ?Sized>(text: &T) -> u64 {
-    static KEY: LazyLock<RandomState> = LazyLock::new(RandomState::new);
-    KEY.hash_one(text)
+    fn user(&self) -> &UserId {
+        &self.user
+    }
+
+    fn inbox(&self) -> &StreamKey {
+        &self.inbox
+    }
+
+    fn needs(&self) -> ProtocolNeeds {
+        self.needs
+    }
+
+    fn claims(&self) -> Option<Arc<SessionClaims>> {
+        locked(&self.principal).claims.clone()
+    }
+
+    fn info(&self) -> Option<Arc<str>> {
+        locked(&self.info).clone()
+    }
+
+    fn renews_at(&self) -> Option<u64> {
+        // A client that the backend has logged in has no token to renew.
+        let principal = locked(&self.principal);
+        principal.expires_at.filter(|_| !principal.is_of_backend)
+    }
+
+    fn welcome(&self, welcome: Outgoing) -> bool {
+        self.outbox.open(Some(welcome))
+    }
+
+    fn is_welcomed(&self) -> bool {
+        !self.outbox.is_held()
+    }
+
+    fn close(&self, close: Close) -> bool {
+        self.outbox.close(close)
+    }
+
+    fn is_closing(&self) -> bool {
+        self.outbox.is_closing()
+    }
+
+    fn is_gone(&self) -> bool {
+        self.gone.load(Ordering::Relaxed)
+    }
+
+    fn push(&self, outgoing: Outgoing) -> bool {
+        self.push_about(&self.observed(), outgoing)
+    }
+
+    fn push_paced(&self, outgoing: Outgoing) -> bool {
+        self.queue(outgoing, Kind::Paced) == Queued::Yes
+    }
+
+    fn offer(&self, contents: &Contents) -> Queued {
+        let messages = match contents {
+            Contents::Messages(messages) => messages,
+            Contents::Clients(_) if !self.needs.sees_clients => return Queued::Closed,
+            Contents::Clients(changes) => {
+                return self.offer_event(Shared::new(Event::Clients(changes.clone())));
+            }
+            Contents::Delivered { id, user } => {
+                let (id, user) = (id.clone(), user.clone());
+                return self.offer_event(Shared::new(Event::Delivered { id, user }));
+            }
+        };
+        let queued = self.queue(Outgoing::Transient(messages.clone()), Kind::Transient);
+        if queued == Queued::Dropped {
+            let SessionServices {
+                counters, observer, ..
+            } = &*self.services;
+            counters
+                .slow_reader_messages_dropped
+                .add_many(messages.count());
+            observer.dropped(&self.observed(), messages, "the client reads too slowly");
+        }
+        queued
+    }
+
+    fn offer_event(&self, event: Shared<Event>) -> Queued {
+        let queued = self.queue(Outgoing::Event(event), Kind::Event);
+        if queued == Queued::Dropped {
+            self.services.counters.slow_reader_events_dropped.add();
+        }
+        queued
+    }
+
+    fn queued_bytes(&self) -> usize {
+        self.outbox.bytes()
+    }
+
+    fn pending_bytes(&self) -> usize {
+        self.pending_bytes.load(Ordering::Relaxed)
+    }
+
+    fn is_lagging(&self) -> bool {
+        self.outbox.is_full(self.outbound_bytes_max)
+    }
+
+    fn has_space_for_inbox(&self) -> bool {
+        let has_space = || self.outbox.bytes() <= PACED_BYTES / 2;
+        if has_space() || self.is_inbox_next.swap(false, Ordering::Relaxed) {
+            return true;
+        }
+        self.pause_delivery();
+        // The writer may have emptied the outbox before the flag was set, and would not resume the delivery. So check again.
+        has_space() && self.take_delivery_paused()
+    }
+
+    fn pause_delivery(&self) {
+        self.delivery_paused.store(true, Ordering::Relaxed);
+    }
+
+    fn let_inbox_go_next(&self) {
+        self.is_inbox_next.store(true, Ordering::Relaxed);
+    }
+
+    fn budget(&self) -> &UserBudget {
+        &self.budget
+    }
+
+    fn charge(&self, cost: u32) -> Duration {
+        (self.services.user_work).charge(&self.user, &self.budget, cost)
+    }
+
+    fn book(&self, cost: u32, wait_max: Duration) -> Option<Duration> {
+        self.services.user_work.book(&self.budget, cost, wait_max)
+    }
+
+    fn begin_page(&self, estimate: u32) -> u32 {
+        self.pending_pages.fetch_add(1, Ordering::Relaxed);
+        self.add_pending(PAGE_BYTES);
+        self.services.user_work.reserve(&self.budget, estimate)
+    }
+
+    fn end_page(&self, charged: u32, cost: u32) {
+        self.services.user_work.refund(&self.budget, charged);
+        self.charge(cost);
+        self.pending_pages.fetch_sub(1, Ordering::Relaxed);
+        self.take_pending(PAGE_BYTES);
+        // The client may get nothing, but may be read again.
+        self.outbox.wake();
+    }
+
+    fn subscriptions<T>(&self, read: impl FnOnce(&Subscriptions) -> T) -> T {
+        static NONE: LazyLock<Subscriptions> = LazyLock::new(Subscriptions::default);
+        read(locked(&self.subscriptions).as_deref().unwrap_or(&NONE))
+    }
+
+    fn change_subscriptions<T>(&self, change: impl FnOnce(&mut Subscriptions) -> T) -> T {
+        let mut stored = locked(&self.subscriptions);
+        if let Some(all) = stored.as_deref_mut() {
+            return change(all);
+        }
+        let mut all = Subscriptions::default();
+        let result = change(&mut all);
+        *stored = (!all.is_empty()).then(|| Box::new(all));
+        result
+    }
+
+    fn note_index_read(&self) {
+        self.has_read_index.store(true, Ordering::Release);
+        self.change_subscriptions(Subscriptions::forget_other_positions);
+    }
+
+    fn offer_membership(&self, room: &RoomName, is_another: bool) -> bool {
+        self.change_subscriptions(|all| {
+            if is_another {
+                all.withdraw_offer(room);
+            }
+            self.has_first_conversations.load(Ordering::Relaxed) && all.offer_membership(room)
+        })
+    }
+
+    fn note_acknowledged(&self, stream: &StreamKey, position: Option<Position>) {
+        let seen = Observation {
+            to: Some(stream),
+            position,
+            ..self.observed()
+        };
+        self.services
+            .observer
+            .show(ActivityKind::Acknowledged, &seen);
+    }
 }

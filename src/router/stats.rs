@@ -1,29 +1,44 @@
-//! What the router has at this moment, for metrics, the admin address and a drain.
+//! What a node has at this moment, for metrics, the admin address and a drain.
 
-use super::state::Router;
-use super::state::shard::{LocalRoom, Shard};
-use crate::id::{NodeId, RoomName};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::shard::Shard;
+use super::shards::Shards;
+use crate::delivery::MemberListeners;
+use crate::id::{NodeId, RoomName, SessionId, UserId};
+use crate::metrics::counters::Counters;
 use crate::partition::StreamCounts;
 use crate::protocol::api::sessions::{ListedRoom, NamePattern, NodeReport, RoomList};
-use crate::store::Usage;
-use crate::util::lock::locked;
+use crate::protocol::presence::{Clients, LIST_BYTES_MAX};
+use crate::store::{Budget, Consumer, Usage};
 
 /// Maximum number of rooms in one part of a list. With the longest names they take about 500 KB.
 const LISTED_ROOMS_MAX: usize = 2000;
 
-impl Router {
-    /// Returns the ids of all live members, this node included, sorted.
-    pub(crate) fn live_nodes(&self) -> Vec<NodeId> {
-        let mut nodes: Vec<_> = self
-            .topology()
-            .links()
-            .map(|it| it.node().clone())
-            .collect();
-        nodes.push(self.me.clone());
-        nodes.sort();
-        nodes
-    }
+/// Counts what a node has. Most methods lock each shard in turn, and none wakes one.
+#[derive(Debug, Clone, Copy)]
+pub struct Stats<'a> {
+    pub(super) shards: &'a Shards,
+    pub(super) budget: &'a Budget,
+    pub(super) member_listeners: &'a MemberListeners,
+    pub(super) counters: &'a Counters,
+}
 
+/// What a node knows of a room, for the checks of tests.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RoomReport {
+    /// Sessions of this node that have joined or are joining.
+    pub members: Vec<SessionId>,
+    /// Some listeners are not live, or still have to get messages.
+    pub is_unsettled: bool,
+    /// Users in the room with their nodes, if this node is a holder. A user without a node may come back.
+    pub roster: Vec<(UserId, Vec<NodeId>)>,
+    /// The clients in that roster.
+    pub clients: Clients,
+}
+
+impl Stats<'_> {
     /// Returns the number of open sessions on this node.
     pub fn session_count(&self) -> u64 {
         let closed = self.counters.sessions_closed.get();
@@ -32,7 +47,7 @@ impl Router {
 
     /// Returns the number of sessions on other nodes whose users this node owns.
     pub fn guest_count(&self) -> usize {
-        self.sum(|shard| shard.directory.guests)
+        self.sum(|shard| shard.subscribers.guest_count())
     }
 
     /// Returns the number of rooms in which sessions listen as those of members, once for each session.
@@ -42,22 +57,21 @@ impl Router {
 
     /// Returns the number of stored messages of this node's senders without an outcome.
     pub fn pending_sends(&self) -> usize {
-        self.sum(|shard| shard.send_queues.len())
+        self.sum(|shard| shard.sending.pending())
     }
 
     /// Counts the copies on this node.
     pub fn stream_counts(&self) -> StreamCounts {
         let mut counts = StreamCounts::default();
-        for shard in &self.shards {
-            locked(shard).streams.count(&mut counts);
-        }
+        self.shards
+            .each()
+            .for_each(|shard| shard.streams.count(&mut counts));
         counts
     }
 
     /// Counts the inboxes and rooms of which this node has messages, members or marks. It visits each of them.
     pub fn count_streams_with_data(&self) -> usize {
-        let shards = self.shards.iter();
-        (shards.map(|it| locked(it).streams.streams_with_data().count())).sum()
+        self.sum(|shard| shard.streams.streams_with_data().count())
     }
 
     /// Returns the memory that the copies on this node take.
@@ -70,20 +84,35 @@ impl Router {
         self.budget.waits()
     }
 
+    /// Returns the memory of the feed in all copies of this node, in bytes.
+    pub fn feed_bytes(&self) -> usize {
+        self.budget.feed_usage().bytes
+    }
+
+    /// Returns how long the first event of a consumer has waited at the time `unix_ms`, in the stream that is furthest behind.
+    pub(super) fn feed_lag(&self, consumer: Consumer, unix_ms: u64) -> Option<Duration> {
+        let oldest = self.shards.each().filter_map(|shard| {
+            let first =
+                (shard.streams.lanes(consumer)).filter_map(|(_, lane)| lane.values().next());
+            first.map(|event| event.at.unix_ms()).min()
+        });
+        Some(Duration::from_millis(unix_ms.saturating_sub(oldest.min()?)))
+    }
+
     /// Counts the sessions of this node, their users and their rooms.
-    pub(super) fn node_report(&self) -> NodeReport {
+    pub(super) fn node_report(&self, uptime_ms: u64) -> NodeReport {
         let mut report = NodeReport {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            uptime_ms: self.unix_ms().saturating_sub(self.generation().0),
+            uptime_ms,
             ..NodeReport::default()
         };
-        for shard in &self.shards {
-            let (shard, mut last) = (&*locked(shard), None);
-            for user in shard.directory.sessions().map(|session| session.user()) {
+        for shard in self.shards.each() {
+            let mut last = None;
+            for user in shard.inboxes.all().map(|(session, _)| session.user()) {
                 report.sessions += 1;
                 report.users += u64::from(last.replace(user) != Some(user));
             }
-            for room in shard.rooms.by_name.values() {
+            for (_, room) in shard.rooms.all() {
                 let subscribers = room.subscriber_count() as u64;
                 report.rooms += subscribers.min(1);
                 report.subscriptions += subscribers;
@@ -94,19 +123,20 @@ impl Router {
 
     /// Lists the rooms with sessions on this node whose names match. Each shard is a part, so that no call takes long.
     pub(super) fn room_list(&self, pattern: Option<&NamePattern>, part: usize) -> RoomList {
-        let Some(shard) = self.shards.get(part) else {
+        if part >= self.shards.count() {
             return RoomList::default();
-        };
-        let listed = |(room, it): (&RoomName, &LocalRoom)| ListedRoom {
-            room: room.clone(),
-            sessions: it.subscriber_count() as u64,
-        };
-        let mut rooms: Vec<_> = locked(shard).rooms.by_name.iter().map(listed).collect();
-        rooms.retain(|it| it.sessions > 0);
-        rooms.retain(|it| pattern.is_none_or(|pattern| pattern.matches(it.room.as_str())));
+        }
+        let shard = self.shards.lock(part);
+        let rooms = shard.rooms.all().map(|(name, room)| ListedRoom {
+            room: name.clone(),
+            sessions: room.subscriber_count() as u64,
+        });
+        let mut rooms: Vec<_> = rooms.filter(|listed| listed.sessions > 0).collect();
+        drop(shard);
+        rooms.retain(|listed| pattern.is_none_or(|pattern| pattern.matches(listed.room.as_str())));
         let is_cut = rooms.len() > LISTED_ROOMS_MAX;
         rooms.truncate(LISTED_ROOMS_MAX);
-        let more = part + 1 < self.shards.len();
+        let more = part + 1 < self.shards.count();
         RoomList {
             rooms,
             is_cut,
@@ -114,8 +144,25 @@ impl Router {
         }
     }
 
+    /// Returns the state of each room that has listeners here or for which this node is a holder.
+    pub fn room_reports(&self) -> BTreeMap<RoomName, RoomReport> {
+        let mut reports: BTreeMap<RoomName, RoomReport> = BTreeMap::new();
+        for shard in self.shards.each() {
+            for (name, room) in shard.rooms.all() {
+                let report = reports.entry(name.clone()).or_default();
+                report.members = room.sessions().collect();
+                report.is_unsettled = !room.is_settled();
+            }
+            for (name, roster) in shard.presence.rosters() {
+                let report = reports.entry(name.clone()).or_default();
+                report.roster = roster;
+                report.clients = shard.presence.clients(name, LIST_BYTES_MAX);
+            }
+        }
+        reports
+    }
+
     fn sum(&self, count: impl Fn(&Shard) -> usize) -> usize {
-        let shards = self.shards.iter();
-        shards.map(|shard| count(&locked(shard))).sum()
+        self.shards.each().map(|shard| count(&shard)).sum()
     }
 }

@@ -48,6 +48,8 @@ pub(crate) struct NodeClock {
 }
 
 impl NodeClock {
+    const AT_START: Duration = Duration::from_secs(100 * 24 * 3600);
+
     /// Creates the clock of a node that starts now.
     pub fn start(source: Arc<dyn Clock>) -> Self {
         let started = source.now();
@@ -75,7 +77,11 @@ impl NodeClock {
     /// Returns the time that the pure modules get: the time since the start of the node, plus 100 days, so that it exceeds
     /// the age of any message.
     pub fn since_start(&self) -> Duration {
-        const EPOCH: Duration = Duration::from_secs(100 * 24 * 3600);
-        EPOCH + self.since(self.started)
+        Self::AT_START + self.since(self.started)
+    }
+
+    /// Returns the moment at which [`Self::since_start`] has this value.
+    pub fn instant_at(&self, since_start: Duration) -> Instant {
+        self.started + since_start.saturating_sub(Self::AT_START)
     }
 }

@@ -14,6 +14,7 @@ use crate::id::{NodeId, RoomName, StreamKey, UserId};
 use crate::inspect::Observation;
 use crate::limits::overload;
 use crate::link::{Answer, Question, Remove, Request};
+use crate::presence::Query;
 use crate::protocol::api::sessions::{ListedRoom, NamePattern, NodeReport, SessionOrder};
 use crate::protocol::api::user::{IdempotencyKey, Removal, UserReport};
 use crate::protocol::presence::{Clients, LIST_BYTES_MAX};
@@ -21,6 +22,7 @@ use crate::protocol::room::RosterPage;
 use crate::protocol::{Messages, Page, SendRequest};
 use crate::router::{BackendReceipt, DELAY_MAX, PendingReceipt, Router};
 use crate::store::{Key, MessageKey, SentMark, Version};
+use crate::subject::Caller;
 use crate::util::trace::TraceContext;
 
 /// Maximum bytes of messages from backends without a receipt on one node, a guess. Above it they get `rate_limited`.
@@ -161,7 +163,7 @@ impl BackendService {
         counters.received_bytes.add_many(send.body.len() as u64);
         let (sender, receipt) = oneshot::channel();
         // The node may have stood still in the middle of a list of messages.
-        if read_at.is_some_and(|read_at| self.router.is_stale(read_at)) {
+        if read_at.is_some_and(|read_at| self.router.standstills.is_stale(read_at)) {
             let _ = sender.send(ErrorCode::Unreachable.into());
         } else if let Some(memory) = memory {
             let pending = PendingReceipt::new(sender, memory, read_at);
@@ -212,7 +214,7 @@ impl BackendService {
             let (sender, found) = oneshot::channel();
             // The caller may have stopped waiting.
             let done = move |clients| _ = sender.send(clients);
-            (self.router).find_clients(key.clone(), bytes_max, deadline, done);
+            (self.router).query_presence(Query::Clients(key.clone(), bytes_max, Caller::new(done)));
             if let Ok(Some(clients)) = found.await {
                 return Ok(clients);
             }
@@ -231,7 +233,9 @@ impl BackendService {
     async fn ask_owner_of(&self, name: &str, question: Question) -> Result<Answer, ErrorCode> {
         let deadline = self.router.deadline();
         loop {
-            let answer = self.router.ask_and_wait(name, question.clone(), deadline);
+            let owner = self.router.topology().owner(name);
+            let answer =
+                (self.router).request_and_wait(&owner, Request::Ask(question.clone()), deadline);
             if let Ok((Outcome::Done, answer)) = answer.await {
                 return Ok(answer);
             }
@@ -250,7 +254,7 @@ impl BackendService {
     /// Fails with [`ErrorCode::Unknown`] if a member has not finished in time, and with [`ErrorCode::TooLarge`] if a
     /// session would be in too many rooms. All other sessions have followed the order.
     pub async fn order(&self, order: &SessionOrder) -> Result<u64, ErrorCode> {
-        let (nodes, deadline) = (self.router.live_nodes(), self.router.deadline());
+        let (nodes, deadline) = (self.router.cluster.live_nodes(), self.router.deadline());
         let results = join_all(
             nodes
                 .iter()
@@ -266,12 +270,8 @@ impl BackendService {
         deadline: Instant,
     ) -> Result<u64, ErrorCode> {
         loop {
-            let answer = if node == self.router.me() {
-                self.router.order_and_wait(order.clone())
-            } else {
-                let request = Request::Order(Box::new(order.clone()));
-                self.router.request_and_wait(node, request, deadline)
-            };
+            let request = Request::Order(Box::new(order.clone()));
+            let answer = self.router.request_and_wait(node, request, deadline);
             match answer.await {
                 Ok((Outcome::Done, Answer::Closed(sessions))) => return Ok(sessions),
                 Ok((Outcome::TooMany, _)) => return Err(ErrorCode::TooLarge),
@@ -283,7 +283,7 @@ impl BackendService {
 
     /// Returns what each live member serves. Fails with [`ErrorCode::Unreachable`] if one has not answered in time.
     pub async fn node_reports(&self) -> Result<BTreeMap<NodeId, NodeReport>, ErrorCode> {
-        let nodes = self.router.live_nodes();
+        let nodes = self.router.cluster.live_nodes();
         let answers =
             try_join_all(nodes.iter().map(|node| self.ask_node(node, Question::Node))).await?;
         let reports = nodes
@@ -303,8 +303,11 @@ impl BackendService {
         &self,
         pattern: Option<&NamePattern>,
     ) -> Result<BTreeMap<RoomName, u64>, ErrorCode> {
-        let (mut nodes, mut all, mut part) =
-            (self.router.live_nodes(), BTreeMap::<_, u64>::new(), 0);
+        let (mut nodes, mut all, mut part) = (
+            self.router.cluster.live_nodes(),
+            BTreeMap::<_, u64>::new(),
+            0,
+        );
         while !nodes.is_empty() {
             let question = Question::Rooms {
                 pattern: pattern.cloned(),
@@ -338,7 +341,8 @@ impl BackendService {
     async fn ask_node(&self, node: &NodeId, question: Question) -> Result<Answer, ErrorCode> {
         let deadline = self.router.deadline();
         loop {
-            let answer = (self.router).ask_node_and_wait(node, question.clone(), deadline);
+            let answer =
+                (self.router).request_and_wait(node, Request::Ask(question.clone()), deadline);
             match answer.await {
                 Ok((Outcome::Done, answer)) => return Ok(answer),
                 _ if self.is_down(node) => return Ok(Answer::None),
@@ -424,7 +428,11 @@ impl BackendService {
         let Removal::SentBy(sender) = removal else {
             return Ok(removed);
         };
-        let mark = self.router.sent_mark(sender.clone(), version);
+        let mark = SentMark {
+            sender: sender.clone(),
+            version,
+            left_ms: self.router.sent_marks_ms(),
+        };
         loop {
             let topology = Arc::clone(&self.router.topology());
             let nodes = topology.links().map(|link| link.node());
@@ -438,7 +446,7 @@ impl BackendService {
             }
             // A new view may have changed the owners of streams. A node that is cut off has asked nobody who matters.
             let is_same = Arc::ptr_eq(&self.router.topology(), &topology);
-            if is_done && is_same && !self.router.is_cut_off() {
+            if is_done && is_same && !self.router.cluster.is_cut_off() {
                 return Ok(removed);
             }
             self.pause(deadline, ErrorCode::Unknown).await?;
@@ -447,7 +455,7 @@ impl BackendService {
 
     /// Returns a version that the wall clock of no live node has reached. It waits only briefly for one that does not answer.
     async fn latest_clock(&self) -> Version {
-        let nodes = self.router.live_nodes();
+        let nodes = self.router.cluster.live_nodes();
         let deadline = self.router.deadline().min(self.router.now() + DELAY_MAX);
         let clocks = join_all(nodes.iter().map(|node| self.clock_of(node, deadline))).await;
         let latest_ms = clocks.into_iter().flatten().max().unwrap_or_default();
@@ -486,22 +494,20 @@ impl BackendService {
         deadline: Instant,
     ) -> Option<(Outcome, Answer)> {
         let clock_ms = self.clock_of(node, deadline).await?;
-        if self.router.has_just_woken() {
+        if self.router.standstills.has_just_woken() {
             return None;
         }
         let now = self.router.now();
         let valid_for = DELAY_MAX.min(deadline.saturating_duration_since(now));
         let not_after_ms = clock_ms.saturating_add(millis(valid_for));
-        if node == self.router.me() {
-            let answer = self.router.remove_and_wait(remove, not_after_ms);
-            tokio::task::yield_now().await;
-            return answer.await.ok();
-        }
         let request = Request::Remove {
             remove,
             not_after_ms,
         };
-        let answer = self.router.request_and_wait(node, request, deadline).await;
+        let answer = self.router.request_and_wait(node, request, deadline);
+        // This node answers at once, and other tasks of this thread need their turns.
+        tokio::task::yield_now().await;
+        let answer = answer.await;
         if matches!(answer, Ok((Outcome::Unknown, Answer::None))) {
             // The request may still be on its way.
             tokio::time::sleep(valid_for.saturating_sub(self.router.now() - now)).await;
@@ -511,9 +517,6 @@ impl BackendService {
 
     /// Returns the wall clock of a node in milliseconds since the Unix epoch, or `None` if the node has not answered.
     async fn clock_of(&self, node: &NodeId, deadline: Instant) -> Option<u64> {
-        if node == self.router.me() {
-            return Some(self.router.unix_ms());
-        }
         let answer = self.router.request_and_wait(node, Request::Clock, deadline);
         match answer.await {
             Ok((_, Answer::Count(unix_ms))) => Some(unix_ms),
@@ -525,7 +528,7 @@ impl BackendService {
     /// is gone from their files then. It waits for as long as they work on it. Fails with [`ErrorCode::Unknown`] if a
     /// member has not answered, or its disk has not worked, for the request timeout; the others have finished.
     pub async fn compact(&self) -> Result<Vec<NodeId>, ErrorCode> {
-        let nodes = self.router.live_nodes();
+        let nodes = self.router.cluster.live_nodes();
         let results = join_all(nodes.iter().map(|node| self.compact_at(node))).await;
         results.into_iter().collect::<Result<(), _>>()?;
         Ok(nodes)
@@ -534,12 +537,9 @@ impl BackendService {
     async fn compact_at(&self, node: &NodeId) -> Result<(), ErrorCode> {
         let (mut deadline, mut number) = (self.router.deadline(), None);
         loop {
-            let reply = if node == self.router.me() {
-                Ok(self.router.compact(number))
-            } else {
-                let request = Request::Compact(number);
-                self.router.request_and_wait(node, request, deadline).await
-            };
+            let reply = (self.router)
+                .request_and_wait(node, Request::Compact(number), deadline)
+                .await;
             if let Ok((outcome, Answer::Count(given))) = reply {
                 number = Some(given);
                 match outcome {

@@ -17,6 +17,7 @@ use super::readiness::{NotReady, Readiness};
 use crate::error::{ErrorCode, Outcome};
 use crate::id::{RoomName, StreamKey};
 use crate::link::Answer;
+use crate::link::Request;
 use crate::protocol::api::Fault;
 use crate::protocol::api::backup::{BackupPage, Block, RestoreReply, RestoreRequest, RestoreStep};
 use crate::ring::PartitionId;
@@ -26,6 +27,7 @@ use crate::store::{
     Version, Versioned,
 };
 use crate::wire::Wire as _;
+use tokio::sync::oneshot;
 
 /// Size at which a page is full, in bytes.
 const PAGE_BYTES: usize = 1024 * 1024;
@@ -195,13 +197,25 @@ impl BackupService {
         loop {
             // This node answers for its own partitions at once, and other tasks of this thread need their turns.
             tokio::task::yield_now().await;
-            let answer = self.router.save_and_wait(cursor.clone(), deadline).await;
+            let answer = self
+                .ask_owner(cursor.partition, Request::Save(cursor.clone()), deadline)
+                .await;
             self.check_readable()?;
             if let Ok((Outcome::Done, Answer::Saved(part))) = answer {
                 return Ok(*part);
             }
             self.pause(deadline, cursor.partition).await?;
         }
+    }
+
+    fn ask_owner(
+        &self,
+        partition: PartitionId,
+        request: Request,
+        deadline: Instant,
+    ) -> oneshot::Receiver<(Outcome, Answer)> {
+        let owner = self.router.topology().owner_of_partition(partition);
+        self.router.request_and_wait(&owner, request, deadline)
     }
 
     /// Carries out one step of a restore.
@@ -336,11 +350,8 @@ impl BackupService {
         loop {
             tokio::task::yield_now().await;
             self.check_ready()?;
-            match self
-                .router
-                .restore_and_wait(partition, part.to_vec(), deadline)
-                .await
-            {
+            let request = Request::Restore(partition, part.to_vec());
+            match self.ask_owner(partition, request, deadline).await {
                 Ok((Outcome::Done, Answer::Restored(skipped))) => return Ok(skipped),
                 Ok((Outcome::NodeFull, _)) => return Err(BackupError::Full),
                 _ => self.pause(deadline, partition).await?,

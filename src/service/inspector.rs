@@ -19,6 +19,7 @@ use crate::inspect::{
 use crate::link::{Answer, Request};
 use crate::ring::view::MemberState;
 use crate::router::Router;
+use crate::subject::Links as _;
 
 /// Time for a node to answer. It is well below the lease of a tail, which one silent node must not end on the others.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -100,7 +101,7 @@ impl Inspector {
     pub async fn subject(&self, subject: StreamKey) -> Survey<SubjectReport> {
         let inspection = Inspection::Subject(subject);
         let survey = self
-            .survey::<SubjectReport>(self.router.live_nodes(), &inspection)
+            .survey::<SubjectReport>(self.router.cluster.live_nodes(), &inspection)
             .await;
         let (mut found, mut missing) = (SubjectReport::default(), survey.missing);
         let topology = self.router.topology();
@@ -120,7 +121,7 @@ impl Inspector {
     /// Returns the `limit` busiest rooms whose names begin with `prefix`.
     pub async fn rooms(&self, prefix: &str, limit: u16) -> Survey<RoomRanking> {
         let _permit = self.room_lists.acquire().await;
-        let nodes = self.router.live_nodes();
+        let nodes = self.router.cluster.live_nodes();
         let rankings = join_all(nodes.iter().map(|it| self.rooms_of(it, prefix, limit))).await;
         let survey: Survey<BTreeMap<_, _>> = nodes.into_iter().zip(rankings).collect();
         let (mut found, mut missing) = (RoomRanking::default(), survey.missing);
@@ -190,7 +191,7 @@ impl Inspector {
     }
 
     async fn poll(&self, tail: &mut OpenTail) -> Vec<Activity> {
-        let live = self.router.live_nodes();
+        let live = self.router.cluster.live_nodes();
         for node in &live {
             tail.cursors.entry(node.clone()).or_default();
         }
@@ -209,20 +210,20 @@ impl Inspector {
     /// Returns `None` if the node does not answer in time, or not with a `T`.
     async fn ask<T: DeserializeOwned>(&self, node: &NodeId, inspection: Inspection) -> Option<T> {
         let router = &self.router;
-        let json = if node == router.me() {
-            tokio::task::yield_now().await;
-            router.inspect(inspection)
-        } else {
-            router
-                .topology()
-                .link(node)
-                .filter(|it| it.is_connected())?;
-            let deadline = router.now() + ANSWER_TIMEOUT;
-            let answer = router.request_and_wait(node, Request::Inspect(inspection), deadline);
-            match tokio::time::timeout(ANSWER_TIMEOUT, answer).await {
-                Ok(Ok((_, Answer::Inspected(json)))) => json,
-                _ => return None,
-            }
+        if !router.topology().is_connected(node) {
+            return None;
+        }
+        // This node answers at once, and other tasks of this thread need their turns.
+        tokio::task::yield_now().await;
+        let answer = router.request_and_wait(
+            node,
+            Request::Inspect(inspection),
+            router.now() + ANSWER_TIMEOUT,
+        );
+        let Ok(Ok((_, Answer::Inspected(json)))) =
+            tokio::time::timeout(ANSWER_TIMEOUT, answer).await
+        else {
+            return None;
         };
         serde_json::from_slice(&json).ok()
     }

@@ -5,30 +5,29 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use super::backend::BackendService;
+use crate::conversations::Call;
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::protocol::api::user::{IdempotencyKey, Removal};
 use crate::protocol::conversation::{
     Conversations, ENTRIES_MAX, MemberPage, MemberUpdate, MembersQuery, RoomsQuery,
 };
+use crate::subject::Caller;
 
 /// The weight of a call that may involve any number of rooms or members.
 const LARGE: usize = ENTRIES_MAX as usize / 4;
 /// The weight of a call in addition to that of its users.
 const CALL: usize = 8;
 
-/// Takes the result of a call.
-type Done<T> = Box<dyn FnOnce(Result<T, Refusal>) + Send>;
-
 impl BackendService {
-    /// Adds and removes members, and returns their number; see [`crate::router::Router::update_members`].
+    /// Adds and removes members, and returns their number; see [`Call::UpdateMembers`].
     pub async fn update_members(
         &self,
         room: &RoomName,
         update: MemberUpdate,
     ) -> Result<u64, Refusal> {
         let users = update.added().len() + update.removed().len();
-        let begin = |done| self.router.update_members(room.clone(), update, done);
+        let begin = |done| Call::UpdateMembers(room.clone(), update, done);
         self.call(users, begin).await
     }
 
@@ -39,7 +38,7 @@ impl BackendService {
         query: MembersQuery,
     ) -> Result<MemberPage, Refusal> {
         check_limit(query.limit)?;
-        let begin = |done| self.router.list_members(room.clone(), query, done);
+        let begin = |done| Call::ListMembers(room.clone(), query, None, done);
         self.call(LARGE, begin).await
     }
 
@@ -50,8 +49,8 @@ impl BackendService {
         query: RoomsQuery,
     ) -> Result<Conversations, Refusal> {
         check_limit(query.limit)?;
-        let begin = |done| self.router.list_rooms(user.clone(), query, done);
-        self.call(LARGE, begin).await
+        let begin = |done| Call::ListRooms(user.clone(), query, None, done);
+        Ok(self.call(LARGE, begin).await?.page)
     }
 
     /// Erases the messages and the members of a room, and returns the number of the messages. A repeat with the same `key`
@@ -62,7 +61,7 @@ impl BackendService {
         key: Option<&IdempotencyKey>,
     ) -> Result<u64, Refusal> {
         let id = key.map(|key| key.id(&StreamKey::Room(room.clone()), "erase room"));
-        let begin = |done| self.router.erase_room(room.clone(), id, done);
+        let begin = |done| Call::EraseRoom(room.clone(), id, done);
         self.call(LARGE, begin).await
     }
 
@@ -75,10 +74,7 @@ impl BackendService {
         key: Option<&IdempotencyKey>,
     ) -> Result<u64, Refusal> {
         let id = |part| key.map(|key| key.id(&user.into(), part));
-        let begin = |done| {
-            self.router
-                .erase_memberships(user.clone(), id("erase memberships"), done);
-        };
+        let begin = |done| Call::EraseMemberships(user.clone(), id("erase memberships"), done);
         self.call(LARGE, begin).await?;
         let mut removed = 0;
         for (removal, part) in [
@@ -97,7 +93,7 @@ impl BackendService {
     async fn call<T: Send + 'static>(
         &self,
         weight: usize,
-        begin: impl FnOnce(Done<T>),
+        begin: impl FnOnce(Caller<Result<T, Refusal>>) -> Call,
     ) -> Result<T, Refusal> {
         let weight = u32::try_from(CALL + weight).unwrap_or(u32::MAX);
         let permit = Arc::clone(&self.member_calls).acquire_many_owned(weight);
@@ -108,11 +104,12 @@ impl BackendService {
             return Err(Refusal::new(ErrorCode::RateLimited, message));
         };
         let (sender, result) = oneshot::channel();
-        begin(Box::new(move |result| {
-            drop(permit);
-            // The caller may have stopped waiting.
-            let _ = sender.send(result);
-        }));
+        self.router
+            .call_conversations(begin(Caller::new(move |result| {
+                drop(permit);
+                // The caller may have stopped waiting.
+                let _ = sender.send(result);
+            })));
         result
             .await
             .unwrap_or_else(|_| Err(ErrorCode::Unknown.into()))

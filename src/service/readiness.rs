@@ -82,21 +82,23 @@ impl Readiness {
         let router = &self.router;
         if let Some(why) = self.liveness.why_not_healthy() {
             Some(NotReady::Unhealthy(why))
-        } else if router.is_draining() {
+        } else if router.cluster.is_draining() {
             Some(NotReady::Draining)
         } else if self.has_wrong_clock() {
             Some(NotReady::WrongClock)
-        } else if !router.has_joined() {
+        } else if !router.cluster.has_joined() {
             Some(NotReady::NotJoined)
-        } else if router.disk_state() == Some(DiskState::Refusing) && !router.others_can_store() {
+        } else if router.disk_state() == Some(DiskState::Refusing)
+            && !router.cluster.others_can_store()
+        {
             Some(NotReady::DiskFails)
-        } else if !router.has_taken_over() && !router.has_min_members() {
+        } else if !router.cluster.has_taken_over() && !router.cluster.has_min_members() {
             Some(NotReady::TooFewMembers)
-        } else if router.is_cut_off() {
+        } else if router.cluster.is_cut_off() {
             Some(NotReady::NoMajority)
-        } else if !router.has_min_copies() {
+        } else if !router.cluster.has_min_copies() {
             Some(NotReady::TooFewCopies)
-        } else if router.has_taken_over() {
+        } else if router.cluster.has_taken_over() {
             None
         } else {
             Some(NotReady::TakesOver)
@@ -113,6 +115,6 @@ impl Readiness {
     pub fn has_wrong_clock(&self) -> bool {
         let refusals: usize = self.failed_seeds().list().map(|(_, it)| it.clocks).sum();
         let nodes = self.router.topology().links().count() + 1;
-        refusals > 0 && (!self.router.has_joined() || refusals > nodes)
+        refusals > 0 && (!self.router.cluster.has_joined() || refusals > nodes)
     }
 }

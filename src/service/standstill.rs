@@ -21,7 +21,7 @@ impl BackendService {
         let (mut call, mut has_begun) = (pin!(call), false);
         // Before each poll: the node may have stood still while the call waited for its body, for capacity or for a node.
         poll_fn(|context| {
-            if !self.router.is_stale(read_at) {
+            if !self.router.standstills.is_stale(read_at) {
                 has_begun = true;
                 return call.as_mut().poll(context).map(Ok);
             }

@@ -22,6 +22,7 @@ use crate::limits::work;
 use crate::protocol::{JoinRoom, Reply};
 use crate::router::MemberStatus;
 use crate::store::{Rights, SendCondition};
+use crate::subject::SessionHandle as _;
 
 /// Why an action is not allowed yet.
 #[derive(Debug)]

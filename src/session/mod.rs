@@ -11,6 +11,7 @@ mod authorization;
 mod context;
 mod hooks;
 mod moderation;
+mod orders;
 mod overload;
 mod relay;
 mod requests;
@@ -23,6 +24,7 @@ pub(crate) use self::context::{
     Backend, KeySource, QUESTIONS_OF_USER_MAX, SessionContext, SignatureCheck,
 };
 pub(crate) use self::hooks::{Decision, Hooks};
+pub(crate) use self::orders::{AccessCache, Orders};
 pub(crate) use self::relay::{CommandRelay, Commands, RelayError};
 pub(crate) use self::rights::Rights;
 pub(crate) use self::state::ClientSession;

@@ -6,6 +6,7 @@ use super::state::ClientSession;
 use crate::auth::access::{CheckAnswer, Question, Subject};
 use crate::error::{ErrorCode, Refusal};
 use crate::protocol::{SendKind, SendRequest};
+use crate::subject::SessionHandle as _;
 
 impl ClientSession<'_> {
     /// Returns the question for the backend, if the request brings text to a moderated recipient.

@@ -14,6 +14,7 @@ use crate::limits::overload;
 use crate::protocol::{Qos, Request, RequestId, SendRequest};
 use crate::router::{Slot, SlotUse};
 use crate::runtime::random;
+use crate::subject::SessionHandle as _;
 
 /// How long the node waits for a repeat, in milliseconds. It is longer than a round trip, so that the client has seen the refusal
 /// by then. It varies, because many sessions are refused at the same moment, and should not all go on at the same moment.

@@ -16,7 +16,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use crate::error::Outcome;
 use crate::id::NodeId;
+use crate::link::Request;
 use crate::router::{CommandSink, Router};
+use crate::subject::{Caller, Response};
 use crate::util::lock::locked;
 
 /// Size of the commands that wait for one session, in bytes. A single one may be larger.
@@ -221,10 +223,16 @@ impl CommandRelay {
         }
         // The command counts until its outcome, even if the client has stopped waiting.
         let (relay, (reply, answer)) = (Arc::clone(self), oneshot::channel());
-        router.send_command(node, key, command, move |outcome| {
+        let caller = Caller::new(move |Response { outcome, .. }| {
             locked(&relay.forwarded).end(key, bytes, outcome);
             let _ = reply.send(outcome);
         });
+        router.request(
+            node,
+            Request::Command(key, command.into()),
+            router.deadline(),
+            caller,
+        );
         answer.await.unwrap_or(Outcome::Unknown)
     }
 }

@@ -13,9 +13,12 @@ use super::hooks::Decision;
 use super::state::{ClientSession, PendingJoin};
 use super::tokens::apply_options;
 use crate::auth::access::{Access, Action, Basis, Lease, Leased, Question, Subject};
+use crate::conversations::requests as conversations;
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::limits::work;
+use crate::presence::Query;
+use crate::protocol::check_promise;
 use crate::protocol::conversation::RoomsQuery;
 use crate::protocol::{
     Call, Input, Join, JoinRoom, Page, RawMessage, Receipt, Recipient, Reply, Request, SendKind,
@@ -23,6 +26,7 @@ use crate::protocol::{
 };
 use crate::router::{MemberStatus, TICK};
 use crate::store::{Position, SendCondition};
+use crate::subject::SessionHandle as _;
 use crate::util::hidden::Hidden;
 
 /// The rest of a request that may have to wait, for the backend, the handler or its next turn. It is boxed, so that an
@@ -110,7 +114,8 @@ impl ClientSession<'_> {
                 return None;
             }
             Request::Leave { id, room } => {
-                self.router().leave_room(self.session, &id, &room);
+                self.router().leave(self.session, &room);
+                self.session.send_reply(Reply::Left { id: (&*id).into() });
                 self.context.rights.after_leaving(self.session, &room);
                 return None;
             }
@@ -145,11 +150,21 @@ impl ClientSession<'_> {
             }
             Request::Rooms { id, query } => async move { self.rooms(&id, query).await }.boxed(),
             Request::Members { id, room, query } => {
-                self.router().members(self.session, &id, room, query);
+                self.router().call_conversations(conversations::members(
+                    self.session,
+                    &id,
+                    room,
+                    query,
+                ));
                 return None;
             }
             Request::Read { id, room, position } => {
-                self.router().mark_read(self.session, &id, room, position);
+                self.router().call_conversations(conversations::mark_read(
+                    self.session,
+                    &id,
+                    room,
+                    position,
+                ));
                 return None;
             }
             Request::Call(call) => self.answer_call(call).boxed(),
@@ -248,7 +263,7 @@ impl ClientSession<'_> {
                     send.meta.condition = SendCondition::Always;
                 }
                 let body = String::from(body).into();
-                router.send_rewritten(session, SendRequest { to, body, ..send });
+                self.send_rewritten(SendRequest { to, body, ..send });
             }
             Some(Decision::Refuse(refusal)) => session.fail_send(&send, refusal),
             Some(Decision::Taken) => session.send_receipt(&send.id, Receipt::Sent),
@@ -438,7 +453,7 @@ impl ClientSession<'_> {
             }
         }
         let rooms: Vec<_> = join.rooms.iter().map(|it| it.room.clone()).collect();
-        let begin = || router.begin_join_of(session, join, basis == Basis::ChannelClaim);
+        let begin = || router.begin_join(session, join, basis == Basis::ChannelClaim);
         let joining = session.unless_unsubscribed(&rooms, begin).ok_or(Outdated)?;
         router.counters().not_allowed.add_many(has_refusal.into());
         let Some(mut joining) = joining else {
@@ -466,7 +481,8 @@ impl ClientSession<'_> {
         };
         let keys = users.iter().map(StreamKey::from).collect();
         if self.watch(id, keys, leases, subscribe) {
-            self.router().presence(self.session, id, users);
+            self.router()
+                .query_presence(Query::online(self.session, id, users));
         }
         self.recheck_if_changed(&rules).await;
     }
@@ -490,7 +506,7 @@ impl ClientSession<'_> {
         };
         if self.watch(id, vec![StreamKey::Room(room.clone())], leases, subscribe) {
             self.router()
-                .room_presence(self.session, id, room.clone(), after);
+                .query_presence(Query::users(self.session, id, room.clone(), after));
         }
         // The session may have lost the room before the subscription was there.
         if is_subscriber && !self.session.is_in(&room)
@@ -510,7 +526,7 @@ impl ClientSession<'_> {
             },
         };
         if self.authorize_all(id, &[action]).await.is_some() {
-            (self.context.router).clients(self.session, id, stream, lists);
+            (self.context.router).query_presence(Query::clients(self.session, id, stream, lists));
         }
     }
 
@@ -535,9 +551,18 @@ impl ClientSession<'_> {
         watched.map_err(|refusal| session.fail(id, refusal)).is_ok()
     }
 
+    /// Sends a message that the program's handler has changed. The program may send to everyone, even if its clients may not.
+    fn send_rewritten(&self, mut send: SendRequest<'_>) {
+        if let Err(reason) = send.meta.kind.check(&send) {
+            return (self.session).fail_send(&send, Refusal::new(ErrorCode::BadRequest, reason));
+        }
+        send.notify &= check_promise(&send.to, send.qos, true).is_ok();
+        self.router().send(self.session, &send);
+    }
+
     /// Lists the user's conversations, when the user's rate of work allows that.
     async fn rooms(&mut self, id: &str, query: RoomsQuery) {
-        let wait = self.router().book_rooms(self.session);
+        let wait = conversations::book_rooms(&**self.session);
         if wait >= work::PAUSE_MIN {
             self.router().counters().reads_put_off.add();
             let turn = tokio::time::sleep(wait);
@@ -545,7 +570,8 @@ impl ClientSession<'_> {
                 return;
             }
         }
-        self.router().rooms(self.session, id, query);
+        self.router()
+            .call_conversations(conversations::rooms(self.session, id, query));
     }
 
     /// Reads a page of a room's history, or of the user's inbox. The user's own inbox needs no right.
@@ -573,7 +599,7 @@ impl ClientSession<'_> {
             let message = "the user's membership is changing";
             return (self.session).fail(id, Refusal::new(ErrorCode::Unreachable, message));
         }
-        (self.router()).history_by(self.session, id, room, page, grant);
+        (self.router()).history(self.session, id, room, page, grant);
     }
 
     async fn answer_call(&mut self, call: Call<'_>) {

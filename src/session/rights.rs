@@ -12,10 +12,10 @@ use crate::auth::access::{Basis, Change, Lease, Leased, Question, Subject, Verdi
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, SessionId, StreamKey};
 use crate::limits::work;
-use crate::link::Standing;
-use crate::protocol::Event;
-use crate::router::{MemberStatus, Router, Session, SessionConfig, SessionRights};
+use crate::protocol::{Event, JoinRoom};
+use crate::router::{JoinAnswer, MemberStatus, Router, Session, SessionConfig};
 use crate::store;
+use crate::subject::SessionHandle as _;
 use crate::util::lock::locked;
 
 /// Longest time between two checks of a token, because the machine's clock may be changed.
@@ -70,7 +70,12 @@ impl Rights {
         session: &Arc<Session>,
         room: &RoomName,
     ) -> Result<oneshot::Receiver<Result<(), ErrorCode>>, ErrorCode> {
-        let (mut joining, joined) = self.router.begin_join_for_handler(session, room)?;
+        let (rooms, (answer, joined)) =
+            (vec![JoinRoom::new(room.clone(), None)], oneshot::channel());
+        let entered = self
+            .router
+            .enter(session, rooms, JoinAnswer::Program(answer));
+        let mut joining = entered.map_err(|refusal| refusal.code)?;
         let lease = Lease::new(Basis::Program, None);
         self.set_lease(session, &Leased::Room(room.clone()), lease);
         self.router.join_next(&mut joining);
@@ -283,7 +288,7 @@ impl Rights {
     /// Checks the leases of all sessions against new access rules.
     pub async fn rules_changed(&self) {
         for sessions in self.router.sessions_by_shard() {
-            for session in sessions {
+            for (session, _) in sessions {
                 self.router.review_memberships(&session);
                 for leased in session.leased() {
                     self.review(&session, &leased, Change::Rules);
@@ -304,9 +309,7 @@ impl Rights {
     ) {
         let mut kept = None;
         let change = |lease, status| match (change(lease), leased) {
-            (Err(_), Leased::Room(room))
-                if self.router.needs_conversation(session, room, status) =>
-            {
+            (Err(_), Leased::Room(room)) if session.needs_conversation(room, status) => {
                 kept = Some(room);
                 Ok(Lease::new(Basis::Conversation, None))
             }
@@ -333,7 +336,7 @@ impl Rights {
     fn withdraw(&self, session: &Arc<Session>, leased: &Leased, refusal: Refusal) {
         match leased {
             Leased::Room(room) => {
-                self.router.remove_listener(session, room, Standing::Left);
+                self.router.remove_listener(session, room);
                 let (room, user) = (room.clone(), session.user().clone());
                 session.push(Event::Member {
                     room: room.clone(),
@@ -352,22 +355,6 @@ impl Rights {
                 session.push(Event::PresenceError { key, refusal });
             }
         }
-    }
-}
-
-impl SessionRights for Rights {
-    fn subscribed(&self, session: &Arc<Session>, room: &RoomName, expires_at: Option<u64>) {
-        let ends_at = expires_at.and_then(|at| self.instant_of(at));
-        let lease = Lease::new(Basis::Backend, ends_at);
-        self.set_lease(session, &Leased::Room(room.clone()), lease);
-    }
-
-    fn unsubscribed(&self, session: &Arc<Session>, room: &RoomName) {
-        self.after_leaving(session, room);
-    }
-
-    fn expiry_changed(&self, session: &Arc<Session>) {
-        self.check_token(session);
     }
 }
 

@@ -21,6 +21,7 @@ use crate::limits::work::{self, Work};
 use crate::protocol::{Event, Join, JoinRoom, RequestId};
 use crate::router::{Batches, Router, Session, Slot};
 use crate::store::Position;
+use crate::subject::SessionHandle as _;
 use crate::util::span;
 
 /// A `join` that is not authorized yet.

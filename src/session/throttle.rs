@@ -11,6 +11,7 @@ use crate::error::{CloseCode, ErrorCode, Refusal};
 use crate::limits::work::{self, Work};
 use crate::protocol::{Event, InvalidRequest, Request};
 use crate::router::Session;
+use crate::subject::SessionHandle as _;
 
 /// While more bytes of replies and stored messages wait to be written to a client, nothing is read from it.
 pub(crate) const BACKPRESSURE_BYTES: usize = 64 * 1024;
@@ -27,7 +28,7 @@ const FAILED_PARTS_MAX: u32 = 2048;
 /// much work. Otherwise each reconnect would bring a replay of the inbox and a request for free.
 pub(crate) fn welcome_delay(context: &SessionContext, session: &Session) -> Option<Duration> {
     let router = &context.router;
-    let pause = router.charge_user(session, work::SESSION);
+    let pause = session.charge(work::SESSION);
     if pause < work::PAUSE_MIN {
         return None;
     }
@@ -80,13 +81,13 @@ impl ClientSession<'_> {
     /// Charges the work so far to the user, without a pause.
     pub fn charge_user(&mut self) {
         let cost = self.usage.work.take_owed_by_user();
-        self.router().charge_user(self.session, cost);
+        self.session.charge(cost);
     }
 
     /// Charges the work so far, and pauses reading if the session or its user has caused more than it may.
     pub fn settle_work(&mut self) {
         let (router, usage) = (self.router(), &mut self.usage);
-        let of_user = router.charge_user(self.session, usage.work.take_owed_by_user());
+        let of_user = self.session.charge(usage.work.take_owed_by_user());
         let of_user = Some(of_user).filter(|pause| *pause >= work::PAUSE_MIN);
         let of_session = usage.work.pause(&self.context.work_rate, usage.now);
         if let Some(pause) = of_session.max(of_user) {

@@ -12,6 +12,7 @@ use crate::id::RoomName;
 use crate::limits::work;
 use crate::protocol::presence::JoinPresence;
 use crate::protocol::{JoinRoom, Reply};
+use crate::subject::SessionHandle as _;
 use crate::util::hidden::Hidden;
 use crate::util::map::Map;
 

@@ -66,7 +66,7 @@ pub(crate) use self::budget::{Account, Shortage};
 pub use self::budget::{Budget, FeedUsage, Usage};
 pub use self::checkpoint::PART_BYTES;
 pub use self::eviction::Eviction;
-pub(crate) use self::eviction::{Evictor, Plan};
+pub(crate) use self::eviction::Evictor;
 pub use self::feed::{Feed, FeedEntry, FeedOffsets, Lane};
 pub use self::feed_event::{
     Consumer, EventKind, FeedEvent, FeedFilter, Gap, MessageRecord, Payer, SortKey, UnreadCount,

@@ -182,7 +182,8 @@ impl World {
     /// Submits what the partitions of a node have proposed.
     pub fn submit_proposals(&mut self, pid: Pid) {
         let process = self.process(pid);
-        let Some(record) = process.and_then(|process| process.router.take_proposals()) else {
+        let Some(record) = process.and_then(|process| process.router.cluster.take_proposals())
+        else {
             return;
         };
         if let Record::Entries(changes) = &record {

@@ -181,9 +181,13 @@ impl World {
     /// Returns whether a node still serves the session of a connection. Its client may learn late that it does not.
     pub fn is_served(&self, connection: &Connection) -> bool {
         let process = self.process(connection.pid);
-        let mut sessions = process
-            .into_iter()
-            .flat_map(|process| process.router.sessions_by_shard().flatten());
+        let mut sessions = process.into_iter().flat_map(|process| {
+            process
+                .router
+                .sessions_by_shard()
+                .flatten()
+                .map(|(session, _)| session)
+        });
         sessions.any(|session| {
             Some(session.id().to_string()) == connection.observed.session
                 && !session.outbox().is_closing()

@@ -150,7 +150,8 @@ impl World {
             (waiting, owner.pid)
         });
         waiting.is_some_and(|(waiting, owner)| {
-            let promised = (self.process(owner)).map_or(0, |owner| owner.router.memory().promised);
+            let promised =
+                (self.process(owner)).map_or(0, |owner| owner.router.stats().memory().promised);
             matches!(key, StreamKey::Inbox(_)) && waiting >= self.scenario.inbox_max
                 || promised > self.scenario.memory / 4 * 3
         })

@@ -19,7 +19,7 @@ const OLD_BYTES: usize = 24_000_000;
 fn stored_bytes(world: &World) -> usize {
     world
         .processes()
-        .map(|process| process.router.memory().total())
+        .map(|process| process.router.stats().memory().total())
         .sum()
 }
 

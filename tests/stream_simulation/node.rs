@@ -267,7 +267,7 @@ impl World {
             && !process.joined
         {
             process.joined = true;
-            process.router.join();
+            process.router.cluster.found();
             self.touch(pid);
         }
     }
@@ -465,7 +465,7 @@ impl World {
             return;
         };
         let began_at = *process.moves_began_at.get_or_insert(now);
-        for session in process.router.sessions_by_shard().flatten() {
+        for (session, _) in process.router.sessions_by_shard().flatten() {
             let must_close = if began_at == now {
                 !process.router.move_session(&session)
             } else {
@@ -494,7 +494,7 @@ impl World {
         let Some(process) = self.process(pid) else {
             return;
         };
-        let (node, sessions) = (node_id(pid.machine), process.router.session_count());
+        let (node, sessions) = (node_id(pid.machine), process.router.stats().session_count());
         // A node that was removed for its absence has nothing to give away.
         let holds = process.standing.map.members.contains_key(&node) && process.router.is_needed();
         let (lacking, leaving) = (process.router.under_replicated(), process.me().leaving);

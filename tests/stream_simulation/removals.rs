@@ -6,6 +6,7 @@ use std::sync::Arc;
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use ringpost::error::Outcome;
+use ringpost::link::Request;
 use ringpost::link::{Answer, Remove};
 use ringpost::store::{Key, SentMark, Version};
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
@@ -154,7 +155,11 @@ impl World {
         let (nodes, mark): (Vec<usize>, Option<SentMark>) = match (scope, version) {
             (Scope::SentBy(user), Some(version)) => {
                 let live = members.iter().filter(|(_, record)| !record.down);
-                let mark = self.process(via)?.router.sent_mark(user_id(user), version);
+                let mark = SentMark {
+                    sender: user_id(user),
+                    version,
+                    left_ms: self.process(via)?.router.sent_marks_ms(),
+                };
                 (live.map(|(machine, _)| *machine).collect(), Some(mark))
             }
             _ => (vec![self.owner_by(via, &stream.key())?.machine], None),
@@ -179,7 +184,12 @@ impl World {
                     id: None,
                 },
             };
-            answers.push(router.remove_and_wait(remove, u64::MAX));
+            let request = Request::Remove {
+                remove,
+                not_after_ms: u64::MAX,
+            };
+            // A node needs no deadline for itself.
+            answers.push(router.request_and_wait(router.me(), request, std::time::Instant::now()));
             self.touch(pid);
         }
         Some(answers)

@@ -389,7 +389,7 @@ impl World {
         for pid in self.pids() {
             let process = self.process(pid)?;
             view.get_or_insert_with(|| process.router.topology().view.clone());
-            let reports = process.router.room_reports();
+            let reports = process.router.stats().room_reports();
             let mut members: BTreeMap<RoomName, BTreeSet<String>> = BTreeMap::new();
             for id in &process.connections {
                 let connection = &self.connections[*id];
@@ -416,7 +416,7 @@ impl World {
             for (room, report) in &reports {
                 let known: BTreeSet<_> = report.members.iter().map(ToString::to_string).collect();
                 let members = members.remove(room).unwrap_or_default();
-                if known != members || report.restless {
+                if known != members || report.is_unsettled {
                     return Some(format!(
                         "{pid:?} has {members:?} in {room}, but reports {report:?}"
                     ));
@@ -428,7 +428,7 @@ impl World {
         }
         let view = view?;
         for pid in self.pids() {
-            let mut reports = self.process(pid)?.router.room_reports();
+            let mut reports = self.process(pid)?.router.stats().room_reports();
             for room in (0..self.scenario.rooms).map(room_name) {
                 let mut holders = view.preference(room.as_str()).take(self.scenario.replicas);
                 let holds = holders.any(|member| member.id == node_id(pid.machine));

@@ -37,7 +37,7 @@ impl World {
                 .messages
                 .iter()
                 .filter(|message| !message.accepted && !message.is_refused());
-            let pending = router.pending_sends();
+            let pending = router.stats().pending_sends();
             let may_wait = pending > 0 && open.any(|message| self.is_full(message.to));
             let counts = [
                 ("under-replicated streams", router.under_replicated()),
@@ -66,7 +66,7 @@ impl World {
     pub fn check_memory(&mut self) {
         let limit = self.scenario.memory;
         for process in self.machines.iter().filter_map(|it| it.process.as_ref()) {
-            let usage = process.router.memory();
+            let usage = process.router.stats().memory();
             // The last messages may have come after the last eviction.
             if usage.total() > limit && usage.history > limit / 8 {
                 let text = format!(
@@ -90,7 +90,7 @@ impl World {
         let mut known = 0;
         for pid in self.pids() {
             let process = self.process(pid)?;
-            known += process.router.guest_count();
+            known += process.router.stats().guest_count();
             let topology = process.router.topology();
             let away = process.connections.iter().filter(|id| {
                 let client = &self.clients[self.connections[**id].client];

@@ -35,7 +35,7 @@ impl Drain {
         let live_at_start = topology.links().map(|link| link.node().clone()).collect();
         router.start_draining();
         let keeps_copies = router.disk_state() == Some(DiskState::Working);
-        let restarts = keeps_copies && !*router.is_dismissed.borrow();
+        let restarts = keeps_copies && !*router.inspections.is_dismissed.borrow();
         Self {
             router,
             restarts,
@@ -52,7 +52,7 @@ impl Drain {
         // Weak references allow sessions that end meanwhile to be freed.
         let sessions: Vec<_> = self.sessions().map(|it| Arc::downgrade(&it)).collect();
         let schedule = Schedule::new(sessions.len(), self.router.config.node.rebalance_rate, left);
-        let has_no_sessions = || self.router.session_count() == 0;
+        let has_no_sessions = || self.router.stats().session_count() == 0;
         if !sessions.is_empty() && self.has_successor() {
             tracing::info!(node = %self.router.me(), sessions = sessions.len(), within = ?schedule.spread,
                 "the drain moves the sessions to other nodes, at --rebalance-rate or as fast as --drain-timeout needs");
@@ -87,11 +87,11 @@ impl Drain {
     /// Waits until all sessions have ended, or until the schedule that began at `start` closes those that are left.
     async fn wait_for_moves(&self, start: Instant, schedule: Schedule) {
         // The clients have nowhere to go if all other nodes stop, too.
-        while let before @ 1.. = self.router.session_count()
+        while let before @ 1.. = self.router.stats().session_count()
             && self.has_successor()
         {
             let close_at = start + schedule.close_after(start.elapsed());
-            let has_news = || self.router.session_count() < before || !self.has_successor();
+            let has_news = || self.router.stats().session_count() < before || !self.has_successor();
             let reason = || "clients have not moved yet";
             self.wait(close_at, reason, has_news).await;
             if Instant::now() >= close_at {
@@ -101,7 +101,10 @@ impl Drain {
     }
 
     fn sessions(&self) -> impl Iterator<Item = Arc<Session>> {
-        self.router.sessions_by_shard().flatten()
+        self.router
+            .sessions_by_shard()
+            .flatten()
+            .map(|(session, _)| session)
     }
 
     /// Like [`wait_until`], and logs the reason if the wait is long.
@@ -186,7 +189,7 @@ impl Drain {
             tracing::warn!(node = %self.router.me(),
                 "--drain-timeout is over before other nodes have taken over all partitions; some may wait until this node is back");
         }
-        let left = self.router.count_streams_with_data();
+        let left = self.router.stats().count_streams_with_data();
         // With a data directory, the next process of this node has them again.
         if left > 0 && !has_disk {
             self.router.counters().left_behind.add_many(left as u64);

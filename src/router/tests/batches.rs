@@ -9,6 +9,7 @@ use crate::link::{Contents, Envelope};
 use crate::protocol;
 use crate::protocol::{Qos, Recipient, SendMeta, SendRequest};
 use crate::router::{Batches, PeerLink, Router, Session};
+use crate::subject::SessionHandle as _;
 
 /// Returns a node with a connection to another one, a user whom the other owns, and a session of a user here.
 fn linked() -> (Router, Arc<PeerLink>, UserId, Arc<Session>) {
@@ -53,7 +54,10 @@ fn messages_sent_in_one_go_travel_together_in_order() {
     let [(seq, Request::Envelope(envelope))] = &batch[..] else {
         panic!("{batch:?}");
     };
-    let ids: Vec<_> = messages(envelope).iter().map(|it| it.id).collect();
+    let ids: Vec<_> = messages(envelope)
+        .iter()
+        .map(|message| message.id)
+        .collect();
     assert_eq!(ids, ["a", "b", "c"]);
     assert_eq!((envelope.messages(), envelope.body_bytes()), (3, 15));
     let counters = router.counters();
@@ -107,7 +111,7 @@ fn messages_without_an_id_need_no_answer_but_their_failures_are_counted() {
     let (router, link, theirs, sender) = linked();
     send_all(&router, &sender, [&theirs, &theirs], &["", ""]);
     let batch = link.take_batch(10, 1 << 20);
-    assert!(matches!(&batch[..], [(0, Request::Envelope(it))] if it.messages() == 4));
+    assert!(matches!(&batch[..], [(0, Request::Envelope(envelope))] if envelope.messages() == 4));
     // Without a connection and with a full queue, all of them fail.
     drop(link.lock().disconnected());
     let before = router.counters().unreachable.get();

@@ -1,10 +1,12 @@
 //! A node forgets users and rooms that are gone. Otherwise each tick would take longer.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::{found, later, session, starting_with};
+use super::{ask_as, found, later, session, starting_with};
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, StreamKey, UserId};
+use crate::link::Request;
 use crate::protocol::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
 use crate::router::Router;
 use crate::util::lock::locked;
@@ -39,7 +41,7 @@ fn visit(router: &Router, number: usize) {
         token_data: None,
     };
     let mut joining = router
-        .begin_join(&visitor, join)
+        .begin_join(&visitor, join, false)
         .expect("the session may join");
     while router.join_next(&mut joining) {}
     let watched: Vec<_> = (rooms.iter().cloned().map(StreamKey::Room))
@@ -62,7 +64,7 @@ fn visit(router: &Router, number: usize) {
         );
     }
     let inbox = StreamKey::from(&friend);
-    let last = router.with_shard(&inbox, |shard, ctx, _| {
+    let last = router.with_shard(&inbox, |shard, ctx| {
         let served = shard.streams.served(ctx, &inbox).unwrap();
         served.position(served.committed)
     });
@@ -86,17 +88,20 @@ fn a_node_forgets_all_users_and_rooms_that_are_gone() {
     };
     // After a few seconds the users count as offline. Only their messages are left.
     wait(Duration::from_secs(10));
-    for shard in &router.shards {
-        let shard = locked(shard);
-        assert_eq!((shard.directory.guests, shard.send_queues.len()), (0, 0));
-        assert!(shard.rosters.all().next().is_none() && shard.watches.is_empty());
-        let rooms = format!("{:?}{:?}", shard.rooms, shard.watches);
+    for shard in router.shards.each() {
+        assert_eq!(
+            (shard.subscribers.guest_count(), shard.sending.pending()),
+            (0, 0)
+        );
+        let rooms = format!("{:?}{:?}", shard.rooms, shard.presence);
         assert!(!rooms.contains(MARK), "{rooms}");
     }
     // Messages are stored for an hour.
     wait(Duration::from_secs(3600));
     let closes = format!("{:?}", router.observer).matches(MARK).count();
-    assert_eq!(mentions(&router), closes, "{router:?}");
+    // Each part of the router that has the observer prints it.
+    let printed = closes * Arc::strong_count(&router.observer);
+    assert_eq!(mentions(&router), printed, "{router:?}");
     // Operators find the closes for a day.
     wait(Duration::from_secs(23 * 3600));
     assert_eq!(mentions(&router), 0, "{router:?}");
@@ -108,7 +113,15 @@ fn subscriptions_of_a_peer_are_forgotten_when_it_reconnects() {
     found(&router);
     later(&router, &clock, Duration::from_millis(250));
     let (peer, friend) = (NodeId::new("n2").unwrap(), UserId::new(MARK).unwrap());
-    let (outcome, _) = router.take_watch(&peer, &StreamKey::from(&friend), false);
+    let (outcome, _) = ask_as(
+        &router,
+        "n2",
+        Request::Watch {
+            key: StreamKey::from(&friend),
+            ends: false,
+        },
+    )
+    .unwrap();
     assert_eq!((outcome, mentions(&router)), (Outcome::Done, 1));
     router.peer_opened(&peer);
     assert_eq!(mentions(&router), 0);

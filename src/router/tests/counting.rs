@@ -125,7 +125,7 @@ fn a_delivery_notice_does_not_count_as_a_message() {
             Contents::Messages(Shared::new(messages))
         };
         let envelope = Envelope::new(to.into(), payload);
-        router.route(envelope, None);
+        router.route(envelope, None, None);
     };
     let counted = || {
         let out = router.counters().messages_out.get();

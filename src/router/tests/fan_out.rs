@@ -25,13 +25,13 @@ fn a_message_to_a_large_room_is_distributed_in_small_turns() {
             token_data: None,
         };
         let mut joining = router
-            .begin_join(&listener, join)
+            .begin_join(&listener, join, false)
             .expect("the session may join");
         while router.join_next(&mut joining) {}
         listener
     };
     let listeners: Vec<_> = (0..LISTENERS).map(join).collect();
-    let handed = || router.counters.messages_out.get();
+    let handed = || router.counters().messages_out.get();
     for (id, qos) in [("m1", Qos::AtLeastOnce), ("m2", Qos::AtMostOnce)] {
         let before = handed();
         let send = SendRequest {

@@ -4,14 +4,16 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use super::counting::link;
-use super::{doubtful_with, found, later, session, starting_with};
+use super::{ask_as, doubtful_with, found, later, session, starting_with};
 use crate::auth::login::Principal;
-use crate::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
-use crate::link::{ClientReport, Extent, MemberReport, PeerId, Request, Standing};
+use crate::id::{RoomName, SessionId, StreamKey, UserId};
+use crate::link::{ClientReport, Extent, MemberReport, Request, Standing};
 use crate::protocol::presence::ProfileFields;
 use crate::protocol::{Event, Join, JoinRoom, Outgoing};
 use crate::router::{Recovery, Router, SessionConfig};
 use crate::store::Resume;
+use crate::subject::SessionHandle as _;
+use crate::util::lock::locked;
 
 fn user(name: &str) -> UserId {
     UserId::new(name).unwrap()
@@ -36,28 +38,31 @@ fn crowd_comes(router: &Router, room: &RoomName, has_follower: bool) {
         }
     });
     let members: Vec<_> = members.collect();
-    let peer = PeerId {
-        node: NodeId::new("n2").unwrap(),
-        generation: Generation(1),
-    };
-    router.with_shard(&StreamKey::Room(room.clone()), |shard, ctx, _| {
-        router.take_report(shard, ctx, &peer, room, (Extent::Changes, &members));
-    });
+    let (room, extent) = (room.clone(), Extent::Changes);
+    ask_as(
+        router,
+        "n2",
+        Request::Members {
+            room,
+            extent,
+            members,
+        },
+    );
 }
 
 #[test]
 fn announcements_leave_space_in_a_link_and_the_gap_is_reported_when_it_is_free() {
-    let (router, _) = doubtful_with(64 * 1024);
+    let (router, clock) = doubtful_with(64 * 1024);
     let link = link(&router);
     link.lock().connected();
     let mut rooms = (0..100).map(|n| RoomName::new(&format!("r{n}")).unwrap());
     let room = rooms
-        .find(|it| router.topology().is_mine(it.as_str()))
+        .find(|name| router.topology().is_mine(name.as_str()))
         .unwrap();
     crowd_comes(&router, &room, true);
     for number in 0..50 {
         let request = Request::Unregister(StreamKey::Room(room.clone()), SessionId(number));
-        assert!(router.push_to(link.node(), request, None).is_ok());
+        assert!(link.push(request, None, router.deadline()).is_ok());
     }
     let sent = || {
         let requests = link.take_batch(usize::MAX, usize::MAX).into_iter();
@@ -67,17 +72,18 @@ fn announcements_leave_space_in_a_link_and_the_gap_is_reported_when_it_is_free()
         });
         changes.collect::<Vec<_>>()
     };
-    let announce_gaps = |seconds| {
-        let now = Duration::from_secs(seconds);
-        router.with_each_shard(|shard, _, _| router.announce_gaps(shard, now));
+    let announce_gaps = || {
+        *locked(&clock.1) += Duration::from_secs(1);
+        router.tick();
     };
-    announce_gaps(1);
+
+    announce_gaps();
     let skipped = router.counters().announcements_skipped.get();
     assert_eq!(
         sent(),
         vec![false; 5000 - usize::try_from(skipped).unwrap()]
     );
-    announce_gaps(2);
+    announce_gaps();
     assert_eq!(sent(), [true]);
 }
 
@@ -101,7 +107,7 @@ fn a_follower_is_told_of_the_gap_if_a_room_has_too_many_changes_in_a_tick() {
     let mut join = JoinRoom::new(room.clone(), None);
     join.presence.asks = true;
     let join = Join::list("j".into(), vec![join]);
-    router.join_next(&mut router.begin_join(&follower, join).unwrap());
+    router.join_next(&mut router.begin_join(&follower, join, false).unwrap());
     router.tick();
     crowd_comes(&router, &room, false);
     assert_eq!(router.counters().announcements_skipped.get(), 5000 - 4096);
@@ -111,7 +117,8 @@ fn a_follower_is_told_of_the_gap_if_a_room_has_too_many_changes_in_a_tick() {
             outbox.written(taken.bytes);
             for outgoing in taken.into_outgoing() {
                 if let Outgoing::Event(event) = outgoing {
-                    gaps += usize::from(matches!(&*event, Event::Clients(it) if it.is_gap()));
+                    gaps +=
+                        usize::from(matches!(&*event, Event::Clients(clients) if clients.is_gap()));
                 }
             }
         }

@@ -6,17 +6,15 @@ use super::counting::message;
 use super::two_nodes::Pair;
 use crate::id::StreamKey;
 use crate::protocol::{Qos, Recipient};
-use crate::router::state::pace::RESTING_TICK_MS;
+use crate::router::pace::RESTING_TICK_MS;
 use crate::router::{Router, TICK};
-use crate::util::lock::locked;
 
 const SECOND: Duration = Duration::from_secs(1);
 const TICKS_PER_SECOND: u128 = SECOND.as_millis() / TICK.as_millis();
 const RESTING_TICKS_PER_SECOND: u128 = 1000 / RESTING_TICK_MS as u128;
 
 fn ticks_of_shards(router: &Router) -> Vec<u128> {
-    let shards = router.shards.iter();
-    shards.map(|shard| locked(shard).ticks).collect()
+    router.shards.each().map(|shard| shard.ticks).collect()
 }
 
 /// Returns the number of ticks that each shard of the first node gets in the next second, in ascending order.
@@ -51,7 +49,13 @@ fn send(pair: &mut Pair) {
 fn neither_metrics_nor_the_disk_wake_the_shards() {
     let mut pair = resting();
     let node = &pair.nodes[0];
-    assert_eq!((node.stream_counts().held, node.session_count()), (0, 1));
+    assert_eq!(
+        (
+            node.stats().stream_counts().held,
+            node.stats().session_count()
+        ),
+        (0, 1)
+    );
     node.changes_written();
     assert!(all_rest(&mut pair));
 }

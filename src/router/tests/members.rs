@@ -13,28 +13,27 @@ use tokio::sync::oneshot;
 use super::counting::{message, user_elsewhere};
 use super::slow_readers::read;
 use super::two_nodes::Pair;
-use super::{INTERRUPTION, session, written};
+use super::{INTERRUPTION, ask_self, session, written};
 use crate::auth::access::{Access, Basis, Lease, Leased, Rules};
 use crate::auth::login::Principal;
 use crate::config::Config;
+use crate::conversations::Call;
+use crate::conversations::requests::book_rooms;
+use crate::delivery::member_sessions::{Hint, HintSource};
 use crate::id::{RoomName, StreamKey, UserId};
-use crate::link::{
-    Announcement, Delivery, MemberCheck, MemberEvent, MemberGrant, MemberNews, Question, Request,
-    UpdateKind,
-};
+use crate::link::{Announcement, Question, Request};
 use crate::partition::MemberUpdate;
 use crate::protocol::conversation::RoomsQuery;
 use crate::protocol::{
     Event, Input, Join, JoinRoom, Outgoing, Page, Qos, Recipient, SendKind, json,
 };
 use crate::ring::view::MemberState;
-use crate::router::state::origin::Waiter;
-use crate::router::state::replies::ReplyTo;
-use crate::router::state::shard::LISTENERS;
+use crate::router::continuation::Continuation;
+use crate::router::replies::ReplyTo;
 use crate::router::{MemberStatus, Recovery, Router, Session, SessionConfig};
 use crate::session::{self, ClientSession, SessionContext};
-use crate::store::{Grant, IndexChange, Offset, Position, Resume, Rights, Version};
-use crate::subscriptions::rooms::{Fetch, Purpose};
+use crate::store::{Grant, IndexChange, Position, Resume, Rights, Version};
+use crate::subject::{Caller, SessionHandle as _, Subscriptions};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MOMENT: Duration = Duration::from_millis(10);
@@ -49,8 +48,8 @@ struct Chat {
     sent: u32,
 }
 
-fn nobody() -> Waiter {
-    Waiter::ReplyTo(ReplyTo::Task(oneshot::channel().0))
+fn nobody() -> Continuation {
+    Continuation::NOBODY
 }
 
 impl Chat {
@@ -83,9 +82,9 @@ impl Chat {
     /// Writes the room, and returns the change for the index.
     fn write(&self, update: &MemberUpdate) -> IndexChange {
         let mut changes = Vec::new();
-        let written = self.pair.nodes[0].with_shard(&self.key(), |shard, ctx, _| {
-            (shard.streams).change_members(ctx, &self.room, update, |it| {
-                changes = it;
+        let written = self.pair.nodes[0].with_shard(&self.key(), |shard, ctx| {
+            (shard.streams).change_members(ctx, &self.room, update, |applied| {
+                changes = applied;
                 nobody()
             })
         });
@@ -110,7 +109,7 @@ impl Chat {
     /// Writes the user's index, and returns when the announcement is done.
     fn index_and_announce(&mut self, change: &IndexChange) {
         let (inbox, owner) = (StreamKey::from(&self.user), &self.pair.nodes[0]);
-        let indexed = owner.with_shard(&inbox, |shard, ctx, _| {
+        let indexed = owner.with_shard(&inbox, |shard, ctx| {
             (shard.streams).write_index(
                 ctx,
                 ctx.partition(&inbox),
@@ -121,14 +120,16 @@ impl Chat {
         indexed.unwrap();
         let is_done = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&is_done);
-        let done = move || flag.store(true, Ordering::Relaxed);
-        owner.announce_membership(
-            &self.user,
-            &self.room,
-            Some(Rights::ReadWrite),
-            change.version,
-            done,
-        );
+        let done = ReplyTo::Caller(Caller::new(move |_| flag.store(true, Ordering::Relaxed)));
+        let announcement = Announcement {
+            user: self.user.clone(),
+            room: self.room.clone(),
+            rights: Some(Rights::ReadWrite),
+            version: change.version,
+        };
+        owner.with_shard(&inbox, |shard, ctx| {
+            shard.subscribers.announce(ctx, &announcement, done.into())
+        });
         while !is_done.load(Ordering::Relaxed) {
             self.talk(1);
         }
@@ -190,7 +191,7 @@ impl Chat {
         );
         self.pair.run(SECOND);
         let frames = read(session);
-        let receipt = frames.iter().rfind(|it| it["type"] == "receipt");
+        let receipt = frames.iter().rfind(|frame| frame["type"] == "receipt");
         let receipt = receipt.unwrap_or_else(|| panic!("{frames:?}"));
         let code = receipt.pointer("/error/code");
         code.unwrap_or(&receipt["status"]).clone()
@@ -217,8 +218,8 @@ impl Chat {
     fn heard(&mut self, session: &Session) -> (Vec<u32>, Vec<bool>) {
         self.pair.run(SECOND);
         let frames = read(session);
-        let of = |kind: &'static str| frames.iter().filter(move |it| it["type"] == kind);
-        let members = of("member").map(|it| it["member"] == true);
+        let of = |kind: &'static str| frames.iter().filter(move |frame| frame["type"] == kind);
+        let members = of("member").map(|frame| frame["member"] == true);
         (of("message").map(number).collect(), members.collect())
     }
 }
@@ -269,10 +270,10 @@ fn an_open_session_gets_each_message_after_the_addition_once_also_if_it_joins_an
         expires_at: None,
         token_data: None,
     };
-    let mut joining = node.begin_join(&session, join).unwrap();
+    let mut joining = node.begin_join(&session, join, false).unwrap();
     while node.join_next(&mut joining) {}
     chat.talk(20);
-    node.leave_room(&session, "l", &chat.room);
+    node.leave(&session, &chat.room);
     chat.talk(10);
     assert_eq!(
         chat.heard(&session),
@@ -288,7 +289,7 @@ fn an_open_session_is_told_of_an_older_membership_that_its_index_gets_late() {
         ..MemberUpdate::default()
     });
     // Otherwise the room's owner would write the index before the session begins.
-    chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx, _| {
+    chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx| {
         (shard.streams).clear_pending(ctx, std::slice::from_ref(&change));
     });
     chat.pair.clock.advance_wall_clock(5000);
@@ -300,7 +301,8 @@ fn an_open_session_is_told_of_an_older_membership_that_its_index_gets_late() {
 
 #[test]
 fn a_session_that_learns_late_of_a_membership_is_told_if_messages_were_dropped_since() {
-    let cases = [(0, false), (5, false), (60, true)].map(|it| [(it, false), (it, true)]);
+    let cases =
+        [(0, false), (5, false), (60, true)].map(|seconds| [(seconds, false), (seconds, true)]);
     for ((since_addition, has_gap), is_session_newer) in cases.concat() {
         let mut chat = Chat::of(Pair::of(1 << 20, |mut node| {
             node.config.streams.conversations.read_max = 50;
@@ -318,7 +320,7 @@ fn a_session_that_learns_late_of_a_membership_is_told_if_messages_were_dropped_s
         chat.pair.run(SECOND);
         let change = add(&chat, &chat.user);
         // Otherwise the room's owner would write the index, and announce the addition in time.
-        chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx, _| {
+        chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx| {
             (shard.streams).clear_pending(ctx, std::slice::from_ref(&change));
         });
         if is_session_newer {
@@ -374,10 +376,10 @@ fn a_session_is_told_the_position_after_which_it_gets_the_messages_of_a_room() {
         chat.request(&session, json!({"type": "rooms"}));
         chat.pair.run(SECOND);
         let frames = read(&session);
-        let of = |kind: &'static str| frames.iter().filter(move |it| it["type"] == kind);
+        let of = |kind: &'static str| frames.iter().filter(move |frame| frame["type"] == kind);
         let start = &of("rooms").next().unwrap()["rooms"][0]["start"];
         assert!(start.is_object(), "{frames:?}");
-        let told: Vec<_> = of("member").map(|it| &it["start"]).collect();
+        let told: Vec<_> = of("member").map(|frame| &frame["start"]).collect();
         assert_eq!(told, vec![start; usize::from(is_open)]);
 
         let stream = format!("room:{}", chat.room);
@@ -386,7 +388,7 @@ fn a_session_is_told_the_position_after_which_it_gets_the_messages_of_a_room() {
         chat.pair.run(SECOND);
         let page = read(&session)
             .into_iter()
-            .find(|it| it["type"] == "history")
+            .find(|frame| frame["type"] == "history")
             .unwrap();
         let stored = page["messages"].as_array().unwrap().iter().map(number);
         let live: Vec<_> = of("message").map(number).collect();
@@ -415,10 +417,11 @@ fn no_message_after_a_removal_reaches_the_user_however_late_its_node_hears_of_it
         assert_eq!(events, [false], "{latency}");
         assert!(
             chat.pair.nodes[1]
-                .shard(&chat.key())
+                .lock(&chat.key())
                 .rooms
-                .by_name
-                .is_empty()
+                .all()
+                .next()
+                .is_none()
         );
     }
 }
@@ -494,10 +497,10 @@ fn pages_leave_out_hidden_messages() {
             limit: 100,
             ..Page::default()
         };
-        chat.pair.nodes[1].history(&session, "h", Some(chat.room.clone()), page);
+        chat.pair.nodes[1].history(&session, "h", Some(chat.room.clone()), page, None);
         chat.pair.run(SECOND);
         let frames = read(&session);
-        let reply = frames.iter().find(|it| it["type"] == "history");
+        let reply = frames.iter().find(|frame| frame["type"] == "history");
         let reply = reply.unwrap_or_else(|| panic!("{frames:?}"));
         let ids: Vec<_> = reply["messages"]
             .as_array()
@@ -517,7 +520,7 @@ fn a_quiet_room_tells_of_new_members_after_the_owner_has_forgotten_the_changes_o
     let view = Arc::clone(&chat.pair.nodes[0].topology().view);
     let names = chat.pair.users.iter().skip(2).map(UserId::as_str);
     let mut neighbours =
-        names.filter(|it| view.partition(it) == view.partition(chat.room.as_str()));
+        names.filter(|name| view.partition(name) == view.partition(chat.room.as_str()));
     let neighbour = RoomName::new(neighbours.next().unwrap()).unwrap();
     let update = MemberUpdate {
         add: vec![chat.pair.users[2].clone()],
@@ -536,7 +539,7 @@ fn the_repair_of_indexes_has_a_member_whose_read_is_not_committed_yet() {
     let mut chat = Chat::new();
     chat.add(false);
     chat.pair.run(SECOND);
-    let repaired = chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx, _| {
+    let repaired = chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx| {
         let conversation = shard.streams.conversation(ctx, &chat.room).unwrap();
         let end = conversation.position(conversation.committed);
         (shard.streams)
@@ -548,63 +551,6 @@ fn the_repair_of_indexes_has_a_member_whose_read_is_not_committed_yet() {
             .count()
     });
     assert_eq!(repaired, 1);
-}
-
-#[test]
-fn a_session_takes_a_new_membership_after_its_room_has_lost_the_old_one() {
-    let mut chat = Chat::new();
-    chat.add(false);
-    let session = chat.connect();
-    let node = Arc::clone(&chat.pair.nodes[1]);
-    let real = node.shard(&chat.key()).rooms.by_name[&chat.room].grant(session.id());
-    // The session has an older membership, of which the owner knows nothing since a loss.
-    let older = MemberCheck::Member {
-        grant: MemberGrant {
-            since: Version(1),
-            ..real.unwrap()
-        },
-        start: Position::START,
-        has_gap: false,
-        now: Position::START,
-    };
-    let fetch = Fetch {
-        session: session.id(),
-        number: 0,
-        from: Resume::After(Position::START),
-        live: Position::START,
-        purpose: Purpose::Check,
-    };
-    let added = MemberNews {
-        changes: vec![MemberEvent {
-            offset: Offset::MAX,
-            user: chat.user.clone(),
-            kind: UpdateKind::Added,
-        }],
-        is_for_all: false,
-        versions: Vec::new(),
-    };
-    node.with_shard(&chat.key(), |shard, ctx, _| {
-        for answer in [older, MemberCheck::Unknown] {
-            assert!(node.take_check(shard, ctx, (&session, &chat.room), &fetch, Some(answer)));
-        }
-        let position = shard.directory.position(&chat.key()).unwrap();
-        let (key, messages) = (chat.key(), Vec::new());
-        let delivery = Delivery {
-            key,
-            session: LISTENERS,
-            nonce: 0,
-            after: position,
-            position,
-            messages,
-            members: None,
-        };
-        node.post_with_members(shard, ctx, (&chat.room, 0), (&delivery, &added));
-    });
-    chat.pair.run(SECOND);
-    assert_eq!(
-        node.shard(&chat.key()).rooms.by_name[&chat.room].grant(session.id()),
-        real
-    );
 }
 
 /// What a session whose protocol knows only subscriptions has got.
@@ -637,7 +583,7 @@ impl Chat {
             may_move: false,
             recovery: Recovery::AllOrNothing,
         });
-        assert!(node.first_conversations(&session).is_empty());
+        assert!(session.first_conversations().is_empty());
         session
     }
 
@@ -676,9 +622,9 @@ impl Chat {
                         told.extend(
                             stored
                                 .messages()
-                                .map(|it| Told::Message(it.id.parse().unwrap())),
+                                .map(|message| Told::Message(message.id.parse().unwrap())),
                         );
-                        position = stored.messages.last().map(|it| it.position);
+                        position = stored.messages.last().map(|message| message.position);
                     }
                     Outgoing::Event(event) => match *event {
                         Event::Subscribed(_) => told.push(Told::Subscribed),
@@ -707,7 +653,7 @@ fn each_membership_brings_one_subscription_with_all_messages_after_the_addition(
     chat.add(false);
     chat.talk(5);
     assert_eq!(chat.told(&session).0, subscribed_with(6..=chat.sent));
-    assert_eq!(session.subscriptions().rooms, 0);
+    assert_eq!(session.subscriptions(Subscriptions::count).rooms, 0);
 
     chat.remove();
     chat.talk(2);
@@ -718,7 +664,7 @@ fn each_membership_brings_one_subscription_with_all_messages_after_the_addition(
     assert_eq!(told[1..], subscribed_with(last + 1..=chat.sent));
 
     // A change of the terms does not bring back a subscription that the client has ended.
-    chat.pair.nodes[1].leave_room(&session, "l", &chat.room);
+    chat.pair.nodes[1].leave(&session, &chat.room);
     chat.add(true);
     assert_eq!(chat.told(&session).0, []);
 }
@@ -740,11 +686,17 @@ fn a_conversation_that_is_found_late_goes_on_from_the_position_of_the_client() {
 fn a_session_forgets_its_position_in_a_room_that_is_not_in_the_index() {
     let mut chat = Chat::with(|config| config.limits.sessions_per_user_max = 2);
     let session = chat.subscribe_late(Some(Position::START));
-    assert_eq!(session.take_position(&chat.room), None);
+    assert_eq!(
+        session.change_subscriptions(|all| all.take_position(&chat.room)),
+        None
+    );
     chat.add(false);
     chat.room = RoomName::new("invented").unwrap();
     let session = chat.subscribe_late(Some(Position::START));
-    assert_eq!(session.take_position(&chat.room), None);
+    assert_eq!(
+        session.change_subscriptions(|all| all.take_position(&chat.room)),
+        None
+    );
 }
 
 #[test]
@@ -752,7 +704,7 @@ fn a_session_is_closed_if_the_join_of_a_conversation_times_out() {
     let mut chat = Chat::new();
     chat.add(false);
     let session = chat.open_subscriber(None);
-    chat.run_until(&session, |it| it.grant().is_some());
+    chat.run_until(&session, |status| status.grant().is_some());
     chat.pair.is_silent = true;
     chat.pair.run(SECOND);
     assert_eq!(session.outbox().close_code(), None);
@@ -775,9 +727,9 @@ fn a_check_ends_a_join_that_rests_on_a_membership_which_is_gone() {
         rights: Some(Rights::Read),
         version: crate::store::Version::default(),
     };
-    node.take_announcement(&announcement, ReplyTo::Task(oneshot::channel().0));
+    ask_self(&node, Request::Announce(Box::new(announcement)));
     let join = Join::list("j".into(), vec![JoinRoom::new(chat.room.clone(), None)]);
-    let mut joining = node.begin_join(&unconfirmed, join).unwrap();
+    let mut joining = node.begin_join(&unconfirmed, join, false).unwrap();
     chat.lease(&unconfirmed, Basis::Membership, false);
     while node.join_next(&mut joining) {}
     assert!(unconfirmed.is_in(&chat.room));
@@ -795,11 +747,11 @@ fn a_subscription_whose_own_right_ends_goes_on_as_a_conversation() {
     let mut chat = Chat::new();
     let session = chat.subscribe_late(None);
     chat.add(false);
-    session.set_room_info(&chat.room, Some("1".into()));
+    session.change_subscriptions(|all| all.set_room_info(&chat.room, Some("1".into())));
     chat.lease(&session, Basis::Backend, true);
     chat.talk(5);
     assert_eq!(chat.told(&session).0, subscribed_with(1..=chat.sent));
-    assert_eq!(session.room_info(&chat.room), None);
+    assert_eq!(session.subscriptions(|all| all.room_info(&chat.room)), None);
     chat.remove();
     chat.talk(2);
     assert_eq!(chat.told(&session).0, [Told::Ended]);
@@ -810,10 +762,11 @@ fn a_conversation_that_the_client_joins_counts_as_a_room_and_has_a_right_of_its_
     let mut chat = Chat::new();
     let session = chat.subscribe_late(None);
     chat.add(false);
-    let rooms = [chat.room.clone()];
-    assert!(!session.enter(&rooms, 0) && session.has_joined_as_member(&chat.room));
-    assert!(session.enter(&rooms, 1) && session.has_own_right(&chat.room));
-    assert_eq!(session.subscriptions().rooms, 1);
+    let enter =
+        |max| session.change_subscriptions(|all| all.enter(std::slice::from_ref(&chat.room), max));
+    assert!(!enter(0) && session.has_joined_as_member(&chat.room));
+    assert!(enter(1) && session.has_own_right(&chat.room));
+    assert_eq!(session.subscriptions(Subscriptions::count).rooms, 1);
 }
 
 #[test]
@@ -861,13 +814,15 @@ fn rules_that_close_a_room_while_a_session_finds_it_hold_for_that_session() {
         node.config.access.store(rule("join = 'nobody'"));
         node.review_memberships(&reviewed);
     })));
-    let announcement = Announcement {
-        user: change.user,
-        room: change.room,
-        rights: Some(Rights::ReadWrite),
-        version: change.version,
+    let hint = Hint {
+        not_before: Version::default(),
+        source: HintSource::Change(Some(Rights::ReadWrite), change.version),
     };
-    chat.pair.nodes[1].take_announcement(&announcement, ReplyTo::Task(oneshot::channel().0));
+    chat.pair.nodes[1].with_shard(&chat.key(), |shard, ctx| {
+        shard
+            .rooms
+            .take_hint(ctx, (&session, &chat.room), hint, None);
+    });
     chat.talk(30);
     assert_eq!(chat.heard(&session), (vec![], vec![true]));
 }
@@ -917,7 +872,7 @@ fn the_owner_refuses_a_send_whose_right_has_ended_before_the_node_of_the_session
 fn a_subscription_that_rests_on_a_membership_does_not_open_a_restricted_room_for_sends() {
     let mut chat = Chat::new();
     let owner = Arc::clone(&chat.pair.nodes[0]);
-    let mut names = (0..1000).map(|it| RoomName::new(&format!("$private{it}")).unwrap());
+    let mut names = (0..1000).map(|number| RoomName::new(&format!("$private{number}")).unwrap());
     let is_owned = |room: &RoomName| owner.topology().is_mine(room.as_str());
     chat.room = names.find(is_owned).unwrap();
     let access = rule("join = 'anyone'\nsend = 'anyone'");
@@ -951,14 +906,8 @@ fn a_late_delivery_brings_a_removed_member_no_text_from_after_its_removal() {
     let mut chat = Chat::new();
     chat.add(false);
     let session = chat.connect();
-    // A node that is not registered answers deliveries with `Busy`.
-    let node = Arc::clone(&chat.pair.nodes[1]);
-    let set_registered = |key: &StreamKey, is_registered| {
-        let mut shard = node.shard(key);
-        let reader = shard.directory.reader_mut(key, LISTENERS).unwrap();
-        reader.registered = is_registered;
-    };
-    set_registered(&chat.key(), false);
+    // The owner repeats a refused delivery, with its messages as they are by then.
+    chat.pair.refuses = |request| matches!(request, Request::Deliver(_));
     chat.talk(2);
     chat.remove();
     let mut edit = message("edit", Recipient::Stream(chat.key()), Qos::AtLeastOnce);
@@ -966,7 +915,7 @@ fn a_late_delivery_brings_a_removed_member_no_text_from_after_its_removal() {
     edit.meta.kind = SendKind::Edit { target };
     chat.pair.nodes[0].send(&chat.pair.sender, &edit);
     chat.pair.run(20 * MOMENT);
-    set_registered(&chat.key(), true);
+    chat.pair.refuses = |_| false;
     assert_eq!(chat.heard(&session), (vec![chat.sent - 1], vec![false]));
 }
 
@@ -979,10 +928,12 @@ fn a_node_refuses_sessions_of_members_while_it_has_too_many_listeners() {
     chat.add(false);
     let node = Arc::clone(&chat.pair.nodes[1]);
     let sessions = [(); 3].map(|()| chat.connect());
-    let codes = sessions.each_ref().map(|it| it.outbox().close_code());
+    let codes = sessions
+        .each_ref()
+        .map(|session| session.outbox().close_code());
     assert_eq!(codes, [None, None, Some(1013)]);
     assert!(!written(&sessions[2]).contains("welcome"));
-    assert!(!sessions[2].event_sent.load(Ordering::Relaxed));
+    assert!(!sessions[2].has_connected_event());
     assert_eq!(node.counters().sessions_over_limit.get(), 1);
     node.close(&sessions[0]);
     node.close(&sessions[2]);
@@ -993,8 +944,8 @@ fn a_node_refuses_sessions_of_members_while_it_has_too_many_listeners() {
     );
     assert_eq!(
         (
-            node.member_listener_count(),
-            node.node_report().subscriptions
+            node.stats().member_listener_count(),
+            node.stats().node_report(0).subscriptions
         ),
         (2, 1)
     );
@@ -1002,8 +953,8 @@ fn a_node_refuses_sessions_of_members_while_it_has_too_many_listeners() {
     chat.pair.run(SECOND);
     assert_eq!(
         (
-            node.member_listener_count(),
-            node.node_report().subscriptions
+            node.stats().member_listener_count(),
+            node.stats().node_report(0).subscriptions
         ),
         (0, 0)
     );
@@ -1022,7 +973,10 @@ fn a_node_that_is_cut_off_does_not_leave_with_the_only_copy_of_a_removal() {
         (members[0].draining, members[1].state) = (true, MemberState::Down);
         node.apply_view(Arc::new(view.with_members(members)));
         assert_eq!(node.is_needed(), has_removal);
-        assert_eq!(node.count_streams_with_data(), usize::from(has_removal));
+        assert_eq!(
+            node.stats().count_streams_with_data(),
+            usize::from(has_removal)
+        );
     }
 }
 
@@ -1035,7 +989,7 @@ fn a_list_names_the_rooms_of_an_owner_that_does_not_answer_and_has_the_others() 
         add: vec![chat.user.clone()],
         ..MemberUpdate::default()
     };
-    chat.pair.nodes[1].with_shard(&StreamKey::Room(far.clone()), |shard, ctx, _| {
+    chat.pair.nodes[1].with_shard(&StreamKey::Room(far.clone()), |shard, ctx| {
         (shard
             .streams
             .change_members(ctx, &far, &update, |_| nobody()))
@@ -1049,14 +1003,18 @@ fn a_list_names_the_rooms_of_an_owner_that_does_not_answer_and_has_the_others() 
             chat.pair.drops = |request| matches!(request, Request::Steps(_));
         }
         let (done, mut listed) = oneshot::channel();
-        node.list_rooms(chat.user.clone(), RoomsQuery::default(), |it| {
-            _ = done.send(it);
-        });
+        let caller = Caller::new(|listed| _ = done.send(listed));
+        node.call_conversations(Call::ListRooms(
+            chat.user.clone(),
+            RoomsQuery::default(),
+            None,
+            caller,
+        ));
         chat.pair.run(4 * SECOND);
         // A failover would have ended by now.
         assert_eq!(listed.is_empty(), is_silent);
         chat.pair.run(2 * SECOND);
-        let page = listed.try_recv().unwrap().unwrap();
+        let page = listed.try_recv().unwrap().unwrap().page;
         assert_eq!((page.rooms.len(), page.unavailable), (rooms, unavailable));
         assert_eq!(page.unread, u64::from(chat.sent));
     }
@@ -1099,7 +1057,7 @@ impl Chat {
             ..MemberUpdate::default()
         })];
         let (inbox, owner) = (StreamKey::from(user), &self.pair.nodes[0]);
-        let indexed = owner.with_shard(&inbox, |shard, ctx, _| {
+        let indexed = owner.with_shard(&inbox, |shard, ctx| {
             (shard.streams).write_index(ctx, ctx.partition(&inbox), &changes, nobody)
         });
         indexed.unwrap();
@@ -1115,7 +1073,7 @@ fn the_sessions_of_a_member_enter_their_rooms_at_the_rate_of_its_work_and_before
     chat.index(&other);
     chat.pair.run(SECOND);
     let sessions: Vec<_> = (0..100).map(|_| session(&node, &chat.user)).collect();
-    assert_eq!(node.member_listener_count(), 0);
+    assert_eq!(node.stats().member_listener_count(), 0);
     let of_other = session(&node, &other);
     chat.pair.run(CONFIRMED);
     assert!(!of_other.outbox().is_held());
@@ -1130,15 +1088,22 @@ fn the_sessions_of_a_member_enter_their_rooms_at_the_rate_of_its_work_and_before
     for seconds in 1..=2 {
         chat.pair.run(SECOND);
         // 6,000 rooms at once, and 8,000 a second.
-        let entered = node.member_listener_count().abs_diff(6000 + seconds * 8000);
-        assert!(entered <= 2 * ROOMS, "{}", node.member_listener_count());
+        let entered = node
+            .stats()
+            .member_listener_count()
+            .abs_diff(6000 + seconds * 8000);
+        assert!(
+            entered <= 2 * ROOMS,
+            "{}",
+            node.stats().member_listener_count()
+        );
         for session in sessions.iter().filter(|session| !is_refused(session)) {
-            let attached = session.count_attached();
+            let attached = session.subscriptions(Subscriptions::member_room_count);
             assert!(attached == ROOMS || (attached == 0 && session.outbox().is_held()));
         }
     }
     // A list of all rooms waits behind the sessions that are still to come.
-    assert!(node.book_rooms(&sessions[0]) > 5 * SECOND);
+    assert!(book_rooms(&*sessions[0]) > 5 * SECOND);
     assert_eq!(node.counters().member_waits_expired.get(), 0);
 }
 
@@ -1168,9 +1133,9 @@ fn one_member_has_only_a_share_of_the_listeners_of_a_node() {
         for room in sessions[0].all_rooms().iter().take(4) {
             node.vacate(&sessions[0], room);
         }
-        assert_eq!(node.member_listener_count(), admitted * 10 + 1 - 4);
+        assert_eq!(node.stats().member_listener_count(), admitted * 10 + 1 - 4);
         node.close(&sessions[0]);
         assert!(is_open(&open(&chat.user)));
-        assert_eq!(node.member_listener_count(), admitted * 10 + 1);
+        assert_eq!(node.stats().member_listener_count(), admitted * 10 + 1);
     }
 }

@@ -25,55 +25,25 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
+use tokio::sync::oneshot;
+
 use super::{Recovery, Router, RouterConfig, Session, SessionConfig};
 use crate::auth::login::Principal;
-use crate::config::{Config, MinCopies, Shares};
+use crate::config::Config;
+use crate::error::Outcome;
 use crate::id::{Generation, NodeId, UserId};
+use crate::link::{Answer, PeerId, Request};
 use crate::map::{PartitionMap, fixture};
-use crate::partition::PartitionConfig;
 use crate::protocol::json;
-use crate::ring::view::{Member, MemberState, View};
-use crate::ring::{Partitions, Seed};
+use crate::ring::view::View;
 use crate::runtime::clock::{Clock, SystemClock};
-use crate::store::{Resume, StreamLimits};
+use crate::store::Resume;
+use crate::subject::SessionHandle as _;
+use crate::subject::testing::{partition_config, view_of};
 use crate::util::lock::locked;
-
-const LIMITS: StreamLimits = StreamLimits {
-    waiting_max: 100,
-    waiting_bytes_max: 1 << 20,
-    read_max: 100,
-    read_bytes_max: 1 << 20,
-    age_max_ms: 3_600_000,
-    ids_max: 1000,
-    when_full: crate::store::WhenFull::Refuse,
-};
 
 pub(crate) fn view(names: &[&str]) -> Arc<View> {
     view_of("n1", names)
-}
-
-/// Returns the view of another node with the same members.
-fn view_of(me: &str, names: &[&str]) -> Arc<View> {
-    let members = names.iter().map(|name| Member {
-        id: NodeId::new(name).unwrap(),
-        generation: Generation(1),
-        revision: 0,
-        peer: "127.0.0.1:1".into(),
-        url: format!("ws://{name}:2").into(),
-        weight: 1,
-        zone: None,
-        replicas: 2,
-        draining: false,
-        leaving: false,
-        restarts: false,
-        unsteady: None,
-        disk: None,
-        state: MemberState::Alive,
-    });
-    let me = NodeId::new(me).unwrap();
-    let mut view = View::new(me, Seed(7), Partitions(10), members.collect());
-    view.accepted = names.len() > 1;
-    Arc::new(view)
 }
 
 /// A clock that the test advances. Its wall clock stands still, unless [`Self::advance_wall_clock`] moves it.
@@ -140,23 +110,7 @@ fn node(view: &Arc<View>, queue_bytes_max: usize, clock: &Arc<ManualClock>) -> R
     settings.limits.peer_queue_bytes_max = queue_bytes_max;
     settings.limits.sessions_per_user_max = 1;
     let mut config = RouterConfig::new(&settings, Arc::default());
-    config.streams = PartitionConfig {
-        feed: crate::partition::FeedConfig::default(),
-        min_copies: MinCopies::Fixed(1),
-        repair_after_ms: Some(0),
-        inboxes: LIMITS,
-        rooms: LIMITS,
-        conversations: LIMITS,
-        room_members_max: 100,
-        ids_ms: 600_000,
-        absence_ms: 30 * 24 * 3_600_000,
-        node_bytes_max: 1 << 24,
-        message_bytes_max: 64 * 1024,
-        shares: Shares {
-            user_of_node: 100,
-            user_of_inbox: 100,
-        },
-    };
+    config.streams = partition_config();
     Router::new(
         Arc::clone(view),
         config,
@@ -167,7 +121,7 @@ fn node(view: &Arc<View>, queue_bytes_max: usize, clock: &Arc<ManualClock>) -> R
 
 /// Gives a node a new map, which all members of its view have joined. A node that is alone serves from then on.
 pub(crate) fn found(router: &Router) {
-    router.join();
+    router.cluster.found();
     let view = Arc::clone(&router.topology().view);
     publish(fixture::elected(&view), &[router]);
     agree(&[router]);
@@ -188,7 +142,10 @@ fn map_of(router: &Router) -> PartitionMap {
 
 /// Applies the proposals of nodes that have the same map, and gives them the result.
 fn agree(nodes: &[&Router]) {
-    for record in nodes.iter().filter_map(|node| node.take_proposals()) {
+    for record in nodes
+        .iter()
+        .filter_map(|node| node.cluster.take_proposals())
+    {
         let mut map = map_of(nodes[0]);
         map.apply(&record);
         publish(map, nodes);
@@ -235,13 +192,27 @@ fn written(session: &Session) -> String {
     };
     let texts = taken
         .into_outgoing()
-        .map(|it| String::from_utf8_lossy(&json::encode(&it)).into_owned());
+        .map(|outgoing| String::from_utf8_lossy(&json::encode(&outgoing)).into_owned());
     texts.collect()
 }
 
 /// Returns whether a session is about to be told to move, or was told.
 pub(crate) fn is_leaving(router: &Router, session: &Session) -> bool {
-    let mut shard = router.shard(&session.inbox);
-    let reader = shard.directory.reader_mut(&session.inbox, session.id());
-    reader.is_some_and(|reader| reader.leaving.is_some())
+    router.lock(session.inbox()).inboxes.is_moving(session)
+}
+
+/// Lets a node handle a request of another one, and returns the response that it gives at once.
+fn ask_as(router: &Router, peer: &str, request: Request) -> Option<(Outcome, Answer)> {
+    let (node, replies) = (NodeId::new(peer).unwrap(), Arc::default());
+    let generation = Generation(1);
+    router.peer_requests(&PeerId { node, generation }, [(1, request)], &replies);
+    replies
+        .take()
+        .pop()
+        .map(|reply| (reply.outcome, reply.answer))
+}
+
+/// Begins a request that a node makes of itself.
+fn ask_self(router: &Router, request: Request) -> oneshot::Receiver<(Outcome, Answer)> {
+    router.request_and_wait(router.me(), request, router.deadline())
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{doubtful, is_leaving, session, view};
 use crate::id::{NodeId, UserId};
-use crate::router::state::guests::GUEST_TIME;
+use crate::router::guests::GUEST_TIME;
 use crate::util::lock::locked;
 
 #[test]
@@ -29,6 +29,6 @@ fn a_guest_stays_if_its_owner_shares_a_url_with_another_node() {
         *locked(&clock.1) += GUEST_TIME;
         router.tick();
         assert_eq!(!is_leaving(&router, &guest), stays, "shared: {shared}");
-        assert!(router.guests.is_empty());
+        assert!(router.sessions.guests.is_empty());
     }
 }

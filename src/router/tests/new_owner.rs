@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use super::counting::{link, user_elsewhere};
 use super::two_nodes::Pair;
-use super::{doubtful, doubtful_with, later, session, user_of, view, written};
+use super::{ask_as, ask_self, doubtful, doubtful_with, later, session, user_of, view, written};
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::link::{Answer, Question, Registration, Reply, Request, Routing};
+use crate::presence::Query;
 use crate::protocol::api::sessions::SessionOrder;
 use crate::protocol::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
 use crate::router::Router;
@@ -23,7 +24,7 @@ fn other() -> NodeId {
 /// Asks a node, as the owner of a user, whether that is online.
 fn ask_online(router: &Router, user: &UserId) -> (Outcome, Answer) {
     let question = Question::Online(vec![user.clone()]);
-    let mut answer = router.ask_node_and_wait(router.me(), question, router.deadline());
+    let mut answer = ask_self(router, Request::Ask(question));
     answer.try_recv().unwrap()
 }
 
@@ -46,9 +47,7 @@ fn registered(
         is_admitted: false,
         leaving_ms: 0,
     };
-    router.with_shard(&key, |shard, ctx, _| {
-        router.register_subscriber(shard, ctx, &other(), registration)
-    })
+    ask_as(router, "n2", Request::Register(registration)).unwrap()
 }
 
 fn at(offset: u64) -> Position {
@@ -62,10 +61,11 @@ fn a_new_owner_reports_no_user_as_offline_before_it_knows_all_sessions() {
     let user = user_of(&router);
     let reply_to = session(&router, &user);
     reply_to.outbox().open(None);
-    router.presence(&reply_to, "p", vec![user.clone()]);
+    router.query_presence(Query::online(&reply_to, "p", vec![user.clone()]));
     let answer = written(&reply_to);
     assert!(answer.contains(r#""code":"unreachable""#), "{answer}");
-    assert_eq!(router.known_user(&user), None);
+    let sessions = ask_self(&router, Request::Ask(Question::Sessions(user.clone()))).try_recv();
+    assert_eq!(sessions, Ok((Outcome::NotOwner, Answer::None)));
     let online = ask_online(&router, &user);
     assert_eq!(online, (Outcome::NotOwner, Answer::None));
 }
@@ -104,10 +104,8 @@ fn a_new_owner_knows_a_session_that_was_admitted_while_its_inbox_was_unavailable
             is_admitted,
             leaving_ms: 0,
         };
-        router.with_shard(&key, |shard, ctx, _| {
-            router.register_subscriber(shard, ctx, &other(), registration)
-        });
-        assert_eq!(router.guest_count(), usize::from(is_admitted));
+        ask_as(&router, "n2", Request::Register(registration));
+        assert_eq!(router.stats().guest_count(), usize::from(is_admitted));
     }
 }
 
@@ -128,7 +126,7 @@ fn a_new_owner_limits_sessions_once_it_knows_all_of_them() {
         let refused = written(session);
         assert!(refused.contains("as many sessions"), "{refused}");
     }
-    assert_eq!(router.guest_count(), 1);
+    assert_eq!(router.stats().guest_count(), 1);
 }
 
 #[test]
@@ -175,9 +173,9 @@ fn a_session_that_a_node_registers_while_it_counts_as_down_is_forgotten() {
         [(1, Request::Register(registration))],
         &Arc::default(),
     );
-    assert_eq!(router.guest_count(), 1);
+    assert_eq!(router.stats().guest_count(), 1);
     (0..40).for_each(|_| router.tick());
-    assert_eq!(router.guest_count(), 0);
+    assert_eq!(router.stats().guest_count(), 0);
 }
 
 #[test]
@@ -272,9 +270,14 @@ fn a_guest_accepted_by_the_previous_owner_counts_before_its_stream_is_served() {
     let registered = |session, new| registered(&router, &user, session, new, Some(Resume::Unread));
     let busy = (Outcome::Busy, Answer::None);
     let guests = || {
-        let shard = router.shard(&inbox);
-        let guests = shard.directory.subscribers(&inbox).iter();
-        guests.map(|guest| guest.session.0).collect::<Vec<_>>()
+        let report = router.with_shard(&inbox, |shard, ctx| {
+            (shard.subscribers).user_report(ctx, &shard.streams, &inbox, |_, _| true)
+        });
+        report
+            .sessions
+            .iter()
+            .map(|guest| guest.session.0)
+            .collect::<Vec<_>>()
     };
     assert_eq!(registered(1 << 41, true), busy);
     assert!(guests().is_empty());
@@ -311,7 +314,7 @@ fn a_failed_fetch_is_repeated_at_the_next_tick_not_after_another_fetch() {
             token_data: None,
         };
         let mut joining = router
-            .begin_join(&member, join)
+            .begin_join(&member, join, false)
             .expect("the session may join");
         while router.join_next(&mut joining) {}
     }
@@ -386,7 +389,9 @@ fn missed_requests_are_kept_until_a_returned_node_has_answered_all_of_them() {
     // Only the first request fits into the queue.
     for user in ["a", "b", "c"] {
         let user = UserId::new(user).unwrap();
-        router.remember_order(&SessionOrder::disconnect(user));
+        router
+            .cluster
+            .remember_order(&SessionOrder::disconnect(user));
     }
     router.apply_view(view(&["n1", "n2"]));
     let topology = router.topology();
@@ -405,5 +410,5 @@ fn missed_requests_are_kept_until_a_returned_node_has_answered_all_of_them() {
             );
         }
     }
-    assert_eq!(locked(&router.missed).by(&link.member).len(), 3);
+    assert_eq!(router.cluster.missed_by(&link.member).len(), 3);
 }

@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 
-use super::{doubtful, session};
+use super::{ask_self, doubtful, session};
 use crate::error::Outcome;
 use crate::id::{RoomName, StreamKey, UserId};
-use crate::link::Answer;
+use crate::link::{Answer, Request};
 use crate::protocol::api::sessions::{CustomClose, Selection, SessionAction, SessionOrder};
 use crate::protocol::{Qos, Recipient, SendMeta, SendRequest};
 use crate::service::BackendService;
+use crate::session::{Orders, Rights};
 
 fn bob() -> UserId {
     UserId::new("bob").unwrap()
@@ -30,17 +31,19 @@ fn close(code: u16) -> SessionOrder {
 
 #[test]
 fn orders_for_anonymous_clients_wait_in_a_bounded_queue_and_hold_up_no_others() {
-    let (router, _) = doubtful();
+    let router = Arc::new(doubtful().0);
+    let _orders = Orders::start(&router, Arc::new(Rights::new(Arc::clone(&router))), None);
+    let give = |order| ask_self(&router, Request::Order(Box::new(order)));
     let for_anonymous = SessionOrder {
         sessions: Selection::of(None),
         ..close(4501)
     };
-    let mut answers = (0..1000).map(|_| router.order_and_wait(for_anonymous.clone()).try_recv());
+    let mut answers = (0..1000).map(|_| give(for_anonymous.clone()).try_recv());
     assert_eq!(
         answers.find_map(Result::ok),
         Some((Outcome::Busy, Answer::None))
     );
-    let answer = router.order_and_wait(close(4501)).try_recv();
+    let answer = give(close(4501)).try_recv();
     assert_eq!(answer, Ok((Outcome::Done, Answer::Closed(0))));
 }
 
@@ -63,7 +66,7 @@ async fn paced_messages_leave_capacity_for_others() {
     let messages: Vec<_> = (0..100).map(message).collect();
     let mut paced: Vec<_> = messages
         .iter()
-        .map(|it| Box::pin(service.send_paced(&from, it, None)))
+        .map(|request| Box::pin(service.send_paced(&from, request, None)))
         .collect();
     for send in &mut paced {
         assert!(tokio::task::unconstrained(send).now_or_never().is_none());
@@ -76,7 +79,7 @@ async fn paced_messages_leave_capacity_for_others() {
 fn an_unsubscribe_outdates_only_the_joins_that_name_its_room() {
     let (router, _) = doubtful();
     let session = session(&router, &bob());
-    let rooms = ["a", "b"].map(|it| RoomName::new(it).unwrap());
+    let rooms = ["a", "b"].map(|name| RoomName::new(name).unwrap());
     let may_enter = |rooms| session.unless_unsubscribed(rooms, || ()).is_some();
     session.set_awaited(rooms.clone());
     session.note_unsubscribe(Some(&RoomName::new("other").unwrap()));

@@ -13,6 +13,7 @@ use crate::protocol::{
 };
 use crate::router::{Batches, PACED_BYTES, Recovery, Router, Session, SessionConfig};
 use crate::store::{EpochId, Position, Resume};
+use crate::subject::SessionHandle as _;
 
 fn started() -> (Router, Arc<ManualClock>) {
     let (router, clock) = starting_with(1 << 20);
@@ -52,7 +53,7 @@ fn messages(session: &Session) -> Vec<(String, Position)> {
     for outgoing in read(session) {
         if let Outgoing::Stored(stored) = outgoing {
             let messages = stored.messages.iter();
-            all.extend(messages.map(|it| (it.message.id().to_owned(), it.position)));
+            all.extend(messages.map(|stored| (stored.message.id().to_owned(), stored.position)));
         }
     }
     all
@@ -103,7 +104,7 @@ fn only_such_a_session_is_told_its_position_in_quiet_streams() {
     ];
     for session in &sessions {
         let join = Join::list("j".into(), vec![JoinRoom::new(lobby.clone(), None)]);
-        router.join_next(&mut router.begin_join(session, join).unwrap());
+        router.join_next(&mut router.begin_join(session, join, false).unwrap());
     }
     // A position is valid for an hour here, so a period has 225 s.
     for _ in 0..3 {
@@ -111,13 +112,15 @@ fn only_such_a_session_is_told_its_position_in_quiet_streams() {
         router.tick();
     }
     let [mut told, others] = sessions.map(|session| {
-        let streams = read(&session).into_iter().filter_map(|it| match it {
-            Outgoing::Event(event) => match &*event {
-                Event::Position { stream, .. } => Some(stream.clone()),
+        let streams = read(&session)
+            .into_iter()
+            .filter_map(|outgoing| match outgoing {
+                Outgoing::Event(event) => match &*event {
+                    Event::Position { stream, .. } => Some(stream.clone()),
+                    _ => None,
+                },
                 _ => None,
-            },
-            _ => None,
-        });
+            });
         streams.collect::<Vec<_>>()
     });
     told.sort();
@@ -132,14 +135,14 @@ fn only_such_a_session_is_told_its_position_in_quiet_streams() {
 /// Returns a join that recovers the rooms `a` and `b`.
 fn recovering_join() -> Join<'static> {
     let rooms =
-        ["a", "b"].map(|it| JoinRoom::new(RoomName::new(it).unwrap(), Some(Resume::Unknown)));
+        ["a", "b"].map(|name| JoinRoom::new(RoomName::new(name).unwrap(), Some(Resume::Unknown)));
     Join::list("j".into(), rooms.into())
 }
 
 /// Returns the error of each room in the answers to joins that wait for a session.
 fn join_errors(session: &Session) -> Vec<Option<ErrorCode>> {
     let mut errors = Vec::new();
-    let batches = std::iter::repeat_with(|| read(session)).take_while(|it| !it.is_empty());
+    let batches = std::iter::repeat_with(|| read(session)).take_while(|batch| !batch.is_empty());
     for outgoing in batches.flatten() {
         if let Outgoing::Reply(reply) = outgoing
             && let Reply::JoinedAll { rooms, .. } = *reply
@@ -147,7 +150,7 @@ fn join_errors(session: &Session) -> Vec<Option<ErrorCode>> {
             errors.extend(
                 rooms
                     .iter()
-                    .map(|it| it.outcome.as_ref().err().map(|it| it.code)),
+                    .map(|joined| joined.outcome.as_ref().err().map(|joined| joined.code)),
             );
         }
     }
@@ -162,7 +165,7 @@ fn only_the_rooms_of_a_token_are_joined_while_the_outbox_is_full() {
         let (id, body) = ("r".into(), "1".repeat(PACED_BYTES).into());
         alice.push_paced(Reply::Result { id, body }.into());
         let mut joining = router
-            .begin_join_of(&alice, recovering_join(), is_claimed)
+            .begin_join(&alice, recovering_join(), is_claimed)
             .unwrap();
         while router.join_next(&mut joining) {}
         later(&router, &clock, Duration::from_millis(250));
@@ -176,7 +179,7 @@ fn a_room_of_a_token_that_is_lost_before_the_answer_has_a_temporary_error() {
         let (router, clock) = started();
         let alice = open(&router, "alice", Resume::Unread);
         let mut joining = router
-            .begin_join_of(&alice, recovering_join(), is_claimed)
+            .begin_join(&alice, recovering_join(), is_claimed)
             .unwrap();
         router.join_next(&mut joining);
         later(&router, &clock, Duration::from_millis(250));

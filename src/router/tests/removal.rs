@@ -6,19 +6,20 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
-use super::{found, session, starting_with};
+use super::{ask_as, ask_self, found, session, starting_with};
 use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
-use crate::link::{Answer, Remove};
+use crate::link::{Answer, Remove, Request};
 use crate::protocol::api::user::Removal;
 use crate::protocol::{Qos, Recipient, SendMeta, SendRequest};
 use crate::router::Router;
-use crate::router::state::removal::RemovalPart;
-use crate::router::state::replies::ReplyTo;
+use crate::router::removal::RemovalPart;
+use crate::router::replies::ReplyTo;
 use crate::runtime::clock::NodeClock;
 use crate::runtime::clock::{Clock, SystemClock};
 use crate::service::BackendService;
 use crate::store::{SentMark, Version};
+use crate::subject::{Caller, Response};
 
 /// A clock that advances by a millisecond with each call.
 #[derive(Debug)]
@@ -56,15 +57,27 @@ fn after_the_first_step() -> (Router, SentMark, u64) {
         };
         router.send(&sender, &send);
     }
-    router.clock = NodeClock::start(Arc::new(Looked(SystemClock.now(), AtomicU64::new(0))));
-    let version = Version::at_ms(router.clock.unix_ms() + 1);
-    let mark = router.sent_mark(spammer, version);
+    router.removals.clock =
+        NodeClock::start(Arc::new(Looked(SystemClock.now(), AtomicU64::new(0))));
+    let version = Version::at_ms(router.unix_ms() + 1);
+    let mark = SentMark {
+        sender: spammer,
+        version,
+        left_ms: router.sent_marks_ms(),
+    };
     let search = Remove::Search {
         mark: mark.clone(),
         from: 0,
         spares_newer: false,
     };
-    let first = router.remove_and_wait(search, u64::MAX).try_recv();
+    let first = ask_self(
+        &router,
+        Request::Remove {
+            remove: search,
+            not_after_ms: u64::MAX,
+        },
+    )
+    .try_recv();
     let Ok((Outcome::Done, Answer::Removed { messages, next, .. })) = first else {
         panic!("the first step has failed");
     };
@@ -84,26 +97,30 @@ async fn the_messages_of_one_sender_are_removed_in_small_steps() {
 #[test]
 fn a_node_finishes_a_search_that_nobody_continues() {
     let (router, ..) = after_the_first_step();
-    router.tick_sent_marks();
-    assert_ne!(router.stream_counts().held, 0);
+    router.tick();
+    assert_ne!(router.stats().stream_counts().held, 0);
     // Each look moves this clock on.
-    let later = router.clock.now() + Duration::from_secs(6);
-    while router.clock.now() < later {}
-    router.tick_sent_marks();
-    assert_eq!(router.stream_counts().held, 0);
+    let later = router.removals.clock.now() + Duration::from_secs(6);
+    while router.removals.clock.now() < later {}
+    router.tick();
+    assert_eq!(router.stats().stream_counts().held, 0);
 }
 
 #[test]
 fn a_node_finishes_an_open_search_when_another_one_passes_its_mark_on() {
     let (router, mark, _) = after_the_first_step();
-    router.take_sent_marks(&[mark]);
-    assert_eq!(router.stream_counts().held, 0);
+    ask_as(&router, "n2", Request::SentMarks(vec![mark]));
+    assert_eq!(router.stats().stream_counts().held, 0);
 }
 
 #[test]
 fn a_removal_with_an_unfinished_part_fails() {
     let (reply_to, mut answer) = oneshot::channel();
-    let first = RemovalPart::first(ReplyTo::Task(reply_to));
+    let first = RemovalPart::first(ReplyTo::Caller(Caller::new(
+        |Response { outcome, answer }| {
+            reply_to.send((outcome, answer)).unwrap();
+        },
+    )));
     first.another(3, Version(2)).settle(Outcome::Done);
     drop(first.another(5, Version(1)));
     first.settle(Outcome::Done);

@@ -10,14 +10,16 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::{doubtful, session, starting_with, user_of, view};
+use crate::delivery::JoinTicket as _;
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, SessionId, StreamKey};
 use crate::protocol::JoinRoom;
-use crate::router::presence::ROOM_BYTES;
-use crate::router::state::join::{JoinAnswer, JoinRequest, JoinTicket};
+use crate::router::JoinAnswer;
+use crate::router::sessions::ROOM_BYTES;
 use crate::router::{Router, Session};
 use crate::session::Rights;
 use crate::store::Position;
+use crate::subject::SessionHandle as _;
 use crate::util::lock::locked;
 
 /// More time than another thread needs to wait for the lock of a shard.
@@ -29,6 +31,13 @@ fn join_for_handler(
     room: &RoomName,
 ) -> Result<oneshot::Receiver<Result<(), ErrorCode>>, ErrorCode> {
     Rights::new(Arc::clone(router)).join_for_handler(session, room)
+}
+
+/// Adds rooms to the subscriptions of a session, without joining them.
+fn enter(router: &Router, session: &Arc<Session>, rooms: &[RoomName]) -> Result<(), Refusal> {
+    let joins = rooms.iter().map(|room| JoinRoom::new(room.clone(), None));
+    let answer = JoinAnswer::Program(oneshot::channel().0);
+    router.enter(session, joins.collect(), answer).map(drop)
 }
 
 fn lobby() -> RoomName {
@@ -43,7 +52,7 @@ fn room_elsewhere(router: &Router) -> RoomName {
 }
 
 fn members(router: &Router, room: &RoomName) -> Vec<SessionId> {
-    let mut reports = router.room_reports();
+    let mut reports = router.stats().room_reports();
     reports.remove(room).unwrap_or_default().members
 }
 
@@ -57,7 +66,7 @@ fn held_up<T: std::marker::Send>(
     meanwhile: impl FnOnce(),
 ) -> T {
     thread::scope(|scope| {
-        let shard = router.shard(&StreamKey::Room(room.clone()));
+        let shard = router.lock(&StreamKey::Room(room.clone()));
         let other = scope.spawn(does);
         let start = std::time::Instant::now();
         while session.is_in(room) != is_in {
@@ -91,7 +100,7 @@ fn a_join_during_a_leave_wins() {
     let _joined = join_for_handler(&router, &alice, &room).unwrap();
     let leave = || router.leave(&alice, &room);
     let was_there = held_up(&router, (&alice, &room), leave, false, || {
-        assert!(alice.enter(&[lobby()], 1));
+        assert!(alice.change_subscriptions(|all| all.enter(&[lobby()], 1)));
     });
     assert!(was_there);
     assert_eq!(members(&router, &room), [alice.id()]);
@@ -108,7 +117,7 @@ fn a_session_that_ends_is_not_a_member_even_if_it_joins_meanwhile() {
     let close = || router.close(&alice);
     held_up(&router, (&alice, &room), close, false, || {
         // A handler may do this. It has no effect.
-        alice.enter(&[lobby()], 1);
+        alice.change_subscriptions(|all| all.enter(&[lobby()], 1));
     });
     assert_eq!(members(&router, &room), []);
     assert!(join_for_handler(&router, &alice, &room).is_ok());
@@ -130,7 +139,11 @@ fn a_node_that_no_longer_holds_a_room_forgets_its_own_users_in_it() {
     let _joined = join_for_handler(&router, &alice, &room).unwrap();
     router.apply_view(all);
     assert!(router.leave(&alice, &room));
-    let report = router.room_reports().remove(&room).unwrap_or_default();
+    let report = router
+        .stats()
+        .room_reports()
+        .remove(&room)
+        .unwrap_or_default();
     let mut nodes = report.roster.iter().flat_map(|(_, nodes)| nodes);
     assert_eq!(nodes.next(), None);
 }
@@ -144,7 +157,7 @@ fn the_rooms_of_all_sessions_of_a_user_are_bounded_together() {
     let user = user_of(&router);
     let [first, second] = [(); 2].map(|()| session(&router, &user));
     let room = |number: usize| RoomName::new(&format!("r{number}")).unwrap();
-    let enter = |session: &Session, number| router.enter(session, &[room(number)]);
+    let enter = |session: &Arc<Session>, number| enter(&router, session, &[room(number)]);
     assert_eq!((enter(&first, 1), enter(&first, 2)), (Ok(()), Ok(())));
     let refused = |message| Err(Refusal::new(ErrorCode::NotAllowed, message));
     assert_eq!(enter(&first, 3), refused("at most 2 rooms in one session"));
@@ -174,13 +187,13 @@ fn presence_subscriptions_and_rooms_count_in_one_share_of_the_user() {
         .map(|n| RoomName::new(&format!("r{n}")).unwrap())
         .collect();
     let keys: Vec<_> = rooms.iter().cloned().map(StreamKey::Room).collect();
-    assert_eq!(router.enter(&first, &rooms[..2]), Ok(()));
+    assert_eq!(enter(&router, &first, &rooms[..2]), Ok(()));
     assert_eq!(router.watch(&first, &keys, true), Ok(()));
     let message = "at most 1500 presence subscriptions in all sessions of one user at a node";
     let refused = Err(Refusal::new(ErrorCode::NotAllowed, message));
     assert_eq!(router.watch(&second, &keys[..501], true), refused);
     assert_eq!(router.watch(&second, &keys[..500], true), Ok(()));
-    assert!(router.enter(&second, &rooms[..1]).is_err());
+    assert!(enter(&router, &second, &rooms[..1]).is_err());
     router.close(&first);
     assert_eq!(router.watch(&second, &keys, true), Ok(()));
 }
@@ -236,11 +249,11 @@ fn joins_that_wait_together_end_at_the_deadline_of_the_first_one() {
     *locked(&clock.1) += timeout / 2;
     joined.extend([join(), join()]);
     router.tick();
-    assert!(joined.iter_mut().all(|it| it.try_recv().is_err()));
+    assert!(joined.iter_mut().all(|answer| answer.try_recv().is_err()));
     *locked(&clock.1) += timeout / 2;
     router.tick();
     let late = Ok(Err(ErrorCode::Unreachable));
-    assert!(joined.iter_mut().all(|it| it.try_recv() == late));
+    assert!(joined.iter_mut().all(|answer| answer.try_recv() == late));
     assert_eq!(members(&router, &room), []);
 }
 
@@ -252,16 +265,12 @@ fn a_join_that_waits_with_one_of_several_rooms_lets_no_message_in_before_its_ans
         let rooms = rooms.iter().map(|name| RoomName::new(name).unwrap());
         let joins = rooms.map(|room| JoinRoom::new(room, None)).collect();
         let answer = JoinAnswer::Program(oneshot::channel().0);
-        router.enter_all(&alice, joins, answer).unwrap().request
+        router.enter(&alice, joins, answer).unwrap()
     };
-    let ticket = |request: &Arc<JoinRequest>, index, earlier| JoinTicket {
-        request: Arc::clone(request),
-        index,
-        earlier,
-    };
-    let (list, single) = (begin(&["a", "b"]), begin(&["a"]));
-    let other_room = ticket(&list, 1, Vec::new());
-    let again = ticket(&single, 0, vec![ticket(&list, 0, Vec::new())]);
+    let (mut list, mut single) = (begin(&["a", "b"]), begin(&["a"]));
+    let (first_room, other_room) = (list.next_room().unwrap().1, list.next_room().unwrap().1);
+    let mut again = single.next_room().unwrap().1;
+    again.take_over(first_room);
     let joined = Some((Position::START, None));
     assert!(!again.let_in(joined));
     assert!(other_room.let_in(joined));

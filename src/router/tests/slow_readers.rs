@@ -8,10 +8,12 @@ use serde_json::Value;
 
 use super::{ManualClock, found, later, session, starting_with};
 use crate::id::{RoomName, UserId};
+use crate::protocol::Reply;
 use crate::protocol::json;
 use crate::protocol::{Join, JoinRoom, Page, Qos, Recipient, SendMeta, SendRequest};
 use crate::router::{Router, Session};
 use crate::store::Resume;
+use crate::subject::SessionHandle as _;
 use crate::websocket::frame;
 
 const OUTBOX_BYTES: usize = 128 * 1024;
@@ -35,8 +37,11 @@ pub(super) fn read(session: &Session) -> Vec<Value> {
     while let Poll::Ready(taken) = (session.outbox()).poll_take(&Context::from_waker(Waker::noop()))
     {
         session.outbox().written(taken.bytes);
-        for frames in taken.into_outgoing().map(|it| json::encode(&it)) {
-            let texts = frame::each(&frames).map(|it| frame::parts(it).1);
+        for frames in taken
+            .into_outgoing()
+            .map(|outgoing| json::encode(&outgoing))
+        {
+            let texts = frame::each(&frames).map(|whole| frame::parts(whole).1);
             replies.extend(texts.map(|text| {
                 serde_json::from_slice::<Value>(text)
                     .unwrap_or_else(|_| panic!("no JSON: {}", text.escape_ascii()))
@@ -53,7 +58,7 @@ impl Node {
         found(&router);
         later(&router, &clock, Duration::from_millis(250));
         let [sender, reader] =
-            ["sender", "reader"].map(|it| session(&router, &UserId::new(it).unwrap()));
+            ["sender", "reader"].map(|name| session(&router, &UserId::new(name).unwrap()));
         let node = Self {
             router,
             clock,
@@ -73,12 +78,12 @@ impl Node {
     fn join_all(&self, session: &Arc<Session>, rooms: &[RoomName], since: Option<Resume>) {
         let join = Join {
             id: "j".into(),
-            rooms: (rooms.iter().map(|it| JoinRoom::new(it.clone(), since))).collect(),
+            rooms: (rooms.iter().map(|room| JoinRoom::new(room.clone(), since))).collect(),
             single: rooms.len() == 1,
             expires_at: None,
             token_data: None,
         };
-        let mut joining = self.router.begin_join(session, join).unwrap();
+        let mut joining = self.router.begin_join(session, join, false).unwrap();
         while self.router.join_next(&mut joining) {}
     }
 
@@ -133,7 +138,7 @@ fn transient_messages_are_dropped_and_counted_and_leave_space_for_stored_ones() 
         node.send(1, &inbox, Qos::AtLeastOnce);
         let mut got = read(&node.reader);
         assert!(got.pop().unwrap()["offset"].is_u64(), "{to:?}");
-        let dropped = node.router.counters.slow_reader_messages_dropped.get();
+        let dropped = node.router.counters().slow_reader_messages_dropped.get();
         assert!(dropped > 0);
         assert_eq!(got.len() as u64 + dropped, 50, "{to:?}");
     }
@@ -144,8 +149,13 @@ fn only_transient_messages_that_the_user_gets_count_as_sent() {
     let node = Node::new();
     let receipts = node.send(50, &node.reader.user().into(), Qos::AtMostOnce);
     let (sent, failed) = receipts.split_at(read(&node.reader).len());
-    assert!(sent.iter().all(|it| it["status"] == "sent"));
-    assert!(!failed.is_empty() && failed.iter().all(|it| it["error"]["code"] == "unreachable"));
+    assert!(sent.iter().all(|frame| frame["status"] == "sent"));
+    assert!(
+        !failed.is_empty()
+            && failed
+                .iter()
+                .all(|frame| frame["error"]["code"] == "unreachable")
+    );
 }
 
 #[test]
@@ -153,10 +163,14 @@ fn a_listener_that_lags_gets_all_stored_messages_from_the_history() {
     let node = Node::new();
     node.send(60, &Recipient::from(&lobby()), Qos::AtLeastOnce);
     assert!(node.reader.outbox().bytes() < 2 * OUTBOX_BYTES);
-    assert_eq!(node.router.counters.slow_reader_catch_ups.get(), 1);
-    let ids: Vec<_> = node.catch_up().iter().map(|it| it["id"].clone()).collect();
+    assert_eq!(node.router.counters().slow_reader_catch_ups.get(), 1);
+    let ids: Vec<_> = node
+        .catch_up()
+        .iter()
+        .map(|frame| frame["id"].clone())
+        .collect();
     assert_eq!(ids, (0..60).map(|id| id.to_string()).collect::<Vec<_>>());
-    assert!(!node.router.room_reports()[&lobby()].restless);
+    assert!(!node.router.stats().room_reports()[&lobby()].is_unsettled);
 }
 
 #[test]
@@ -166,7 +180,7 @@ fn a_listener_that_lags_behind_the_history_is_told_of_the_gap_and_stays() {
     let got = node.catch_up();
     let gaps = got
         .iter()
-        .filter(|it| it["code"] == "unknown" && it["room"] == "lobby");
+        .filter(|frame| frame["code"] == "unknown" && frame["room"] == "lobby");
     assert_eq!(gaps.count(), 1);
     assert_eq!(got.last().unwrap()["id"], "199");
 }
@@ -181,11 +195,16 @@ fn events_are_dropped_only_for_other_events_and_the_client_is_told() {
         node.router.leave(&visitor, &lobby());
     }
     let got = read(&node.reader);
-    let events = got.iter().filter(|it| it["room"] == "lobby").count() as u64;
-    let dropped = node.router.counters.slow_reader_events_dropped.get();
+    let events = got.iter().filter(|frame| frame["room"] == "lobby").count() as u64;
+    let dropped = node.router.counters().slow_reader_events_dropped.get();
     assert!(events > 100 && dropped > 100);
     assert_eq!(events + dropped, 600);
-    assert_eq!(got.iter().filter(|it| it["code"] == "unknown").count(), 1);
+    assert_eq!(
+        got.iter()
+            .filter(|frame| frame["code"] == "unknown")
+            .count(),
+        1
+    );
 }
 
 #[test]
@@ -205,9 +224,9 @@ fn pages_that_arrive_together_are_all_queued() {
     let node = Node::new();
     node.send(10, &Recipient::from(&lobby()), Qos::AtLeastOnce);
     for _ in 0..16 {
-        (node.router).history(&node.sender, "h", Some(lobby()), Page::default());
+        (node.router).history(&node.sender, "h", Some(lobby()), Page::default(), None);
     }
-    node.router.leave_room(&node.sender, "l", &lobby());
+    node.sender.send_reply(Reply::Left { id: "l".into() });
     assert_eq!(read(&node.sender).len(), 17);
 }
 
@@ -216,7 +235,7 @@ fn a_user_who_has_caused_too_much_work_catches_up_later() {
     let node = Node::new();
     node.send(3, &Recipient::from(&lobby()), Qos::AtLeastOnce);
     read(&node.reader);
-    node.router.charge_user(&node.reader, u32::MAX);
+    node.reader.charge(u32::MAX);
     node.join(&node.reader, Some(Resume::Unknown));
     assert!(node.catch_up().is_empty());
     later(&node.router, &node.clock, Duration::from_secs(6));
@@ -232,8 +251,8 @@ fn pages_are_charged_to_the_user_by_their_size_across_reconnects() {
         let mut debt = Duration::ZERO;
         for _ in 0..300 {
             let busy = session(&node.router, &user);
-            (node.router).history(&busy, "h", Some(room.clone()), Page::default());
-            debt = node.router.charge_user(&busy, 0);
+            (node.router).history(&busy, "h", Some(room.clone()), Page::default(), None);
+            debt = busy.charge(0);
             node.router.close(&busy);
         }
         debt
@@ -243,7 +262,10 @@ fn pages_are_charged_to_the_user_by_their_size_across_reconnects() {
 }
 
 fn messages(replies: &[Value]) -> usize {
-    replies.iter().filter(|it| it["type"] == "message").count()
+    replies
+        .iter()
+        .filter(|frame| frame["type"] == "message")
+        .count()
 }
 
 /// Reads like a connection, which resumes the delivery when its outbox has drained. No time passes.
@@ -260,7 +282,7 @@ fn drain(node: &Node) -> Vec<Value> {
 fn a_listener_that_lags_catches_up_whatever_work_its_user_has_caused() {
     let node = Node::new();
     node.send(60, &Recipient::from(&lobby()), Qos::AtLeastOnce);
-    node.router.charge_user(&node.reader, u32::MAX);
+    node.reader.charge(u32::MAX);
     assert_eq!(messages(&node.catch_up()), 60);
 }
 
@@ -272,7 +294,7 @@ fn a_replay_goes_on_while_its_user_is_always_in_debt() {
     node.join(&node.reader, Some(Resume::Unknown));
     let mut got = 0;
     for _ in 0..80 {
-        node.router.charge_user(&node.reader, u32::MAX);
+        node.reader.charge(u32::MAX);
         later(&node.router, &node.clock, Duration::from_millis(250));
         got += messages(&read(&node.reader));
     }
@@ -293,7 +315,7 @@ fn first_pages_that_are_fetched_again_do_not_hold_up_a_join_of_many_rooms() {
         let tab = session(&node.router, &user);
         read(&tab);
         node.join_all(&tab, &rooms, Some(Resume::Unknown));
-        assert!(read(&tab).iter().any(|it| it["id"] == "j"));
+        assert!(read(&tab).iter().any(|frame| frame["id"] == "j"));
         node.router.close(&tab);
     }
 }
@@ -310,8 +332,11 @@ fn the_rooms_and_the_inbox_of_a_session_take_turns_when_its_outbox_drains() {
     later(&node.router, &node.clock, Duration::from_millis(50));
     let got = drain(&node);
     assert_eq!(messages(&got), 92);
-    assert_eq!(got[..45].iter().filter(|it| it["id"] == "0").count(), 3);
-    assert!(!node.router.room_reports()[&lobby()].restless);
+    assert_eq!(
+        got[..45].iter().filter(|frame| frame["id"] == "0").count(),
+        3
+    );
+    assert!(!node.router.stats().room_reports()[&lobby()].is_unsettled);
 }
 
 #[test]

@@ -9,11 +9,13 @@ use super::counting::message;
 use super::slow_readers::read;
 use super::two_nodes::Pair;
 use super::{map_of, publish, session, view_of};
+use crate::conversations::Call;
 use crate::id::{RoomName, StreamKey};
 use crate::map::fixture;
 use crate::protocol::conversation::{MembersQuery, RoomsQuery};
 use crate::protocol::{Page, Qos, Recipient, SendKind};
 use crate::router::Session;
+use crate::subject::Caller;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -30,20 +32,28 @@ impl Asked {
     fn new(pair: &Pair, session: Arc<Session>) -> Self {
         let (node, user) = (&pair.nodes[0], session.user());
         let room = RoomName::new(user.as_str()).unwrap();
-        node.history(&session, "h", None, Page::default());
+        node.history(&session, "h", None, Page::default(), None);
         let to = Recipient::Stream(StreamKey::Room(room.clone()));
         let mut edit = message("e", to, Qos::AtLeastOnce);
         edit.meta.kind = SendKind::Edit { target: "m".into() };
         node.send(&session, &edit);
         let (done, members) = oneshot::channel();
         let (after, limit) = (None, 10);
-        node.list_members(room, MembersQuery { after, limit }, |page| {
-            _ = done.send(page.is_ok());
-        });
+        let caller = Caller::new(move |page| _ = done.send(Result::is_ok(&page)));
+        node.call_conversations(Call::ListMembers(
+            room,
+            MembersQuery { after, limit },
+            None,
+            caller,
+        ));
         let (done, rooms) = oneshot::channel();
-        node.list_rooms(user.clone(), RoomsQuery::default(), |page| {
-            _ = done.send(page.is_ok());
-        });
+        let caller = Caller::new(move |page| _ = done.send(Result::is_ok(&page)));
+        node.call_conversations(Call::ListRooms(
+            user.clone(),
+            RoomsQuery::default(),
+            None,
+            caller,
+        ));
         let lists = [("members", members), ("rooms", rooms)];
         Self { session, lists }
     }

@@ -9,13 +9,15 @@ use tokio::sync::oneshot;
 
 use super::two_nodes::Pair;
 use super::{ManualClock, starting_with};
+use crate::conversations::Call;
 use crate::error::ErrorCode;
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::protocol::api::user::Removal;
 use crate::protocol::{Qos, Receipt, Recipient, SendMeta, SendRequest};
-use crate::router::state::standstill::BEAT;
+use crate::router::standstill::BEAT;
 use crate::router::{DELAY_MAX, Router};
 use crate::service::BackendService;
+use crate::subject::Caller;
 use crate::util::lock::locked;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -28,22 +30,22 @@ fn stand_still(clock: &ManualClock, time: Duration) {
 fn beat_for(router: &Router, clock: &ManualClock, time: Duration) {
     for _ in 0..time.as_millis() / BEAT.as_millis() {
         stand_still(clock, BEAT);
-        router.beat();
+        router.standstills.beat();
     }
 }
 
 /// Runs both nodes, of which the first one beats.
 fn run(pair: &mut Pair, time: Duration) {
     for _ in 0..time.as_millis() / BEAT.as_millis() {
-        pair.nodes[0].beat();
+        pair.nodes[0].standstills.beat();
         pair.run(BEAT);
     }
 }
 
 fn running() -> (Arc<Router>, Arc<ManualClock>) {
     let (router, clock) = starting_with(1 << 20);
-    router.join();
-    router.beat();
+    router.cluster.found();
+    router.standstills.beat();
     (Arc::new(router), clock)
 }
 
@@ -52,24 +54,27 @@ fn calls_are_stale_from_before_a_standstill_until_its_backlog_is_read() {
     let (router, clock) = running();
     let before = router.since_start();
     stand_still(&clock, DELAY_MAX);
-    assert!(router.has_just_woken(), "before the overdue beat");
+    assert!(
+        router.standstills.has_just_woken(),
+        "before the overdue beat"
+    );
     beat_for(&router, &clock, SECOND / 2);
     let in_backlog = router.since_start();
-    assert!(router.has_just_woken());
+    assert!(router.standstills.has_just_woken());
     beat_for(&router, &clock, SECOND);
-    assert!(!router.has_just_woken());
-    assert!(router.is_stale(before) && router.is_stale(in_backlog));
+    assert!(!router.standstills.has_just_woken());
+    assert!(router.standstills.is_stale(before) && router.standstills.is_stale(in_backlog));
     assert_eq!(router.counters().standstills.get(), 1);
 }
 
 #[test]
 fn beats_are_fast_only_in_the_backlog_of_a_standstill() {
     let (router, clock) = running();
-    assert!(router.beat() > BEAT);
+    assert!(router.standstills.beat() > BEAT);
     stand_still(&clock, DELAY_MAX);
-    assert_eq!(router.beat(), BEAT);
+    assert_eq!(router.standstills.beat(), BEAT);
     beat_for(&router, &clock, SECOND);
-    assert!(router.beat() > BEAT);
+    assert!(router.standstills.beat() > BEAT);
 }
 
 #[test]
@@ -78,8 +83,8 @@ fn beats_that_are_only_late_are_no_standstill() {
     let before = router.since_start();
     for _ in 0..10 {
         stand_still(&clock, DELAY_MAX * 9 / 10);
-        assert!(!router.is_stale(before));
-        router.beat();
+        assert!(!router.standstills.is_stale(before));
+        router.standstills.beat();
     }
 }
 
@@ -87,7 +92,7 @@ fn beats_that_are_only_late_are_no_standstill() {
 fn a_standstill_that_only_the_wall_clock_shows_counts() {
     let (router, clock) = running();
     clock.advance_wall_clock(60_000);
-    assert!(router.has_just_woken());
+    assert!(router.standstills.has_just_woken());
 }
 
 #[test]
@@ -121,7 +126,8 @@ fn an_erasure_that_was_called_before_a_standstill_is_not_sent_after_it() {
     for (pause, is_erased) in [(Duration::ZERO, true), (DELAY_MAX, false)] {
         let (mut pair, room) = pair_with_room();
         let (done, result) = mpsc::channel();
-        pair.nodes[0].erase_room(room, None, move |erased| done.send(erased.is_ok()).unwrap());
+        let caller = Caller::new(move |erased: Result<_, _>| done.send(erased.is_ok()).unwrap());
+        pair.nodes[0].call_conversations(Call::EraseRoom(room, None, caller));
         stand_still(&pair.clock, pause);
         run(&mut pair, 3 * SECOND);
         assert_eq!(result.try_recv(), Ok(is_erased));
@@ -132,7 +138,7 @@ fn an_erasure_that_was_called_before_a_standstill_is_not_sent_after_it() {
 fn a_message_that_waits_for_its_owner_is_given_up_after_a_standstill_unless_it_is_the_programs() {
     // Nodes that have not met yet accept nothing, so the messages wait in their send queue.
     let mut pair = Pair::new(1 << 20);
-    pair.nodes[0].beat();
+    pair.nodes[0].standstills.beat();
     let service = BackendService::new(Arc::clone(&pair.nodes[0]));
     let (from, to) = (UserId::new("shop").unwrap(), pair.users[0].clone());
     let message = |id: &'static str| SendRequest {

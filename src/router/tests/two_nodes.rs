@@ -14,9 +14,9 @@ use crate::id::{NodeId, StreamKey, UserId};
 use crate::link::{Answer, Append, Reply, Request};
 use crate::map::fixture;
 use crate::protocol::{Qos, Recipient};
-use crate::router::state::origin::Origin;
-use crate::router::tick::TICK;
-use crate::router::{ReplyQueue, Router, Session};
+use crate::router::TICK;
+use crate::router::continuation::Continuation;
+use crate::router::{ReplyQueue, ReplyTo, Router, Session};
 use crate::runtime::clock::Clock as _;
 use crate::service::Readiness;
 use crate::store::SendCondition;
@@ -41,6 +41,8 @@ pub(super) struct Pair {
     pub is_silent: bool,
     /// The requests that the network drops in any case.
     pub drops: fn(&Request) -> bool,
+    /// The requests that their receiver answers with `Busy`.
+    pub refuses: fn(&Request) -> bool,
     /// True if the first node neither reaches the map nor hears of its changes.
     pub is_first_stale: bool,
     /// Latency in each direction, in steps.
@@ -91,6 +93,7 @@ impl Pair {
             under_way: VecDeque::new(),
             is_silent: false,
             drops: |_| false,
+            refuses: |_| false,
             is_first_stale: false,
             latency: 15,
             steps: 0,
@@ -112,7 +115,7 @@ impl Pair {
                 let requests = link(&self.nodes[place]).take_batch(10_000, 1 << 20);
                 let requests = requests
                     .into_iter()
-                    .map(|(seq, it)| Parcel::Request(seq, it));
+                    .map(|(seq, request)| Parcel::Request(seq, request));
                 let replies = self.replies[place].take();
                 let parcels = requests.chain(replies.into_iter().map(Parcel::Reply));
                 let arrives = self.steps + self.latency;
@@ -130,6 +133,10 @@ impl Pair {
                 let peer = link(node);
                 match parcel {
                     Parcel::Request(_, request) if (self.drops)(&request) => {}
+                    Parcel::Request(seq, request) if (self.refuses)(&request) => {
+                        ReplyTo::Peer(Arc::clone(&self.replies[place]), seq)
+                            .answer(Outcome::Busy.into());
+                    }
                     Parcel::Request(seq, request) => {
                         let batch = [(seq, request)];
                         node.peer_requests(&peer.member, batch, &self.replies[place]);
@@ -177,7 +184,10 @@ fn two_nodes_are_ready_once_all_copies_exist_and_stay_ready() {
     }
     pair.run(Duration::from_secs(1));
     assert_eq!(pair.nodes[0].counters().accepted.get(), 100);
-    let copies = pair.nodes.each_ref().map(|node| node.stream_counts().held);
+    let copies = pair
+        .nodes
+        .each_ref()
+        .map(|node| node.stats().stream_counts().held);
     assert_eq!(copies, [100; 2]);
 }
 
@@ -227,7 +237,7 @@ fn a_full_queue_does_not_keep_messages_from_the_replica() {
     let counters = pair.nodes[0].counters();
     let counted = (counters.accepted.get(), counters.holders_passed_over.get());
     assert_eq!(counted, (1, 0));
-    assert_eq!(pair.nodes[1].stream_counts().held, 1);
+    assert_eq!(pair.nodes[1].stats().stream_counts().held, 1);
 }
 
 #[derive(Default)]
@@ -256,7 +266,7 @@ fn the_sender_of_a_link_is_woken_by_a_request_and_when_the_window_opens() {
             condition: SendCondition::Always,
             trace: None,
         };
-        let (origin, deadline) = (Origin::callback(|_, _| ()), pair.clock.now() + wait);
+        let (origin, deadline) = (Continuation::NOBODY, pair.clock.now() + wait);
         (link.push(Request::Append(append), Some(origin), deadline)).unwrap();
     };
     while next().is_ready() {}

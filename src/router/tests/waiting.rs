@@ -10,6 +10,8 @@ use super::counting::message;
 use super::slow_readers::read;
 use super::{ManualClock, found, later, map_of, publish, session, starting_with};
 use crate::auth::login::Principal;
+use crate::conversations::Call;
+use crate::error::Refusal;
 use crate::error::{CloseCode, ErrorCode};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::map::Standing;
@@ -17,6 +19,8 @@ use crate::protocol::conversation::RoomsQuery;
 use crate::protocol::{Join, JoinRoom, Qos, Recipient};
 use crate::router::{Recovery, Router, Session, SessionConfig};
 use crate::store::{Position, Resume, SendCondition};
+use crate::subject::Caller;
+use crate::subject::SessionHandle as _;
 use crate::util::lock::locked;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -45,7 +49,7 @@ impl Node {
             ..standing
         });
         self.run(4 * SECOND);
-        assert!(self.router.is_cut_off());
+        assert!(self.router.cluster.is_cut_off());
     }
 
     fn regain_majority(&self) {
@@ -66,14 +70,14 @@ impl Node {
             expires_at: None,
             token_data: None,
         };
-        let mut joining = self.router.begin_join(session, join).unwrap();
+        let mut joining = self.router.begin_join(session, join, false).unwrap();
         while self.router.join_next(&mut joining) {}
     }
 
     /// Returns the number of the last registration of a session.
     fn nonce(&self, session: &Session) -> u64 {
-        let shard = self.router.shard(&session.inbox);
-        shard.directory.readers(&session.inbox)[0].nonce
+        let shard = self.router.lock(session.inbox());
+        shard.inboxes.registration(session).unwrap()
     }
 }
 
@@ -158,9 +162,15 @@ fn replays_lists_and_sends_of_members_fail_at_once_while_their_partitions_wait()
     send.meta.condition = SendCondition::Writer;
     node.router.send(&bob, &send);
     let (done, mut listed) = oneshot::channel();
-    (node.router).list_rooms(user("bob"), RoomsQuery::default(), |page| {
-        _ = done.send(page.err().map(|refusal| refusal.code));
+    let caller = Caller::new(|page: Result<_, Refusal>| {
+        _ = done.send(page.err().map(|refusal| refusal.code))
     });
+    (node.router).call_conversations(Call::ListRooms(
+        user("bob"),
+        RoomsQuery::default(),
+        None,
+        caller,
+    ));
     node.router.tick();
     assert_eq!(fields(&bob, "/error/code"), ["unreachable"; 2]);
     assert_eq!(listed.try_recv(), Ok(Some(ErrorCode::Unreachable)));
@@ -200,7 +210,7 @@ fn a_room_that_waits_stays_joined_if_the_rest_of_its_list_takes_until_the_deadli
     *locked(&node.clock.1) += node.router.config.node.limits.request_timeout;
     node.run(SECOND);
     assert_eq!(fields(&bob, "/rooms/1/epoch").pop(), Some("0".into()));
-    let reports = node.router.room_reports();
+    let reports = node.router.stats().room_reports();
     assert!(rooms.iter().all(|room| reports[room].members == [bob.id()]));
 }
 

@@ -8,10 +8,12 @@ use std::time::{Duration, Instant};
 
 use ringpost::auth::login::Principal;
 use ringpost::config::{Config, MinCopies, Shares};
+use ringpost::conversations::requests;
 use ringpost::id::{Generation, NodeId, StreamKey, UserId};
 use ringpost::link::{PeerId, Request};
 use ringpost::map::{Applicant, Coordinator, PartitionMap, Place, Standing, Token};
 use ringpost::partition::PartitionConfig;
+use ringpost::presence::Query;
 use ringpost::protocol::json::{encode, parse};
 use ringpost::protocol::{Request as Asked, RequestLimits};
 use ringpost::ring::view::{Member, MemberState, View};
@@ -116,7 +118,7 @@ impl Node {
         let shared: Arc<dyn Clock> = Arc::clone(&clock) as _;
         let router = Router::new(Arc::clone(&VIEWS[0]), config(), 1, shared);
         router.apply_view(Arc::clone(&VIEWS[0]));
-        router.join();
+        router.cluster.found();
         let mut node = Self {
             router,
             map: MAP.clone(),
@@ -248,19 +250,24 @@ impl Node {
             }
             Asked::Send(send) => self.router.send(session, &send),
             Asked::Join(join) => {
-                if let Some(mut joining) = self.router.begin_join(session, join) {
+                if let Some(mut joining) = self.router.begin_join(session, join, false) {
                     while self.router.join_next(&mut joining) {}
                 }
             }
             Asked::History { id, room, page } => {
-                self.router.history(session, &id, room, page);
+                self.router.history(session, &id, room, page, None);
             }
-            Asked::Rooms { id, query } => self.router.rooms(session, &id, query),
-            Asked::Members { id, room, query } => self.router.members(session, &id, room, query),
+            Asked::Rooms { id, query } => self
+                .router
+                .call_conversations(requests::rooms(session, &id, query)),
+            Asked::Members { id, room, query } => self
+                .router
+                .call_conversations(requests::members(session, &id, room, query)),
             Asked::Read { id, room, position } => {
-                self.router.mark_read(session, &id, room, position);
+                self.router
+                    .call_conversations(requests::mark_read(session, &id, room, position));
             }
-            Asked::Leave { id, room } => self.router.leave_room(session, &id, &room),
+            Asked::Leave { room, .. } => _ = self.router.leave(session, &room),
             Asked::Presence {
                 id,
                 users,
@@ -268,7 +275,8 @@ impl Node {
             } => {
                 let keys: Vec<_> = users.iter().map(StreamKey::from).collect();
                 let _ = self.router.watch(session, &keys, subscribe == Some(true));
-                self.router.presence(session, &id, users);
+                self.router
+                    .query_presence(Query::online(session, &id, users));
             }
             Asked::RoomPresence {
                 id,
@@ -278,7 +286,8 @@ impl Node {
             } => {
                 let key = StreamKey::Room(room.clone());
                 let _ = self.router.watch(session, &[key], subscribe == Some(true));
-                self.router.room_presence(session, &id, room, after);
+                self.router
+                    .query_presence(Query::users(session, &id, room, after));
             }
             // Without authentication there are no tokens, and there is no backend for calls. JSON has no `Clients`.
             Asked::Ping { .. }
@@ -294,7 +303,7 @@ impl Node {
     /// Applies the node's proposals. Checks that peers can decode everything that it sends, and that frames for clients are
     /// within the limit.
     fn carry_out(&mut self) {
-        if let Some(record) = self.router.take_proposals() {
+        if let Some(record) = self.router.cluster.take_proposals() {
             self.map.apply(&record);
             self.publish_map();
         }

@@ -4,7 +4,10 @@ use std::sync::{Arc, OnceLock};
 
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
+use ringpost::conversations;
+use ringpost::error::Refusal;
 use ringpost::protocol::conversation::{MemberOptions, MemberUpdate};
+use ringpost::subject::Caller;
 
 use super::fact::Fact;
 use super::model::Change;
@@ -110,14 +113,26 @@ impl World {
             Kind::Update { room, user, change } => {
                 effect = change;
                 let update = update_for(user, change);
-                router.update_members(room_name(room), update, move |result| reply(result.is_ok()));
+                router.call_conversations(conversations::Call::UpdateMembers(
+                    room_name(room),
+                    update,
+                    caller(reply),
+                ));
             }
             Kind::EraseRoom(room) => {
                 self.chat.rooms[room].erasures.push(fact);
-                router.erase_room(room_name(room), None, move |result| reply(result.is_ok()));
+                router.call_conversations(conversations::Call::EraseRoom(
+                    room_name(room),
+                    None,
+                    caller(reply),
+                ));
             }
             Kind::EraseUser(user) => {
-                router.erase_memberships(user_id(user), None, move |result| reply(result.is_ok()));
+                router.call_conversations(conversations::Call::EraseMemberships(
+                    user_id(user),
+                    None,
+                    caller(reply),
+                ));
             }
         }
         for (room, user) in &pairs {
@@ -167,4 +182,9 @@ fn update_for(user: usize, change: Change) -> MemberUpdate {
         Change::Remove => MemberUpdate::new(Vec::new(), users, options),
     };
     update.expect("one valid user")
+}
+
+/// Returns a caller that tells `reply` whether the call has succeeded.
+fn caller<T>(reply: impl FnOnce(bool) + Send + Sync + 'static) -> Caller<Result<T, Refusal>> {
+    Caller::new(|result: Result<T, Refusal>| reply(result.is_ok()))
 }

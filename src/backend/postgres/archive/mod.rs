@@ -24,11 +24,11 @@ use super::failures::Failures;
 use super::pool::{Borrowed, Pool};
 use super::process_name;
 use super::schema::Database;
+use crate::delivery::pages::archive_answer;
 use crate::error::Outcome;
 use crate::id::UserId;
-use crate::link::Answer;
 use crate::partition::Lookup;
-use crate::router::{ArchiveRequest, Router, page_answer};
+use crate::router::{ArchiveRequest, Router};
 use crate::runtime::saved::Saved;
 use crate::store::{ArchivePage, Coverage, MessageRecord, Offset};
 
@@ -173,14 +173,15 @@ impl Archive {
                 user,
                 reply_to,
             } => {
-                let without_archive = page_answer(&page, coverage);
-                match self.in_time(user.as_ref(), self.complete(&mut page)).await {
-                    Ok(()) => reply_to.answer(Outcome::Done, page_answer(&page, Coverage::Whole)),
+                let without_archive = archive_answer(&page, coverage);
+                let answer = match self.in_time(user.as_ref(), self.complete(&mut page)).await {
+                    Ok(()) => Ok(archive_answer(&page, Coverage::Whole)),
                     Err(ReadError::Database(_) | ReadError::TooMany | ReadError::BehindOwn) => {
-                        reply_to.answer(Outcome::Done, without_archive);
+                        Ok(without_archive)
                     }
-                    Err(ReadError::NotServed(outcome)) => reply_to.answer(outcome, Answer::None),
-                }
+                    Err(ReadError::NotServed(outcome)) => Err(outcome),
+                };
+                self.router.resume(reply_to, answer.into());
             }
             ArchiveRequest::Lookup(lookup) => {
                 let target = match self.in_time(lookup.user.as_ref(), self.find(&lookup)).await {

@@ -258,7 +258,7 @@ impl Writer<'_> {
     /// Returns the erasures of users that the cluster remembers. The node that has archived one may be gone with its record,
     /// and this node must not bring that user's messages back.
     fn erasures(&self) -> Vec<Arc<FeedEvent>> {
-        let marks = self.archive.router.sent_marks().into_iter();
+        let marks = self.archive.router.removals.marks().into_iter();
         let events = marks.map(|mark| FeedEvent {
             stream: StreamKey::Inbox(mark.sender),
             at: mark.version,

@@ -161,7 +161,7 @@ impl OutboxRelay {
 
     /// A node that has just woken would refuse each message, so it leaves the outbox to another.
     fn is_ready(&self) -> bool {
-        self.readiness.why_not_ready().is_none() && !self.router.has_just_woken()
+        self.readiness.why_not_ready().is_none() && !self.router.standstills.has_just_woken()
     }
 
     fn message_bytes_max(&self) -> usize {
@@ -274,7 +274,7 @@ impl OutboxRelay {
         for messages in streams {
             sending.push(async move {
                 for message in messages {
-                    if Instant::now() >= end || self.router.is_stale(read_at) {
+                    if Instant::now() >= end || self.router.standstills.is_stale(read_at) {
                         break;
                     }
                     message.status = self.send(message, deadline).await;

@@ -1,0 +1,185 @@
+//! Makes a page of the rooms of a user from the answers of their owners.
+//!
+//! A list takes three rounds: the user's index, a summary of each room without its last message, and the summaries of one page
+//! with their last messages. So a page costs the same bytes whatever the other rooms hold.
+
+use crate::id::{RoomName, UserId};
+use crate::link::conversations::{RoomSummary, Step, StepAnswer, StepResult};
+use crate::protocol::conversation::{Conversations, LAST_MESSAGES_BYTES, RoomCursor, RoomsQuery};
+
+/// A room of the page, as the second round has found it.
+#[derive(Debug)]
+pub struct Chosen {
+    place: RoomCursor,
+    unread: u64,
+    last_bytes: usize,
+    shows_last: bool,
+}
+
+impl Chosen {
+    /// Returns the step of the third round.
+    pub fn summary(&self, user: &UserId) -> Step {
+        summary(self.place.room(), user, self.shows_last)
+    }
+}
+
+/// Returns the step that asks how a user sees a room.
+pub fn summary(room: &RoomName, user: &UserId, wants_last: bool) -> Step {
+    Step::Summary {
+        room: room.clone(),
+        user: user.clone(),
+        wants_last,
+    }
+}
+
+/// Returns the summary in a result. A room whose owner has not answered is added to `unavailable`.
+fn summary_in(
+    result: StepResult,
+    room: &RoomName,
+    unavailable: &mut Vec<RoomName>,
+) -> Option<RoomSummary> {
+    match result {
+        Ok(StepAnswer::Summary(summary)) => return Some(*summary),
+        // The index is only a hint.
+        Ok(StepAnswer::NotMember) => {}
+        _ => unavailable.push(room.clone()),
+    }
+    None
+}
+
+/// Chooses the rooms of a page from the summaries of all. Returns them, and the page without them and their counts.
+pub fn choose(
+    summaries: impl Iterator<Item = (RoomName, StepResult)>,
+    query: &RoomsQuery,
+    shows_last: impl Fn(&RoomName) -> bool,
+) -> (Conversations, Vec<Chosen>) {
+    let (mut page, mut chosen) = (Conversations::default(), Vec::new());
+    for (room, result) in summaries {
+        let Some(summary) = summary_in(result, &room, &mut page.unavailable) else {
+            continue;
+        };
+        let shows_last = shows_last(&room);
+        let place = RoomCursor::new(room, summary.recency.filter(|_| shows_last));
+        if query.after.as_ref().is_some_and(|after| place <= *after) {
+            page.unread = page.unread.saturating_add(summary.unread);
+            continue;
+        }
+        chosen.push(Chosen {
+            place,
+            unread: summary.unread,
+            last_bytes: if shows_last {
+                summary.last_bytes as usize
+            } else {
+                0
+            },
+            shows_last,
+        });
+    }
+    chosen.sort_unstable_by(|one, other| one.place.cmp(&other.place));
+    let mut bytes = 0;
+    let fitting = chosen
+        .iter()
+        .take(query.limit as usize)
+        .take_while(|entry| {
+            let fits = bytes < LAST_MESSAGES_BYTES;
+            bytes += entry.last_bytes;
+            fits
+        });
+    let later = chosen.split_off(fitting.count());
+    page.unread = later
+        .iter()
+        .fold(page.unread, |sum, entry| sum.saturating_add(entry.unread));
+    page.next = chosen
+        .last()
+        .filter(|_| !later.is_empty())
+        .map(|entry| entry.place.clone());
+    (page, chosen)
+}
+
+/// Adds the chosen rooms to a page, as they are now: a count and a last message must be true for the same position.
+pub fn fill(
+    mut page: Conversations,
+    summaries: impl Iterator<Item = (Chosen, StepResult)>,
+) -> Conversations {
+    let mut rooms = Vec::new();
+    for (chosen, result) in summaries {
+        let room = chosen.place.room();
+        if let Some(summary) = summary_in(result, room, &mut page.unavailable) {
+            page.unread = page.unread.saturating_add(summary.unread);
+            let recency = summary.recency.filter(|_| chosen.shows_last);
+            let place = RoomCursor::new(room.clone(), recency);
+            rooms.push((place, summary.into_conversation(room.clone())));
+        }
+    }
+    rooms.sort_unstable_by(|one, other| one.0.cmp(&other.0));
+    page.rooms = rooms.into_iter().map(|(_, room)| room).collect();
+    page.unavailable.sort_unstable();
+    page
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::Outcome;
+    use crate::protocol::conversation::Recency;
+    use crate::store::{Position, Rights};
+
+    fn found(ts_ms: u64, last_bytes: u32) -> StepAnswer {
+        StepAnswer::Summary(Box::new(RoomSummary {
+            rights: Rights::ReadWrite,
+            unread: 1,
+            read: Position::START,
+            top: Position::START,
+            recency: (ts_ms > 0).then(|| Recency {
+                ts_ms,
+                ..Recency::default()
+            }),
+            last_bytes,
+            last: None,
+        }))
+    }
+
+    /// Returns the names on each page. Every page must count `unread` messages, and name the room `down`.
+    fn pages(rooms: &[(&str, StepResult)], limit: u32, unread: u64) -> Vec<String> {
+        let (mut query, mut pages) = (RoomsQuery { after: None, limit }, Vec::new());
+        let down = ("down", Err(Outcome::Unknown));
+        let all = rooms.iter().chain([&down]);
+        let all = all.map(|(name, result)| (RoomName::new(name).unwrap(), result.clone()));
+        loop {
+            let (page, chosen) = choose(all.clone(), &query, |room| room.as_str() != "hidden");
+            let again = chosen.into_iter().map(|entry| {
+                let (_, result) = all
+                    .clone()
+                    .find(|(room, _)| room == entry.place.room())
+                    .unwrap();
+                (entry, result)
+            });
+            let page = fill(page, again);
+            assert_eq!((page.unread, page.unavailable.len()), (unread, 1));
+            let names: Vec<_> = page.rooms.iter().map(|entry| entry.room.as_str()).collect();
+            pages.push(names.join(" "));
+            query.after = page.next;
+            if query.after.is_none() {
+                return pages;
+            }
+        }
+    }
+
+    #[test]
+    fn pages_have_each_room_once_and_the_newest_first() {
+        let rooms = [
+            ("empty", Ok(found(0, 0))),
+            ("old", Ok(found(1, 9))),
+            ("left", Ok(StepAnswer::NotMember)),
+            ("hidden", Ok(found(9, 9))),
+            ("new", Ok(found(2, 9))),
+        ];
+        assert_eq!(pages(&rooms, 2, 4), ["new old", "empty hidden"]);
+    }
+
+    #[test]
+    fn a_page_ends_when_its_last_messages_are_too_large() {
+        let rooms = [("a", 3), ("b", 2), ("c", 1)].map(|(name, ts)| (name, Ok(found(ts, 300_000))));
+        assert_eq!(pages(&rooms, 50, 3), ["a b", "c"]);
+    }
+}

@@ -1,0 +1,103 @@
+//! The calls of clients. Each counts as a page that the session waits for, which bounds their number.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::calls::{Asker, Call, Listed};
+use crate::error::Refusal;
+use crate::id::{RoomName, StreamKey};
+use crate::limits::work;
+use crate::protocol::conversation::{MemberPage, MembersQuery, RoomsQuery};
+use crate::protocol::room::PAGE_BYTES;
+use crate::protocol::{Receipt, Reply};
+use crate::store::Position;
+use crate::subject::{Caller, PageRequest, SessionHandle, Subscriptions};
+
+/// Books the work of [`rooms`], which asks the owners of all the user's rooms. Returns the time until its turn. A session books
+/// nothing else meanwhile, so the number of the user's sessions bounds that time.
+pub fn book_rooms(session: &impl SessionHandle) -> Duration {
+    (session.book(work_of_all_rooms(session), Duration::MAX)).unwrap_or_default()
+}
+
+/// Returns a client's call for the rooms of its user.
+pub fn rooms<S: SessionHandle>(session: &Arc<S>, id: &str, query: RoomsQuery) -> Call {
+    let estimate = work_of_all_rooms(&**session)
+        .saturating_add(work::of_stored(query.limit as usize, PAGE_BYTES));
+    let request = PageRequest::begin(session, id, estimate);
+    let answer = move |listed: Result<Listed, Refusal>| {
+        let Listed { mut page, asked } = match listed {
+            Ok(listed) => listed,
+            Err(refusal) => return request.fail(refusal, 0),
+        };
+        for conversation in &mut page.rooms {
+            conversation.start = request.session.member_start(&conversation.room);
+        }
+        let cost = work::of_conversations(asked + page.rooms.len())
+            .saturating_add(work::of_stored(page.rooms.len(), page.size()));
+        let id = request.id.clone();
+        request.answer(Reply::Rooms { id, page }, cost);
+    };
+    Call::ListRooms(
+        session.user().clone(),
+        query,
+        Some(asker(&**session)),
+        Caller::new(answer),
+    )
+}
+
+/// Returns a client's call for the members of a room.
+pub fn members<S: SessionHandle>(
+    session: &Arc<S>,
+    id: &str,
+    room: RoomName,
+    query: MembersQuery,
+) -> Call {
+    let request = PageRequest::begin(session, id, work::of_stored(query.limit as usize, 0));
+    let asked = room.clone();
+    let answer = move |page: Result<MemberPage, Refusal>| match page {
+        Ok(page) => {
+            let (id, cost) = (
+                request.id.clone(),
+                work::of_stored(page.members.len(), page.size()),
+            );
+            request.answer(Reply::Members { id, room, page }, cost);
+        }
+        Err(refusal) => request.fail(refusal, 0),
+    };
+    Call::ListMembers(asked, query, Some(asker(&**session)), Caller::new(answer))
+}
+
+/// Returns a client's call that moves its user's read position in a room. The receipt comes when that is committed.
+pub fn mark_read<S: SessionHandle>(
+    session: &Arc<S>,
+    id: &str,
+    room: RoomName,
+    position: Option<Position>,
+) -> Call {
+    let (request, stream) = (
+        PageRequest::begin(session, id, 0),
+        StreamKey::Room(room.clone()),
+    );
+    let answer = move |copies: Result<u8, Refusal>| match copies {
+        Ok(copies) => {
+            request.session.note_acknowledged(&stream, position);
+            let (ids, duplicate) = (smallvec::smallvec![request.id.clone()], false);
+            let receipt = Receipt::Accepted { copies, duplicate };
+            request.session.send_reply(Reply::Receipts { ids, receipt });
+            request.end(0);
+        }
+        Err(refusal) => request.fail(refusal, 0),
+    };
+    Call::MarkRead(room, position, asker(&**session), Caller::new(answer))
+}
+
+fn asker(session: &impl SessionHandle) -> Asker {
+    Asker {
+        user: session.user().clone(),
+        claims: session.claims(),
+    }
+}
+
+fn work_of_all_rooms(session: &impl SessionHandle) -> u32 {
+    work::of_conversations(session.subscriptions(Subscriptions::member_room_count))
+}

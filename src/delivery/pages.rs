@@ -1,0 +1,185 @@
+//! Pages of history: a client's request for one, and what an owner reads for one client.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use crate::error::{ErrorCode, Outcome, Refusal};
+use crate::id::{RoomName, StreamKey, UserId};
+use crate::limits::work;
+use crate::link::{Answer, IndexPage, MemberCheck, MemberGrant, PageReader};
+use crate::partition::PartitionSet;
+use crate::protocol::room::PAGE_BYTES;
+use crate::protocol::{Messages, PAGE_MESSAGES_MAX, Page, Reply};
+use crate::store::{ArchivePage, Coverage, PageQuery, Position, Resume, Version};
+use crate::subject::{Caller, Context, PageRequest, Response, SessionHandle};
+
+/// Maximum number of rooms in a page of a user's index.
+const INDEX_PAGE_ROOMS: usize = 500;
+
+/// Begins a client's request for a page of a stream. Returns the caller that passes the owner's response on to the client.
+pub fn request_of<S: SessionHandle>(
+    session: &Arc<S>,
+    id: &str,
+    (key, page): (StreamKey, Page),
+    has_archive: bool,
+) -> Caller<Response> {
+    // After a position the owner sends a whole page, whatever the limit is.
+    let messages = if page.is_latest {
+        page.limit
+    } else {
+        PAGE_MESSAGES_MAX
+    };
+    let mut estimate = work::of_stored(messages as usize, PAGE_BYTES);
+    if page.is_latest && has_archive {
+        estimate = estimate.max(work::ARCHIVE);
+    }
+    let request = PageRequest::begin(session, id, estimate);
+    Caller::new(move |Response { outcome, answer }| {
+        let Some(page) = answer.page(page) else {
+            return match (answer, key) {
+                (Answer::Membership(check), StreamKey::Room(room)) => match *check {
+                    MemberCheck::Removed => request.fail(no_member(&room), 0),
+                    _ => request.unanswered("the membership has just changed"),
+                },
+                _ if outcome == Outcome::Done => {
+                    let refusal =
+                        Refusal::new(ErrorCode::Unreachable, "the archive did not answer");
+                    request.fail(refusal, work::ARCHIVE);
+                }
+                _ => request.unanswered("the node that owns the messages did not answer"),
+            };
+        };
+        let least = match &answer {
+            Answer::History(history) => work::of_history(history),
+            _ => work::ARCHIVE,
+        };
+        let (id, stream, messages) = (request.id.clone(), key, page.messages.len());
+        let reply = Reply::History { id, stream, page };
+        // The reply repeats the room's name for each message, and may be much larger than the messages.
+        let cost = least.max(work::of_stored(messages, reply.size()));
+        request.answer(reply, cost);
+    })
+}
+
+/// Returns the refusal for a user who has lost a membership.
+pub(super) fn no_member(room: &RoomName) -> Refusal {
+    let message = format!("the user is no longer a member of the room {room}");
+    Refusal::new(ErrorCode::NotAllowed, message)
+}
+
+/// Returns the messages after a position, or the `latest` ones before it, without those that are hidden from `reader`. Returns
+/// a [`MemberCheck`] instead if the reader relies on a membership that has changed.
+pub fn read<W>(
+    ctx: &Context<'_>,
+    streams: &PartitionSet<W>,
+    key: &StreamKey,
+    (at, latest): (Option<Position>, u32),
+    reader: Option<&PageReader>,
+) -> Result<Answer, Outcome> {
+    let visible_from = match visible_from(ctx, streams, key, reader)? {
+        ControlFlow::Continue(version) => version,
+        ControlFlow::Break(check) => return Ok(check),
+    };
+    let page = if latest == 0 {
+        let resume = at.map_or(Resume::Unknown, Resume::After);
+        streams.history(ctx, key, resume, PAGE_BYTES, visible_from)
+    } else {
+        streams.latest(ctx, key, at, (latest as usize, PAGE_BYTES), visible_from)
+    };
+    Ok(Answer::History(Box::new(page?)))
+}
+
+/// Like [`read`], for a page that the archive may complete. Continues with the page, and with how much of it the stream has had.
+pub fn begin_archive_page<W>(
+    ctx: &Context<'_>,
+    streams: &PartitionSet<W>,
+    key: &StreamKey,
+    (before, count): (Option<Position>, u32),
+    reader: Option<&PageReader>,
+) -> Result<ControlFlow<Answer, (Box<ArchivePage>, Coverage)>, Outcome> {
+    let served = streams.served_past(ctx, key)?;
+    let begin = |visible_from| {
+        let query = PageQuery {
+            stream: key.clone(),
+            before,
+            count: count.min(PAGE_MESSAGES_MAX) as usize,
+            bytes_max: PAGE_BYTES,
+            visible_from,
+            dedupe_ms: ctx.config.ids_ms,
+        };
+        let mut page = Box::new(ArchivePage::new(query, &served));
+        let coverage = page.read_stream(&served);
+        (page, coverage)
+    };
+    Ok(visible_from(ctx, streams, key, reader)?.map_continue(begin))
+}
+
+/// Returns the answer for such a page as it is. [`Answer::None`] with [`Outcome::Done`] says that only the archive is missing.
+pub fn archive_answer(page: &ArchivePage, coverage: Coverage) -> Answer {
+    if coverage == Coverage::Lacking {
+        return Answer::None;
+    }
+    let mut messages = Box::new(Messages::from(page));
+    messages.more |= coverage == Coverage::Usable;
+    Answer::Page(messages)
+}
+
+/// Returns the lowest version that a reader may see, or the answer for a reader that is wrong about its membership.
+fn visible_from<W>(
+    ctx: &Context<'_>,
+    streams: &PartitionSet<W>,
+    key: &StreamKey,
+    reader: Option<&PageReader>,
+) -> Result<ControlFlow<Answer, Version>, Outcome> {
+    let mut version = Version::default();
+    if let (StreamKey::Room(room), Some(reader)) = (key, reader)
+        && let Some(conversation) = streams.live_conversation(ctx, room)
+    {
+        let known = conversation.member(&reader.user).map(MemberGrant::from);
+        let knows_better = known.is_some() || conversation.is_removed(&reader.user);
+        if knows_better && reader.grant.is_some() && reader.grant != known {
+            return check_member(ctx, streams, room, &reader.user, version).map(ControlFlow::Break);
+        }
+        version = (known.or(reader.grant)).map_or(version, |grant| grant.hidden_before());
+    }
+    Ok(ControlFlow::Continue(version))
+}
+
+/// Returns whether a user is a member, and from where a session reads that wants no message up to `not_before`.
+pub fn check_member<W>(
+    ctx: &Context<'_>,
+    streams: &PartitionSet<W>,
+    room: &RoomName,
+    user: &UserId,
+    not_before: Version,
+) -> Result<Answer, Outcome> {
+    let conversation = streams.conversation(ctx, room)?;
+    let check = match conversation.member(user) {
+        Some(member) => {
+            let from = member.since.max(not_before);
+            MemberCheck::Member {
+                grant: member.into(),
+                start: conversation.start_after(from),
+                has_gap: conversation.may_have_dropped_after(from),
+                now: conversation.position(conversation.committed),
+            }
+        }
+        None if conversation.is_removed(user) => MemberCheck::Removed,
+        None => MemberCheck::Unknown,
+    };
+    Ok(Answer::Membership(Box::new(check)))
+}
+
+/// Returns the rooms of a user's index that follow `after`.
+pub fn index_names<W>(
+    ctx: &Context<'_>,
+    streams: &PartitionSet<W>,
+    user: &UserId,
+    after: Option<&RoomName>,
+) -> Result<Answer, Outcome> {
+    let all = streams.user_index(ctx, user)?.rooms();
+    let mut later = all.map(|(room, _)| room).filter(|room| Some(*room) > after);
+    let rooms = later.by_ref().take(INDEX_PAGE_ROOMS).cloned().collect();
+    let more = later.next().is_some();
+    Ok(Answer::IndexNames(IndexPage { rooms, more }))
+}
