@@ -1,4 +1,4 @@
-//! What the tasks of this folder share.
+//! The state that the tasks of this folder share, and the server for the calls of other nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::router::Router;
 use crate::wire::Wire as _;
 use crate::wire::proto::map as proto;
 
-/// Most records that wait for the coordinator, or at it.
+/// Maximum number of records that wait to be sent to the coordinator, or to be written by it.
 pub(super) const SUBMISSIONS_MAX: usize = 1024;
 
 /// A message to the task that drives the founding.
@@ -40,7 +40,8 @@ pub(super) enum Command {
 pub(super) struct Submission {
     pub map: MapId,
     pub record: Record,
-    /// It has come from another node, and is not sent on. So no record goes in a circle.
+    /// It has come from another node, and is not forwarded again. So no record goes round in a
+    /// circle.
     pub is_forwarded: bool,
 }
 
@@ -53,6 +54,7 @@ pub(super) enum Departure {
     RemovesItself,
 }
 
+/// The state that the tasks of this folder share.
 pub(super) struct Context {
     pub router: Arc<Router>,
     pub network: Network,
@@ -68,17 +70,20 @@ pub(super) struct Context {
     pub coordinator: watch::Sender<Option<NodeId>>,
     /// When a coordinator has last confirmed its majority to this node. `None` once it has failed to.
     pub confirmed_at: watch::Sender<Option<Duration>>,
-    /// The last node that has answered the renewal of the lease was the coordinator. No answer changes nothing: it may be busy.
+    /// True if the last node that answered a renewal of the lease was the coordinator. A renewal
+    /// without an answer leaves it unchanged, because the coordinator may only be busy.
     pub has_found_coordinator: AtomicBool,
     pub departure: watch::Sender<Departure>,
     pub standing: watch::Sender<Standing>,
 }
 
 impl Context {
+    /// Returns the time since the start of the node.
     pub fn now(&self) -> Duration {
         self.router.clock().since_start()
     }
 
+    /// Queues a record for the coordinator of the generation `map`. Drops it if the queue is full.
     pub fn submit(&self, map: MapId, record: Record, is_forwarded: bool) {
         let _ = self.submissions.try_send(Submission {
             map,
@@ -96,6 +101,7 @@ impl Context {
         }
     }
 
+    /// Returns the running Raft, if it belongs to this generation.
     fn replica_of(&self, map: MapId) -> Result<Arc<Replica>, Status> {
         let replica = self.replica.borrow().clone();
         let replica = replica.filter(|replica| replica.map == map);
@@ -108,7 +114,7 @@ impl Context {
         match request {
             Request::Founding(question) => {
                 let (reply, answer) = oneshot::channel();
-                // Without the task, there is no answer either.
+                // If the driver has ended, `reply` is dropped and the next line fails.
                 let _ = (self.commands.send(Command::Question { question, reply })).await;
                 let answer = answer.await.map_err(|_| Status::unavailable("no answer"))?;
                 Ok(Reply::Founding(answer))

@@ -13,17 +13,20 @@ use crate::runtime::supervisor::propagate_panic;
 use crate::storage::map_files::MapFiles;
 use crate::wire::proto::map::Saved;
 
-/// Most writes that wait. Further ones wait for a place, which slows Raft down.
+/// Maximum number of queued writes. Further ones wait, which slows Raft down.
 const QUEUE_MAX: usize = 64;
-/// A disk that needs longer for one write has failed. This is long, because a new voter costs more than a slow one.
+/// A disk that needs longer for one write counts as failed. The time is long, because becoming a
+/// new voter costs the cluster more than a slow write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// A write to the files of the map; see the methods of [`MapFiles`].
 pub(super) enum Write {
     Append(Vec<Saved>),
     Replace(Vec<Saved>),
     Tokens(Vec<Token>),
 }
 
+/// A queued write.
 pub(super) struct Job {
     pub write: Write,
     /// Called when the write is synced, or has failed.
@@ -34,7 +37,7 @@ fn stopped() -> io::Error {
     io::Error::other("the node stops")
 }
 
-/// The way to the task. Cheap to clone.
+/// The handle of the task. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct Disk {
     jobs: mpsc::Sender<Job>,
@@ -81,7 +84,8 @@ async fn run(
     has_lost_log: Arc<AtomicBool>,
     router: Arc<Router>,
 ) {
-    // A write that does not return keeps the files.
+    // Each write takes the files to a blocking thread. If it times out, they never come back, and
+    // all later writes fail.
     let mut files = Some(files);
     while let Some(Job { write, done }) = queue.recv().await {
         let is_log = !matches!(write, Write::Tokens(_));

@@ -32,20 +32,21 @@ use crate::util::lock::locked;
 /// Longest time between two steps of the founding: without a coordinator, and with one.
 const TICK: Duration = Duration::from_millis(100);
 const CALM_TICK: Duration = Duration::from_millis(500);
-/// A node has a coordinator for this time after a confirmation, and the coordinator greets a node that has not asked for one
-/// for so long. Two renewals of a lease fit into it.
+/// A confirmation by the coordinator counts for this time. The coordinator also greets any node
+/// that has not asked for one for so long. Two renewals of a lease fit into it.
 const CONFIRMATION_LIFE: Duration = Duration::from_secs(5);
 /// Pause before Raft starts again after it has failed although the disk works.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
-/// Where this node's log is.
+/// The state of this node's log: whether it has one, and whether Raft runs on it.
 enum Custody {
+    /// The node knows no map.
     Unknown,
-    /// Raft does not run: this node has renounced the generation, or is about to start Raft.
+    /// Raft does not run: this node has promised a ballot, or is about to start Raft.
     Resting(Box<RaftLog>),
     Running {
         replica: Arc<Replica>,
-        /// Ends the calls for elections, and the coordinator's work.
+        /// Dropping it ends the task that calls elections and does the coordinator's work.
         _office: DropGuard,
     },
 }
@@ -87,6 +88,7 @@ impl Log for Custody {
     }
 }
 
+/// The task that runs the [`Founding`], and starts and stops Raft as that demands.
 pub(super) struct Driver {
     context: Arc<Context>,
     tasks: Tasks,
@@ -105,6 +107,8 @@ pub(super) struct Driver {
 }
 
 impl Driver {
+    /// Begins with what was found in the data directory. If that log may lack something, the node
+    /// becomes a new voter.
     pub fn new(
         context: Arc<Context>,
         tasks: Tasks,
@@ -171,6 +175,7 @@ impl Driver {
         }
     }
 
+    /// Calls `act` with the founding and with the present state of gossip and Raft.
     fn with_founding<T>(&mut self, act: impl FnOnce(&mut Founding, &Surroundings) -> T) -> T {
         let (context, view) = (&self.context, self.context.network.view());
         let others = view.members.iter().filter(|member| member.id != view.me);
@@ -210,7 +215,9 @@ impl Driver {
     async fn obey(&mut self, command: Command) {
         match command {
             Command::Question { question, reply } => {
-                // The answer must not see a Raft that runs, and then be a promise all the same.
+                // Raft must be stopped before a promise, so that the promised log is final. Decide
+                // that once, here: if `answer` decided it again, it could promise while Raft still
+                // runs.
                 if let Question::Prepare { .. } = question {
                     if !self
                         .with_founding(|founding, around| founding.will_promise(around, &question))
@@ -243,7 +250,8 @@ impl Driver {
         self.founding.force(self.context.now(), nodes);
     }
 
-    /// Brings the disk and Raft into line with the founding, and then sends its questions.
+    /// Makes the disk and Raft match the founding's state, and only then sends its questions. So no
+    /// other node hears of a state that a crash could undo.
     async fn settle(&mut self) {
         if self.custody.sight().has_failed {
             self.give_up_voter().await;
@@ -258,6 +266,8 @@ impl Driver {
                 self.adopt(snapshot.clone(), *succession).await;
             }
         }
+        // This is a loop because a failed write makes this node a new voter, which changes the
+        // pledge again.
         while self.saved.as_ref() != Some(self.founding.pledge()) {
             self.stop_raft().await;
             self.save().await;
@@ -299,7 +309,8 @@ impl Driver {
         });
     }
 
-    /// Goes on as a new voter, because nobody knows what the old one has left on the disk or in its log.
+    /// Continues as a new voter after Raft or the disk has failed, because it is unknown what the
+    /// old voter has left in its log.
     async fn give_up_voter(&mut self) {
         self.stop_raft().await;
         if self.disk.take_if(|disk| disk.has_lost_log()).is_none() {
@@ -309,6 +320,7 @@ impl Driver {
         (self.founding).become_new_voter(self.context.router.unix_ms());
     }
 
+    /// Writes the pledge and the log to the disk, in one step.
     async fn save(&mut self) {
         let pledge = self.founding.pledge().clone();
         if let Some(disk) = &self.disk {
@@ -321,6 +333,7 @@ impl Driver {
         self.saved = Some(pledge);
     }
 
+    /// Replaces this node's log by a snapshot of another generation.
     async fn adopt(&mut self, snapshot: MapSnapshot, succession: Succession) {
         self.stop_raft().await;
         let (router, generation) = (&self.context.router, snapshot.map.stamp.map.generation);
@@ -349,7 +362,8 @@ impl Driver {
                     }
                 }
                 self.maps_given_up += 1;
-                // First, so that no crash leaves the new map beside the tokens of the old one.
+                // Delete the tokens before the new map is saved, so that no crash leaves the new
+                // map beside the tokens of the old one.
                 if let Some(disk) = &self.context.disk {
                     drop(disk.write(Write::Tokens(Vec::new())).await);
                 }
@@ -377,7 +391,8 @@ impl Driver {
         self.context.replica.send_replace(None);
         self.context.confirmed_at.send_replace(None);
         self.context.coordinator.send_replace(None);
-        // Raft confirms only what is in the log. So the log that is taken here has all that this voter ever confirms.
+        // Raft acknowledges only what is in the log. Once the store is closed, the log that is
+        // taken here has all that this voter will ever have acknowledged.
         let log = replica
             .store
             .close()
@@ -429,7 +444,8 @@ impl Driver {
         };
     }
 
-    /// Raft knows the coordinator once that sends this node the log. Until then the reports of other nodes name it.
+    /// Publishes who the coordinator is. Raft knows that only once the coordinator sends this node
+    /// the log. Until then it is taken from the reports of other nodes.
     fn name_coordinator(&mut self) {
         let reported = || {
             self.custody
@@ -454,7 +470,7 @@ impl Driver {
     }
 }
 
-/// Returns false if the node was started again since it has attended.
+/// Returns false if the node was started again since its last request for a lease.
 fn is_live_process(view: &View, node: &NodeId, attendee: &Attendee) -> bool {
     (view.member(node)).is_some_and(|member| member.generation <= attendee.attendance.process)
 }

@@ -1,6 +1,6 @@
-//! Decides when a voter calls an election. Raft's own timer knows only silence, and on a busy machine a coordinator that
-//! works is often silent. This one also asks gossip, the link and the last renewal of the lease, and waits longer after each
-//! election that has failed.
+//! Decides when a voter calls an election. Raft's own timer goes only by silence, and on a busy
+//! machine a working coordinator is often silent. So this task also considers gossip, the link and
+//! the last renewal of the lease. It waits longer after each failed election.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -16,10 +16,11 @@ use crate::id::NodeId;
 use crate::ring::view::MemberState;
 use crate::router::Router;
 
-/// Time between two looks while there is no coordinator.
+/// Time between two checks while there is no coordinator.
 const STEP: Duration = Duration::from_millis(50);
 
-/// Voters that miss their coordinator call the election at random times within this span, so that one is first.
+/// Voters that miss their coordinator call the election at random times within this span, so that
+/// they do not split the vote.
 const SPREAD: Duration = Duration::from_millis(400);
 /// An election gets one to two times this. That doubles after each one that fails, at most [`DOUBLINGS_MAX`] times.
 const ELECTION: Duration = Duration::from_millis(400);
@@ -38,7 +39,8 @@ pub(super) async fn run(replica: &Replica, context: &Context) {
                 leader.map(|leader| leader.node.clone()),
             )
         });
-        // A leader needs Raft's timer to recover from a hand-over that has failed. Each call wakes Raft.
+        // Raft's own timer is on only at a leader, which needs it to recover from a failed
+        // hand-over. Each call wakes Raft, so call only on a change.
         if std::mem::replace(&mut was_leader, is_leader) != is_leader {
             replica.raft.runtime_config().elect(is_leader);
         }
@@ -62,23 +64,28 @@ pub(super) async fn run(replica: &Replica, context: &Context) {
             };
             Instant::now() + pause
         });
-        // A node that was deposed, or started again, is healthy. But it refuses the renewal.
+        // Gossip and the link are not enough: a coordinator that was deposed or restarted looks
+        // healthy there. But it refuses to renew the lease.
         let seems_well = context.has_found_coordinator.load(Ordering::Relaxed)
             && leader.is_some_and(|leader| is_healthy(&context.router, &leader));
         if seems_well && silence < RAFT_LEASE {
-            // The voters notice a failure at about the same time, so the spread begins then.
+            // Choose the random delay only once the coordinator seems dead. All voters notice that
+            // at about the same time, and delays that had run out earlier would let them all call
+            // at once.
             due = None;
             sleep(STEP).await;
             continue;
         }
         if vote.committed && vote.leader_id.node_id != replica.voter {
-            // The notice of a hand-over to another node ends Raft's loyalty, and does nothing else.
+            // Raft refuses to vote while its leader's lease lasts. A made-up notice that the leader
+            // hands over to itself ends that lease at this node, and has no other effect.
             let leader = vote.leader_id.node_id.clone();
             let notice = TransferLeaderRequest::new(vote, leader, None);
             drop(quietly(replica.raft.handle_transfer_leader(notice)).await);
         }
         if Instant::now() >= due_at {
-            // A first round asks whether the others would vote. So a node that returns, or was cut off, deposes nobody.
+            // This begins with a pre-vote. So a node that returns, or was cut off, does not depose
+            // a working coordinator.
             drop(quietly(replica.raft.trigger().elect(true)).await);
             (attempts, due) = (attempts.saturating_add(1), None);
         }

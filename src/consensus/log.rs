@@ -18,7 +18,7 @@ use crate::wire::{Wire as _, WireError};
 pub(super) struct RaftLog {
     pub vote: Vote,
     pub snapshot: MapSnapshot,
-    /// The last entry that was dropped. The snapshot has it.
+    /// The last entry that was dropped. The snapshot includes it.
     pub purged: LogId,
     /// The entries after that, without gaps.
     pub entries: VecDeque<Entry>,
@@ -31,7 +31,8 @@ impl RaftLog {
     pub fn from_snapshot(snapshot: MapSnapshot) -> Self {
         let last = snapshot.head.position.clone();
         Self {
-            // Raft expects a vote that is not behind the log. This one changes nothing: that leader has won already.
+            // Raft expects a vote that is not behind the log. A vote for the leader of the last
+            // entry is harmless, because that leader has already won its term.
             vote: Vote::new(last.term, last.leader.clone()),
             purged: log_id(last),
             entries: VecDeque::new(),
@@ -71,8 +72,9 @@ impl RaftLog {
         self.applied = state;
     }
 
-    /// Returns the record that says how far the log is committed. Raft does not need it. But a node that starts without a majority
-    /// would know only the members of its snapshot, and an operator could not remove the others.
+    /// Returns the record that says how far the log is committed. Raft does not need it. But
+    /// without it, a node that starts without a majority would know only the members in its
+    /// snapshot, and an operator could not remove the others.
     pub fn committed_record(&self) -> Saved {
         saved(Kind::Committed(self.applied.head.position.index))
     }
@@ -115,6 +117,7 @@ pub(super) fn apply(state: &mut MapSnapshot, entry: &Entry) -> Option<Change> {
     }
 }
 
+/// Wraps a record for the file.
 pub(super) fn saved(kind: Kind) -> Saved {
     Saved { kind: Some(kind) }
 }
@@ -143,7 +146,7 @@ pub(super) struct Recovered {
 }
 
 impl Recovered {
-    /// Repeats the records of a file, up to the first one that is invalid.
+    /// Replays the records of a file, up to the first one that is invalid.
     pub fn from_file(file: SavedLog) -> Self {
         let mut found = Self {
             condition: file.condition,

@@ -18,13 +18,15 @@ use crate::map::{Applicant, LEASE, PartitionMap, Standing, Token};
 
 /// Time after which a record about this process is submitted again.
 const REPEAT: Duration = Duration::from_millis(500);
-/// Time between two renewals of the lease. After an election, most of the lease is left.
+/// Time between two renewals of the lease. It is so short that most of the lease is left after an
+/// election.
 const RENEWAL: Duration = Duration::from_secs(2);
-/// Pause after a renewal has failed. It doubles from the first to the second.
+/// Pause after a failed renewal. It doubles from [`RETRY_MIN`] up to [`RETRY_MAX`].
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_millis(500);
-/// The coordinator gathers submitted records for this time between two writes, for each member. All members submit, and all
-/// get each write. So the work of a start or a failover would otherwise grow with the square of their number.
+/// Between two writes the coordinator gathers submitted records for this time, multiplied by the
+/// number of members. All members submit records, and all receive each write. So without batching,
+/// the work of a start or a failover would grow with the square of their number.
 const GATHER_PER_MEMBER: Duration = Duration::from_millis(5);
 const GATHER_MAX: Duration = Duration::from_millis(250);
 
@@ -41,7 +43,7 @@ fn publish(context: &Context, change: impl FnOnce(&mut Standing)) {
     });
 }
 
-/// The part of a process that outlasts the runs of Raft.
+/// This process's membership of the map. It outlasts the runs of Raft.
 pub(super) struct Member {
     context: Arc<Context>,
     applicant: Applicant,
@@ -70,14 +72,16 @@ impl Member {
                 continue;
             };
             if replica.maps_given_up != self.maps_given_up {
-                // The copies of this process belong to another history.
+                // The node has joined another cluster. Its copies belong to another history, so it
+                // needs a new token and joins as a new holder.
                 self.maps_given_up = replica.maps_given_up;
                 self.applicant.token = Token(rand::random());
                 (self.applicant.inherited, self.applicant.had_copies) = (Vec::new(), false);
                 self.save_tokens().await;
             }
             self.applicant.place.directory = replica.directory;
-            // The renewals must not see the holder in the last map.
+            // Publish the new map first, so that `keep_lease` does not ask with the holder from the
+            // previous one.
             self.publish_map(&replica);
             let token = self.applicant.token;
             tokio::select! {
@@ -96,6 +100,7 @@ impl Member {
         }
     }
 
+    /// Publishes the standing for the map that Raft has applied, and returns that map.
     fn publish_map(&self, replica: &Replica) -> Arc<PartitionMap> {
         let state = replica.store.applied().borrow().clone();
         let holder = self.applicant.holder(&state.map);
@@ -117,7 +122,8 @@ impl Member {
         state.map
     }
 
-    /// Publishes each map, and submits what it lacks about this process.
+    /// Publishes each new map, and submits the records about this process that the map still lacks.
+    /// Never returns.
     async fn keep_joined(&mut self, replica: &Replica) {
         let context = Arc::clone(&self.context);
         let mut applied = replica.store.applied().subscribe();
@@ -130,7 +136,8 @@ impl Member {
             let departure = *departures.borrow_and_update();
             let map = self.publish_map(replica);
             self.update_applicant(&map, departure);
-            // The records of other nodes are no reason to repeat this one's.
+            // Submit again at once only if this member, the coordinator or the drain has changed.
+            // Most new maps have only the records of other nodes.
             let member = map.members.get(&self.applicant.node);
             let version = member.map_or(map.last_removal, |member| member.version);
             let occasion = Some((version, coordinator, departure));
@@ -161,7 +168,7 @@ impl Member {
         if applicant.holder(map).is_none() {
             return;
         }
-        // If this process has to join again, it comes with what it has got since.
+        // From now on this process may get copies. If it has to join again, it must say so.
         applicant.had_copies = true;
         if !std::mem::take(&mut applicant.inherited).is_empty()
             && let Some(disk) = self.context.disk.clone()
@@ -173,7 +180,8 @@ impl Member {
     }
 }
 
-/// Asks the coordinator for the log and for a lease, again and again.
+/// Renews the lease at the coordinator. The request also makes the coordinator send this node the
+/// log. Never returns.
 async fn keep_lease(context: &Context, replica: &Replica, token: Token) {
     let mut standings = context.standing.subscribe();
     let mut departures = context.departure.subscribe();
@@ -192,6 +200,8 @@ async fn keep_lease(context: &Context, replica: &Replica, token: Token) {
             resigns: *departures.borrow_and_update() >= Departure::GivesUpVote,
         };
         let renewing = async {
+            // The lease counts from before the request, so that it ends here no later than the
+            // coordinator assumes (rule 11).
             let asked_at = context.now();
             let has_lease = ask(context, replica, coordinator.as_ref(), attendance).await;
             (context.confirmed_at).send_replace(has_lease.map(|_| asked_at));
@@ -219,7 +229,8 @@ async fn keep_lease(context: &Context, replica: &Replica, token: Token) {
     }
 }
 
-/// Returns whether this process has a lease, or `None` if no coordinator has confirmed its majority.
+/// Asks the coordinator for a lease. Returns whether it was given, or `None` if no coordinator has
+/// confirmed its majority.
 async fn ask(
     context: &Context,
     replica: &Replica,
@@ -258,7 +269,7 @@ pub(super) async fn pass_on(context: Arc<Context>, mut queue: mpsc::Receiver<Sub
                 let pause = GATHER_PER_MEMBER * members.unwrap_or(u32::MAX);
                 tokio::join!(replica.write(records), sleep(pause.min(GATHER_MAX)));
             } else if !records.is_empty() {
-                // Whoever has submitted a record submits it again, until the map has it.
+                // Dropping the rest is safe: each sender repeats its record until the map has it.
                 records.truncate(RECORDS_MAX);
                 let request = Request::Submit(replica.map, records);
                 drop(context.call(&coordinator, request).await);

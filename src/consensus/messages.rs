@@ -20,9 +20,10 @@ use crate::wire::field::{at_most, ensure, number, optional, required};
 use crate::wire::proto::map::{self as proto, entry, reply, request};
 use crate::wire::{Wire, WireError};
 
-/// Most records in one call.
+/// Maximum number of records in one call.
 pub(super) const RECORDS_MAX: usize = 64;
 
+/// A call from one node to another.
 #[derive(Debug, Clone)]
 pub(super) enum Request {
     Founding(Question),
@@ -48,6 +49,7 @@ pub(super) struct Attendance {
     pub resigns: bool,
 }
 
+/// A call of Raft itself.
 #[derive(Debug, Clone)]
 pub(super) enum RaftCall {
     Append(AppendEntriesRequest<Types>),
@@ -57,6 +59,7 @@ pub(super) enum RaftCall {
     Transfer(TransferLeaderRequest<Types>),
 }
 
+/// The answer to a [`Request`].
 #[derive(Debug, Clone)]
 pub(super) enum Reply {
     Founding(Answer),
@@ -64,7 +67,7 @@ pub(super) enum Reply {
     Attended {
         has_lease: bool,
     },
-    /// The result shows in the map, or in an election.
+    /// The request was received. Its result shows in the map, or in an election.
     Taken,
     Appended(AppendResult<Types>),
     Voted(VoteResponse<Types>),
@@ -154,7 +157,8 @@ impl Wire for AppendEntriesRequest<Types> {
             entries: at_most(RECORDS_MAX, proto.entries)?,
             leader_commit: optional(proto.committed)?,
         };
-        // Raft trusts its leader in all this.
+        // Raft assumes that a leader's entries are in order and not from a later term, so check
+        // that here.
         let mut last = append.prev_log_id.as_ref();
         for Entry { log_id, .. } in &append.entries {
             let follows = log_id.index == last.map_or(0, |last| last.index + 1);

@@ -53,9 +53,10 @@ use crate::runtime::tasks::Tasks;
 use crate::storage::Keeper;
 use crate::storage::map_files::MapFiles;
 
-/// Most questions and answers of the founding that wait.
+/// Maximum number of questions and answers of the founding that wait for the driver.
 const COMMANDS_MAX: usize = 256;
-/// A node leaves the map no sooner after the start of its drain. By then it knows whether the others were stopped with it.
+/// Minimum time from the start of a drain until the node leaves the map. By then it knows whether
+/// the other nodes were stopped together with it.
 const DRAIN_MIN: Duration = Duration::from_millis(250);
 /// Longest time for leaving the map. One election fits into it.
 const LEAVE_MAX: Duration = Duration::from_secs(4);
@@ -78,7 +79,7 @@ pub(crate) struct Directory {
     pub keeper: Keeper,
 }
 
-/// The way to the partition map. Cheap to clone.
+/// The handle by which the rest of a node uses the partition map. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct MapHandle(Arc<Context>);
 
@@ -174,11 +175,12 @@ impl MapHandle {
         self.0.submit(map, record, false);
     }
 
-    /// Removes members on an operator's word that they are gone for good. Without a coordinator, that word lets the other
-    /// nodes found the map again. Like a record, this may get lost.
+    /// Removes members that an operator has declared to be gone for good. Without a coordinator,
+    /// this lets the other nodes found the map again. Like a record, the request may get lost.
     pub fn force_removal(&self, nodes: BTreeSet<NodeId>) {
         let standing = self.0.standing.borrow().clone();
-        // A coordinator that has lost its majority still sends heartbeats.
+        // Go by the last confirmation, not by `standing.coordinator`: a coordinator that has lost
+        // its majority still sends heartbeats.
         if self.0.confirmed_at.borrow().is_none() {
             return drop(self.0.commands.try_send(Command::Force(nodes)));
         }
@@ -211,7 +213,8 @@ impl MapHandle {
         }
         sleep_until(deadline.min(Instant::from_std(since) + DRAIN_MIN)).await;
         let leaving = async {
-            // In this order, because a voter that is no member would be missed without being expected back.
+            // Give up the vote first. Otherwise the map would have a voter that is no member: it
+            // would be missing from each majority, and nobody would expect it back.
             self.depart(Departure::GivesUpVote);
             let has_no_vote = |standing: &Standing| !standing.voters.contains(me);
             drop(

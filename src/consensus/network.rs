@@ -28,7 +28,8 @@ use crate::wire::Wire as _;
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum time for a call that carries a whole map.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Least time between two heartbeats to a learner. It starts no election, and a cluster may have a hundred of them.
+/// Minimum time between two heartbeats to a learner. A learner starts no election, so it needs few,
+/// and a cluster may have a hundred learners.
 const LEARNER_HEARTBEAT: Duration = Duration::from_millis(900);
 
 /// Calls nodes at the addresses that gossip has for them. Cheap to clone.
@@ -39,10 +40,13 @@ pub(super) struct Network {
 }
 
 impl Network {
+    /// Returns the present view of gossip.
     pub fn view(&self) -> Arc<View> {
         Arc::clone(&self.views.borrow())
     }
 
+    /// Calls another node, and waits at most [`CALL_TIMEOUT`] or, with a whole map,
+    /// [`SNAPSHOT_TIMEOUT`].
     pub async fn call(&self, node: &NodeId, request: Request) -> Result<Reply, Status> {
         let member = self.view().member(node).cloned();
         let member = member.ok_or_else(|| Status::unavailable("gossip does not know the node"))?;
@@ -53,7 +57,9 @@ impl Network {
             } => SNAPSHOT_TIMEOUT,
             _ => CALL_TIMEOUT,
         };
-        // In a task of its own, the call may log, and HTTP/2 sees no reset when the caller gives up.
+        // The call gets a task of its own for two reasons. It may log, which Raft's tasks cannot.
+        // And if the caller gives up, the call still ends normally instead of resetting its HTTP/2
+        // stream.
         let calls = Arc::clone(&self.calls);
         let call =
             tokio::spawn(async move { calls.call(&member, request.into_proto(), limit).await });
@@ -123,6 +129,8 @@ impl Client {
         }
     }
 
+    /// Returns true if this is a heartbeat to a learner that has had one lately; see
+    /// [`LEARNER_HEARTBEAT`].
     fn skips_heartbeat(&mut self) -> bool {
         let Some(due) = &mut self.next_heartbeat else {
             return false;

@@ -23,13 +23,15 @@ use crate::router::Router;
 const TICK: Duration = Duration::from_millis(250);
 /// Pause after Raft has refused a change.
 const RETRY: Duration = Duration::from_millis(50);
-/// A node has just answered if it has within this time. A learner gets a heartbeat each second.
+/// A node counts as answering if it has answered within this time. A learner gets a heartbeat each
+/// second.
 const JUST: Duration = Duration::from_millis(1500);
 /// A voter that is silent for so long is dead, whatever gossip says.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// A learner gets a vote only if it lacks at most so many entries.
 const LAG_MAX: u64 = 16;
-/// Time for the election of the successor to which this node has handed its office.
+/// Time that this node waits after it has handed its leadership to another voter, so that the other
+/// one can be elected.
 const HAND_OVER: Duration = Duration::from_millis(500);
 
 /// Does the coordinator's work in each term in which this node leads. Never returns.
@@ -90,6 +92,7 @@ impl Office<'_> {
         tokio::join!(self.keep_deciding(), self.keep_electorate());
     }
 
+    /// Writes the records that the [`Coordinator`] decides on. Never returns.
     async fn keep_deciding(&self) {
         let new = || Coordinator::new(self.router.config.node.max_absence);
         let (mut coordinator, mut views) = (new(), self.views.clone());
@@ -98,7 +101,8 @@ impl Office<'_> {
             let map = Arc::clone(&applied.borrow_and_update().map);
             let view = Arc::clone(&views.borrow_and_update());
             if self.replica.sight().coordinator.is_none() {
-                // Without a majority, this node may be the one that is absent.
+                // Without a majority, this node may be the one that is cut off. So forget for how
+                // long the others have been absent.
                 coordinator = new();
             }
             let records = {
@@ -121,6 +125,8 @@ impl Office<'_> {
         }
     }
 
+    /// Keeps the voters and learners up to date, and hands the leadership over if this node leaves.
+    /// Never returns.
     async fn keep_electorate(&self) {
         let mut applied = self.replica.store.applied().subscribe();
         let mut attendees = self.replica.attendees.subscribe();
@@ -146,7 +152,7 @@ impl Office<'_> {
             } else if applied.borrow().head.position != state.head.position
                 || candidates.iter().any(|one| one.health == Health::Late)
             {
-                // Nothing announces that a learner has caught up.
+                // No event tells that a learner has caught up, so check again soon.
                 pause = RETRY;
             }
             tokio::select! {
@@ -157,7 +163,7 @@ impl Office<'_> {
         }
     }
 
-    /// Judges all voters and learners.
+    /// Returns the state of all voters and learners.
     fn candidates(
         &self,
         electorate: &Electorate,
@@ -233,7 +239,8 @@ impl Office<'_> {
         (own.prospect == Prospect::Retires).then(|| fit.voter.clone())
     }
 
-    /// Makes a change, and logs it if it is one of the voters. Returns false if Raft has refused it.
+    /// Changes Raft's membership, and logs a change of the voters. Returns false if Raft has
+    /// refused it.
     async fn change(
         &self,
         before: &Electorate,
@@ -244,7 +251,8 @@ impl Office<'_> {
             ChangeMembers::ReplaceAllVoters(voters) => Some(describe(before, voters, candidates)),
             _ => None,
         };
-        // A voter that has lost its vote stays a learner, and so hears of that.
+        // A node that loses its vote stays a learner, so that it still gets the log and learns of
+        // the change.
         let changing = self.replica.raft.change_membership(change, true);
         let is_done = quietly(Box::pin(changing)).await.is_ok();
         if let Some(line) = line.filter(|_| is_done) {
@@ -275,7 +283,7 @@ fn next_change(
     let wanted: BTreeSet<_> = wanted.map(|one| one.attendance.voter.clone()).collect();
     let is_new = |voter: &&Voter| !voters.contains(voter) && !electorate.learners.contains(voter);
     let added: Vec<_> = wanted.iter().filter(is_new).cloned().collect();
-    // A learner that comes back asks for the log again.
+    // Dropping a dead learner is safe: if it comes back, it asks for the log again.
     let dead = candidates.iter().filter(|one| one.health == Health::Dead);
     let dead = dead.map(|one| one.voter.clone());
     let is_needless = |voter: &Voter| !voters.contains(voter) && !wanted.contains(voter);

@@ -1,4 +1,4 @@
-//! The types with which openraft works here, and their equals in `map`.
+//! The types with which openraft works here, and their conversions to and from those of `map`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -65,7 +65,8 @@ pub(super) fn electorate(membership: &Membership) -> Electorate {
     }
 }
 
-/// The voters count as changed at the head. Raft asks only whether a later entry has changed them.
+/// Describes a snapshot for Raft. It claims that the membership was set by the snapshot's last
+/// entry. That is harmless, because Raft only asks whether a later entry has changed it.
 pub(super) fn snapshot_meta(head: &Head) -> SnapshotMeta {
     let last_log_id = Some(log_id(head.position.clone()));
     SnapshotMeta {
@@ -90,8 +91,9 @@ pub(super) fn map_snapshot(meta: &SnapshotMeta, map: Arc<PartitionMap>) -> Optio
     Some(MapSnapshot { head, map })
 }
 
-/// Drops what a future logs. openraft reports each step at the level `info`, and each call to a dead node as an error.
-/// A filter would not do, because a program that embeds a node has its own. Our code logs nothing inside such a future.
+/// Drops all that a future logs. openraft reports each step at the level `info`, and each call to a
+/// dead node as an error. A log filter would not be enough, because a program that embeds a node
+/// has its own. Our own code must not log inside such a future.
 pub(super) fn quietly<F: Future>(future: F) -> WithDispatch<F> {
     future.with_subscriber(tracing::Dispatch::none())
 }

@@ -23,13 +23,16 @@ use crate::util::lock::locked;
 
 /// Time between two heartbeats to a voter, in milliseconds.
 const HEARTBEAT_MS: u64 = 250;
-/// For this time after it has heard from the coordinator, a voter supports no election. The next one is elected within half
-/// a second more, and so before gossip reports the death.
+/// For this time after it has heard from the coordinator, a voter supports no election. The next
+/// coordinator is elected within another half second, which is before gossip reports the death.
 pub(super) const LOYALTY: Duration = Duration::from_millis(1100);
-/// Raft's own loyalty, which `election` ends earlier if the coordinator seems dead. It is long because a coordinator takes
-/// records only while a majority has answered a call that is younger, and on a busy machine calls take seconds.
+/// The time for which Raft itself refuses to vote after it has heard from its leader. `election`
+/// ends it earlier if the coordinator seems dead. It is long because a coordinator also accepts
+/// records only while a majority has answered a call within this time, and on a busy machine calls
+/// take seconds.
 pub(super) const RAFT_LEASE: Duration = Duration::from_secs(5);
-/// A coordinator is in sight for this time after the last contact. A learner has one each second.
+/// A node counts as having a coordinator for this time after the last contact. A learner has a
+/// contact each second.
 const CONTACT_LIFE: Duration = Duration::from_millis(2500);
 /// Entries after which the log gets a new snapshot, and entries that it keeps for nodes that are a little behind.
 const SNAPSHOT_AFTER: u64 = 128;
@@ -38,7 +41,7 @@ const ENTRIES_KEPT: u64 = 32;
 /// Time for which changes of entries are added up for one line of the log. Owners propose them in many records.
 const SUMMARY_TIME: Duration = Duration::from_secs(1);
 
-/// The last request of a node to this one as the coordinator.
+/// A node's last request for a lease, as the coordinator remembers it.
 #[derive(Debug, Clone)]
 pub(super) struct Attendee {
     pub attendance: Attendance,
@@ -47,6 +50,7 @@ pub(super) struct Attendee {
 }
 
 impl Attendee {
+    /// Returns true if the last lease that this coordinator has given to the node still lasts.
     pub fn has_lease(&self) -> bool {
         self.leased_at.is_some_and(|at| at.elapsed() < LEASE)
     }
@@ -62,18 +66,22 @@ pub(super) struct Sight {
     pub has_failed: bool,
 }
 
+/// A running Raft, and what this node remembers while it is the coordinator.
 pub(super) struct Replica {
     pub map: MapId,
     pub voter: Voter,
-    /// Stands for the data directory, if the log is in one. A copy of the directory is another voter.
+    /// A number that identifies the data directory, if the log is in one. It is the voter's tag, so
+    /// a copy of the directory gets another one.
     pub directory: Option<u64>,
     /// See [`crate::map::Standing`].
     pub maps_given_up: u32,
     pub raft: Raft<Types, Store>,
     pub store: Store,
-    /// At most one for each possible member. Receivers hear only of news, not of each renewal.
+    /// The nodes that have asked for a lease, at most [`MEMBERS_MAX`]. Receivers are woken only if
+    /// a request differs from the last one.
     pub attendees: watch::Sender<BTreeMap<NodeId, Attendee>>,
-    /// The changes of entries that the log does not have yet, and the time at which it gets them.
+    /// The changes of entries that have not been logged for the operator yet, and the time at which
+    /// they will be.
     pub unlogged: Mutex<Option<(Summary, Instant)>>,
 }
 
@@ -130,6 +138,7 @@ impl Replica {
         contact.map_or(Duration::MAX, |at| at.elapsed())
     }
 
+    /// Returns who leads, by Raft's state and the time since the last contact.
     pub fn sight(&self) -> Sight {
         self.metrics(|metrics| {
             let is_leader = metrics.state == ServerState::Leader;
@@ -164,7 +173,8 @@ impl Replica {
                 RaftCall::Campaign(request) => {
                     Reply::Voted(raft.vote(request).await.map_err(stopped)?)
                 }
-                // Once Raft's own loyalty was ended, the next heartbeat does not bring it back.
+                // `election` may have ended Raft's own refusal to vote, and a later heartbeat does
+                // not restore that. So refuse here.
                 RaftCall::PreVote(_) if self.silence() < LOYALTY => {
                     return Err(Status::unavailable("this node has a coordinator"));
                 }
@@ -185,7 +195,8 @@ impl Replica {
         quietly(answering).await
     }
 
-    /// As the coordinator, notes that a process is there, and confirms that a majority still follows this node.
+    /// As the coordinator, handles a request for a lease. It gives one only after it has confirmed
+    /// that a majority still follows it (rule 11).
     pub async fn attend(&self, attendance: Attendance) -> Result<Reply, Status> {
         if !self.raft.is_leader() {
             return Err(Status::failed_precondition(
@@ -194,7 +205,8 @@ impl Replica {
         }
         let node = &attendance.voter.node;
         if self.note(&attendance) {
-            // The process has just started, and should not wait for the log as long as a dead one.
+            // The process has probably just started. Send it the log now, without the backoff that
+            // Raft has for a dead node.
             let voter = [attendance.voter.clone()];
             let _ = quietly(self.raft.trigger().reset_backoff(voter)).await;
         }
@@ -220,7 +232,7 @@ impl Replica {
         Ok(Reply::Attended { has_lease })
     }
 
-    /// Returns true if the attendance says something new.
+    /// Records a request for a lease. Returns true if it differs from the node's last one.
     fn note(&self, attendance: &Attendance) -> bool {
         self.attendees.send_if_modified(|attendees| {
             attendees.retain(|_, attendee| attendee.at.elapsed() < LEASE);
@@ -272,8 +284,9 @@ impl Replica {
         }
     }
 
-    /// As the coordinator, adds records to the log, and logs what they change. Returns true when all are applied, or false
-    /// when this node has ceased to lead, or has no majority. The next coordinator may still commit them then.
+    /// As the coordinator, adds records to Raft's log, and logs what they change. Returns true when
+    /// all are applied. Returns false if this node has ceased to lead or has no majority; the next
+    /// coordinator may still commit the records then.
     pub async fn write(&self, records: Vec<Record>) -> bool {
         let writes = records.into_iter().map(|record| async {
             let written = quietly(self.raft.client_write(Payload(Arc::new(record)))).await;

@@ -50,12 +50,13 @@ impl Store {
         }))
     }
 
-    /// Has the state after the last entry that was applied.
+    /// Returns the channel with the state after the last entry that was applied.
     pub fn applied(&self) -> &watch::Sender<MapSnapshot> {
         &self.0.applied
     }
 
-    /// Takes the log away. Tasks of Raft that outlive its end can then change neither it nor the disk.
+    /// Closes the store, and returns its log. Tasks of Raft that outlive its shutdown can then
+    /// change neither the log nor the disk.
     pub fn close(&self) -> Option<RaftLog> {
         locked(&self.0.log).take()
     }
@@ -69,8 +70,9 @@ impl Store {
         Ok(act(log))
     }
 
-    /// Changes the log, and queues the write that `describe` returns under the same lock. So the disk gets the changes of
-    /// Raft's tasks in the order of the memory.
+    /// Changes the log, and queues the write that `describe` returns under the same lock. So the
+    /// disk gets the changes in the same order as the memory, although several tasks of Raft make
+    /// them.
     async fn change(
         &self,
         change: impl FnOnce(&mut RaftLog),
@@ -172,7 +174,8 @@ impl RaftLogStorage<Types> for Store {
         (self.change_durably(|log| log.truncate(index), describe)).await
     }
 
-    /// The file has had no entry before the snapshot since that was written.
+    /// Changes only the memory. The file was rewritten with the snapshot, and has no entries before
+    /// it.
     async fn purge(&mut self, last: LogId) -> io::Result<()> {
         self.with(|log| {
             log.entries.retain(|entry| entry.log_id.index > last.index);
@@ -233,7 +236,8 @@ impl RaftStateMachine<Types> for Store {
                 counters.partition_losses.add_many(summary.losses as u64);
             }
         }
-        // Before the writers go on, so that the coordinator's next decision sees its last one.
+        // Publish before the writers are answered, so that the coordinator's next decision sees the
+        // result of its last one.
         self.publish()?;
         for ((_, responder), change) in entries.into_iter().zip(changes) {
             if let Some(responder) = responder {

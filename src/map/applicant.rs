@@ -5,10 +5,12 @@ use std::sync::Arc;
 use super::{Holder, Join, MapMember, PartitionMap, Record, Removal, Token};
 use crate::id::{Generation, NodeId};
 
-/// Most tokens in a data directory. It has more than two only if processes end before they have joined.
+/// Maximum number of tokens in a data directory. It has more than two only if processes end before
+/// they have joined.
 pub const TOKENS_MAX: usize = 64;
 
-/// What only one process can have at a time.
+/// The resources of a process that no other process can use at the same time: its address and its
+/// data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Place {
     /// `host:port` for other nodes.
@@ -18,7 +20,8 @@ pub struct Place {
 }
 
 impl Place {
-    /// Returns true if a process in this place proves that an earlier one in the `other` place has stopped.
+    /// Returns true if a process with these resources proves that an earlier one with the `other`
+    /// resources has stopped.
     pub fn excludes(&self, other: &Self) -> bool {
         self.peer == other.peer || (self.directory.is_some() && self.directory == other.directory)
     }
@@ -91,7 +94,8 @@ impl Applicant {
     pub fn tokens(&self) -> Vec<Token> {
         let mut tokens = self.inherited.clone();
         if tokens.len() >= TOKENS_MAX {
-            // The first one is known to have joined. The others probably have not.
+            // Keep the first token, which is known to have joined, and the newest ones. Those in
+            // between probably never joined.
             tokens.drain(1..=tokens.len() + 1 - TOKENS_MAX);
         }
         tokens.push(self.token);

@@ -16,13 +16,14 @@ pub const LEASES_OVER: Duration = Duration::from_secs(15);
 
 /// The default of `--max-absence` for a node without a data directory, which has nothing to come back with after a crash.
 const ABSENCE_WITHOUT_DISK: Duration = Duration::from_secs(5 * 60);
-/// An absence is recorded in so many steps, and at least once in [`STEP_MAX`]. A change of the coordinator makes it
-/// longer by at most one step.
+/// An absence is recorded in the map in this many steps, and at least once in [`STEP_MAX`]. A new
+/// coordinator counts on from the last record, so a change of coordinator delays a removal by at
+/// most one step.
 const STEPS: u32 = 10;
 const STEP_MAX: Duration = Duration::from_secs(6 * 3600);
 
-/// Time for which a new coordinator lets the nodes join that live, before it gives their partitions to others. It begins anew with
-/// each node that joins, up to [`JOINS_MAX`] in all.
+/// Time for which a new coordinator waits for live nodes to join, before it gives their partitions
+/// to others. The time restarts with each join, up to [`JOINS_MAX`] in all.
 const JOIN_PATIENCE: Duration = Duration::from_secs(2);
 const JOINS_MAX: Duration = Duration::from_secs(20);
 
@@ -35,7 +36,8 @@ pub struct Coordinator {
     awaited: Option<AwaitedLeases>,
     /// The time of its first decision.
     since: Option<Duration>,
-    /// The members as they have joined, each with the time at which this coordinator has first seen that version.
+    /// For each member, its version in the map and the time at which this coordinator first saw
+    /// that version.
     joined: BTreeMap<NodeId, (u64, Duration)>,
     elections: ElectionSearch,
 }
@@ -85,6 +87,7 @@ impl Coordinator {
             let is_live = view.member(node).is_some_and(|seen| {
                 seen.state != MemberState::Down && seen.generation >= member.process
             });
+            // Gossip may be wrong about a node that still renews its lease here.
             let is_present = is_live || has_lease(node);
             records.extend(self.judge_absence(now, node, member, is_present));
         }
@@ -94,6 +97,7 @@ impl Coordinator {
         records
     }
 
+    /// Returns the elections that are due.
     fn elect(
         &mut self,
         now: Duration,
@@ -126,6 +130,7 @@ impl Coordinator {
         self.elections.due(map, view, may_have_lease, awaits_joins)
     }
 
+    /// Returns the record that a member's absence or return calls for, if one is due.
     fn judge_absence(
         &mut self,
         now: Duration,
@@ -165,7 +170,9 @@ impl Coordinator {
         (absent >= member.absent + step).then(|| record(Duration::from_secs(absent.as_secs())))
     }
 
-    /// The map is committed, so no coordinator has given a lease to a holder that is gone since this one has seen that.
+    /// Returns the record that ends the wait for the leases of gone holders, when it is due. The
+    /// wait counts from when this coordinator first saw that they are gone. That record was
+    /// committed by then, so no coordinator has given them a lease since.
     fn judge_leases(&mut self, now: Duration, map: &PartitionMap) -> Option<Record> {
         let index = map.awaits_leases?;
         let known = self.awaited.filter(|awaited| awaited.index == index);

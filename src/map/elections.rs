@@ -1,7 +1,7 @@
 //! The coordinator's choice of owners: a pure function of the map, the members and the ring.
 //!
-//! It only replaces an owner that cannot work. A living owner moves its partition to the ring's first node by itself, when that
-//! node has the data.
+//! The coordinator only replaces an owner that cannot work. A live owner hands its partition to the
+//! ring's first node by itself, when that node has the data.
 
 use super::entries::{Entry, EntryChange, EntryChangeKind, Owner};
 use super::{Holder, PartitionMap, Stamp};
@@ -19,7 +19,7 @@ struct Candidate<'a> {
     refuses: bool,
 }
 
-/// All on which [`elections`] depends.
+/// All inputs of [`elections`]. While they stay the same, so does its result.
 #[derive(Debug, PartialEq, Eq)]
 struct Premises {
     map: Stamp,
@@ -29,7 +29,8 @@ struct Premises {
     awaits_joins: bool,
 }
 
-/// Searches the partitions for elections only when something has changed since a search that found none.
+/// A cache for [`elections`], which reads all partitions. After a search that found none, it
+/// searches again only when an input has changed.
 #[derive(Debug, Default)]
 pub struct ElectionSearch {
     found_none: Option<Premises>,
@@ -80,7 +81,8 @@ pub fn elections(
         if entry.owner.is_none() && awaits_joins && candidates[first].is_none() {
             return None;
         }
-        // Nodes that drain are not on the ring, and may have the last copy.
+        // Draining nodes are not on the ring, but may have the last copy. So all candidates follow
+        // those on the ring.
         let on_ring = view.home(partition).map(|place| &candidates[place]);
         let holder = successor(map, entry, on_ring.chain(&candidates).flatten())?;
         Some(entry.change(partition, EntryChangeKind::Elect(holder)))
@@ -115,6 +117,7 @@ fn successor<'a>(
     entry: &Entry,
     mut candidates: impl Iterator<Item = &'a Candidate<'a>> + Clone,
 ) -> Option<Holder> {
+    // Being in sync counts first, and then having a disk that works.
     let fitness =
         |candidate: &Candidate<'_>| (entry.is_in_sync(candidate.owner.holder), !candidate.refuses);
     let present = candidates
@@ -130,12 +133,14 @@ fn successor<'a>(
     let (is_in_sync, _) = best;
     let is_gone = |holder| !map.members.values().any(|member| member.holder == holder);
     let is_stand_in = |candidate: &Candidate<'_>| entry.names(candidate.owner.holder);
+    // Without a live in-sync copy, the partition waits unless it can be rebuilt (rule 9).
     let may_rebuild =
         || entry.in_sync().all(|copy| is_gone(copy.holder)) || candidates.clone().any(is_stand_in);
     if !is_in_sync && !may_rebuild() {
         return None;
     }
-    // A node that rebuilds the partition hands it on if another one has more, so this choice only saves time.
+    // Prefer a node that the entry mentions. That only saves time, because a rebuilding owner hands
+    // the partition on if another node has a better copy.
     let is_best = |candidate: &&Candidate<'_>| fitness(candidate) == best;
     let mentioned =
         (candidates.clone().filter(is_best)).find(|candidate| entry.mentions(candidate.node));

@@ -177,11 +177,13 @@ impl Entries {
             if (old.epoch, old.version) != (change.epoch, change.version) {
                 continue;
             }
-            // A refused change raises the version, too. Its owner waits for a newer entry, and would otherwise repeat it for ever.
+            // A change that breaks a rule still raises the version. Its owner waits for a newer
+            // entry, and would otherwise repeat the change for ever.
             let new = changed(old, &change.kind, map, changes.unix_us);
             let mut new = new.unwrap_or_else(|| Entry::clone(old));
             new.version = map.stamp.index;
-            // A later generation cannot tell a new partition from one whose every record was forgotten.
+            // In a later generation, an entry that has never changed may be one whose records were
+            // all lost. So assume that the partition had data.
             new.has_past |= old.version == 0 && map.stamp.map.generation > 1;
             summary.add(old, &new, &change.kind, map);
             self.last_election = self.last_election.max(new.elected);
@@ -194,8 +196,9 @@ impl Entries {
         summary
     }
 
-    /// Returns the entries with which a later generation begins. No epoch goes on, because its owner may have a proposal open
-    /// that only the old generation knew. A map that is not exact may name the wrong copies, so it names none.
+    /// Returns the entries with which a later generation begins. Every partition needs a new
+    /// election, because its owner may have an open proposal that only the old generation knew. A
+    /// map that is not exact may name the wrong copies, so it names none.
     pub(super) fn refounded(&self, stamp: Stamp, is_exact: bool) -> Self {
         let refounded = |old: &Arc<Entry>| {
             let mut entry = Entry::clone(old);
@@ -248,9 +251,11 @@ fn changed(
                 })
             };
             new.named = copies.iter().map(named).collect::<Option<_>>()?;
+            // Only an in-sync owner may change the named copies, and it must stay in sync itself.
             if !old.is_in_sync(owner) || !new.is_in_sync(owner) {
                 return None;
             }
+            // While there is a stand-in, remember the nodes that were in sync before (rule 8).
             let has_stand_in = new.stand_ins().next().is_some();
             let before = old.in_sync().map(|copy| &copy.node).chain(&old.former);
             let has_left = |node: &&NodeId| !new.in_sync().any(|copy| copy.node == **node);
@@ -262,6 +267,9 @@ fn changed(
         }
         EntryChangeKind::Rebuilt { is_loss } => {
             let holder = old.owner?.holder;
+            // A loss needs all in-sync copies gone, and their leases over (rules 10 and 11).
+            // Without a loss the partition must be new, or a stand-in must have had the last
+            // operations (rule 9).
             let is_allowed = if *is_loss {
                 old.in_sync().all(|copy| map.is_gone(copy)) && !map.awaits_leases
             } else {

@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::{Holder, MapMember, PartitionMap, Place, Stamp, Token};
 use crate::id::{Generation, NodeId};
 
-/// Most members of a map. A further node cannot join until one is removed.
+/// Maximum number of members of a map. A further node cannot join until one is removed.
 pub const MEMBERS_MAX: usize = 1024;
 
 /// The request of a process to be the member with its `--id`.
@@ -17,7 +17,8 @@ pub struct Join {
     pub node: NodeId,
     pub process: Generation,
     pub token: Token,
-    /// The earlier processes of the data directory whose copies this one has completely.
+    /// The tokens of the earlier processes of this data directory, if this process has all their
+    /// copies.
     pub inherited: Vec<Token>,
     pub place: Place,
     pub has_disk: bool,
@@ -80,6 +81,8 @@ impl fmt::Display for MemberChange {
     }
 }
 
+/// Applies a [`Join`]. The process keeps the member's holder only if it has all of that holder's
+/// copies.
 pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MemberChange> {
     let (before, index) = (map.members.get(&join.node), map.stamp.index);
     // A late record would bring back a process that has since been replaced or removed.
@@ -102,11 +105,13 @@ pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MemberChange> 
         Some(member) if join.inherited.contains(&member.token) => {
             (member.holder, MemberChange::Restarted)
         }
-        // So does the place, in which only one process can run.
+        // A process with an earlier start is refused, unless it has the member's address or
+        // directory. That also proves that it is the later one.
         Some(member) if join.process < member.process && !join.place.excludes(&member.place) => {
             return None;
         }
         Some(member) => {
+            // The old process may still run somewhere else, under its lease (rule 11).
             if !join.place.excludes(&member.place) {
                 map.awaits_leases = Some(index);
             }
@@ -140,6 +145,7 @@ fn unchanged<'a>(
     member.filter(|member| member.version == version)
 }
 
+/// Marks a member as draining.
 pub(super) fn leave(map: &mut PartitionMap, node: &NodeId, version: u64) -> Option<MemberChange> {
     let index = map.stamp.index;
     let member = unchanged(map, node, version).filter(|member| !member.is_leaving)?;
@@ -147,6 +153,7 @@ pub(super) fn leave(map: &mut PartitionMap, node: &NodeId, version: u64) -> Opti
     Some(MemberChange::Leaving)
 }
 
+/// Removes a member. Unless it has removed itself, it may still have a lease (rule 11).
 pub(super) fn remove(
     map: &mut PartitionMap,
     node: &NodeId,
@@ -157,7 +164,8 @@ pub(super) fn remove(
     if reason != Removal::Drained {
         map.awaits_leases = Some(map.stamp.index);
     } else if !map.goes_on_without(node) || map.entries.names(gone) {
-        // All nodes drain and expect each other back, or too few stay to do without the copies of this one.
+        // A node may not remove itself if all nodes drain, because they expect each other back. Nor
+        // may it while an entry still names its copies.
         return None;
     }
     map.members.remove(node);
@@ -165,6 +173,7 @@ pub(super) fn remove(
     Some(MemberChange::Removed { gone, reason })
 }
 
+/// Records for how long a member has been absent.
 pub(super) fn note_absence(
     map: &mut PartitionMap,
     node: &NodeId,

@@ -1,8 +1,9 @@
 //! The partition map: what a majority of the nodes has agreed on. `docs/replication.md` has the rules.
 //!
-//! The map changes only by [`Record`]s, which all nodes apply in the same order. A node *submits* a record, and repeats that
-//! until its own map shows the result. So a record may come late, twice or never, and each one names the state that it is
-//! meant for. Who orders the records is not known here: in a node it is Raft, and in a simulation a list.
+//! The map changes only by [`Record`]s, which all nodes apply in the same order. A node *submits* a
+//! record, and repeats that until its own map shows the result. So a record may come late, twice or
+//! never, and each one names the state that it is meant for. This module does not order the
+//! records: in a node Raft does that, and in a simulation a list.
 //!
 //! | | |
 //! | --- | --- |
@@ -79,9 +80,9 @@ pub struct MapMember {
     /// The process has joined this generation of the map, and not only an earlier one.
     pub has_joined: bool,
     pub token: Token,
-    /// Where the process runs.
+    /// The address and the data directory of the process.
     pub place: Place,
-    /// For how long coordinators have missed the process, as far as they have recorded it.
+    /// For how long the process has been absent, as far as coordinators have recorded it.
     pub absent: Duration,
     /// The index of the last record that has changed this member. A record that was made before that is late.
     pub version: u64,
@@ -138,7 +139,8 @@ pub struct PartitionMap {
     pub cluster: u64,
     /// A holder that no member has is *gone*.
     pub members: BTreeMap<NodeId, MapMember>,
-    /// The index of the last record by which a holder is gone that may still run under a lease; `None` when all such leases are over.
+    /// The index of the last record that has ended a holder which may still have a lease. `None`
+    /// when all such leases are over.
     pub awaits_leases: Option<u64>,
     /// The index of the last record that has removed a member. It stands for the version of each node that is no member.
     pub last_removal: u64,
@@ -171,8 +173,9 @@ impl PartitionMap {
         }
         map.entries = self.entries.refounded(map.stamp, is_exact);
         if !is_exact && self.members.len() > 1 {
-            // The forgotten records may have named holders that this map does not know. A node that was alone takes no part in
-            // this founding unless its last process has ended.
+            // The missing records may have named holders that this map does not know, and those may
+            // still have leases. That cannot happen with a single member: its last process must
+            // have ended, or there would be no new founding.
             map.awaits_leases = Some(index);
         }
         map
@@ -212,8 +215,9 @@ impl PartitionMap {
         change.map(|change| Change::Member { node, change })
     }
 
-    /// Returns fewer records: all changes of entries are in the last one, without those that are late or repeated. Submitted
-    /// records have no order that could be broken. Each costs every node of the cluster some work, however small it is.
+    /// Merges all changes of entries into one last record, and leaves out those that are late or
+    /// repeated. Reordering is safe, because submitted records have no guaranteed order. Merging
+    /// pays, because each record costs every node of the cluster some work, however small it is.
     pub fn condense(&self, records: impl IntoIterator<Item = Record>) -> Vec<Record> {
         let (mut others, mut unix_us) = (Vec::new(), 0);
         let mut by_partition = BTreeMap::<_, EntryChange>::new();
@@ -252,7 +256,7 @@ impl PartitionMap {
     }
 }
 
-/// What one node knows of the map, and of its own place in it.
+/// What one node knows of the map, and of its own role in it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Standing {
     pub map: Arc<PartitionMap>,
@@ -263,7 +267,8 @@ pub struct Standing {
     pub coordinator: Option<NodeId>,
     /// Sorted.
     pub voters: Vec<NodeId>,
-    /// How often this process has given up its map for one that does not descend from it. Its copies from before belong
-    /// to another history. [`PartitionMap::cluster`] does not always show that: two rivals may have a common ancestor.
+    /// How often this process has given up its map for one that does not descend from it. The
+    /// copies that it had before belong to another history. [`PartitionMap::cluster`] does not
+    /// always show that, because two rival maps may have a common ancestor.
     pub maps_given_up: u32,
 }

@@ -9,12 +9,13 @@ use crate::ring::zones::spread;
 /// Five voters survive the loss of two. More would make each decision slower.
 pub const VOTERS_MAX: usize = 5;
 
-/// One that may vote: a data directory, or a process without one. It never forgets how it has voted. A node that has
-/// forgotten that, or has renounced it, is a new voter.
+/// The identity under which a node votes: a data directory, or a process without one. Raft requires
+/// that a voter never forgets its votes. So a node that has lost them, or has promised a ballot and
+/// returns, is a new voter.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Voter {
     pub node: NodeId,
-    /// When it began, on the clock by which gossip orders processes.
+    /// When it became this voter, on the clock by which gossip orders processes.
     pub since: Generation,
     /// A random number, in case the clock repeats itself.
     pub tag: u64,
@@ -82,7 +83,7 @@ pub struct Candidate {
 pub enum Health {
     /// It has just answered, and has the log.
     Answering,
-    /// It has not, but may only be slow.
+    /// It has not answered lately, but may only be slow.
     Late,
     Dead,
 }
@@ -92,7 +93,8 @@ pub enum Health {
 pub enum Prospect {
     /// It has joined the map, and does not drain.
     Stays,
-    /// It drains, or has not joined yet. It keeps a vote, but gets none.
+    /// It drains, or has not joined yet. It keeps its vote if it has one, but does not get a new
+    /// one.
     Uncertain,
     /// It has asked to give up its vote, or is dead and no member.
     Retires,
@@ -109,7 +111,8 @@ pub fn choose_voters(
         (candidates.iter()).partition(|candidate| present.contains(&candidate.voter));
     let (retiring, mut order): (Vec<_>, Vec<_>) =
         (voters.into_iter()).partition(|voter| voter.prospect == Prospect::Retires);
-    // On a busy machine, votes would otherwise go back and forth.
+    // Wait until a late voter has answered or is dead. On a busy machine, votes would otherwise
+    // move back and forth.
     if order.iter().any(|voter| voter.health == Health::Late) {
         return None;
     }
@@ -117,7 +120,8 @@ pub fn choose_voters(
     order.extend((learners.iter()).filter(|learner| learner.prospect == Prospect::Stays));
     order.retain(|candidate| candidate.health == Health::Answering);
     let mut in_zone = Vec::new();
-    // `spread` takes cubic time, and no zone can get more than all votes.
+    // `spread` takes cubic time, so shorten its input. No zone can get more than `VOTERS_MAX`
+    // votes.
     order.retain(|candidate| {
         in_zone.push(&candidate.zone);
         let same = in_zone.iter().filter(|zone| ***zone == candidate.zone);
@@ -126,7 +130,8 @@ pub fn choose_voters(
     spread(&mut order, 0, |candidate| candidate.zone.as_ref());
     order.truncate(VOTERS_MAX);
     let is_new = |candidate: &&Candidate| !present.contains(&candidate.voter);
-    // A dead voter does no harm until another node can take its place, and it may come back.
+    // Do not remove a dead voter until another node can replace it. It does no harm, and it may
+    // come back.
     let is_needed = !retiring.is_empty() || order.iter().any(is_new);
     // If all nodes drain, they expect each other back.
     let has_future = (order.iter()).any(|candidate| candidate.prospect == Prospect::Stays);

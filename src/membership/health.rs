@@ -1,13 +1,16 @@
-//! How far a node trusts itself: how long it waits for others, and whether it should stand aside.
+//! The health of this node: how long it waits before it suspects others, and whether it should give
+//! up its partitions.
 //!
 //! A node that is late, or that others suspect, waits longer before it suspects anybody. That is the *local health* of
 //! Lifeguard (A. Dadgar et al., "Lifeguard", DSN-W 2018). Unlike there, a probe without an answer does not count: in a
 //! cluster of three, a real death fails every second probe, and would be noticed late.
 //!
-//! A node cannot tell alone whether it is the one that is unsteady. If it is late, all nodes may be. If it has lost the
-//! others, they may be the ones that were cut off. If it has crashed, it remembers nothing. So each answer of an exchange
-//! carries an [`Opinion`], and a node calls itself unsteady only if most opinions are against it. Opinions are no part of
-//! the identity, because packets to a former identity are lost: an overload of all nodes must not change them all.
+//! A node cannot tell alone whether it is the one that is unsteady. If it is late, all nodes may be
+//! late. If it has lost contact with the others, they may be the ones that were cut off. If it has
+//! crashed, it does not remember that. So each answer of an exchange carries an [`Opinion`], and a
+//! node calls itself unsteady only if most opinions are against it. Opinions are not part of the
+//! identity: packets to a former identity are lost, so an overload of all nodes must not change all
+//! identities.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,27 +22,30 @@ use crate::ring::view::{Member, MemberState, Unsteady, View};
 const FADE: Duration = Duration::from_secs(5);
 /// One stall counts for at most this time. So a single pause, however long, does not make a node slow.
 const STALL_MAX: Duration = Duration::from_secs(1);
-/// A node that loses all of its time waits so many times longer, in addition to the configured time.
+/// A node that loses all of its time in stalls adds this many times the configured timeouts.
 const STRETCH_BY_LATENESS: f64 = 6.0;
-/// The same for each suspicion that the node has just denied.
+/// The same for each suspicion that the node has just refuted.
 const STRETCH_BY_DENIAL: f64 = 0.5;
 /// The bound of the factor. memberlist has the same one for suspicions.
 const STRETCH_MAX: f64 = 6.0;
 
-/// Share of lost time from which a node is no witness against others. It is far below [`SLOW_SHARE`], so that in an overload of all
-/// nodes each one says that it is late before the first one is slow.
+/// A node that loses this share of its time is *late*, and its opinion does not count against
+/// others. The share is far below [`SLOW_SHARE`], so that in an overload of all nodes each one is
+/// late before the first one is slow.
 const LATE_SHARE: f64 = 0.08;
 /// A node is slow if it has lost this share of its time for [`SLOW_AFTER`]. One that stands still for 400 ms of each 500 ms has about 0.4.
 const SLOW_SHARE: f64 = 0.25;
 const SLOW_AFTER: Duration = Duration::from_secs(5);
-/// A member flaps from this number of falls on. A fall is a crash, or a time in which it counts as down.
+/// A member is *flapping* from this number of falls on. A *fall* is a crash, or a time in which the
+/// member counts as down.
 const FLAPPING_FALLS: u32 = 3;
 /// Time after a member's return in which it is told of its falls.
 const TELL_FALLS_FOR: Duration = Duration::from_secs(10);
 
 /// Number of members that a node asks when it doubts itself.
 pub(super) const WITNESSES: usize = 4;
-/// An opinion counts for this time. It is shorter than [`SLOW_AFTER`], so none is from before the slowness.
+/// An opinion counts for this time. It is shorter than [`SLOW_AFTER`], so a slow node never goes by
+/// an opinion from before it became slow.
 const OPINION_LASTS: Duration = Duration::from_secs(4);
 /// Time for which a node must be steady before it gets its partitions back. It doubles with each repeat. The first one is
 /// shorter than the default of `--repair-after` for a node with a disk, so that a short trouble copies no old data. For a node
@@ -205,7 +211,8 @@ impl Health {
             let repeats = repeats.max(earlier).min(DOUBLINGS_MAX);
             let present = self.episode.filter(|last| now < last.until);
             self.episode = Some(Episode {
-                // Another reason would be another identity, and tell nobody anything new.
+                // Keep the first reason. A new one would change the node's identity, and tell the
+                // others nothing that they need.
                 reason: present.map_or(reason, |present| present.reason),
                 repeats,
                 until: now + STEADY_FOR * 2_u32.pow(repeats),
@@ -215,14 +222,16 @@ impl Health {
         present.map(|episode| episode.reason)
     }
 
-    /// Returns what most witnesses hold against this node, with the number of repeats that they know of.
+    /// Returns why this node is unsteady, if most witnesses agree on that. Also returns the number
+    /// of earlier episodes that they know of.
     fn fault(&self, now: Duration, view: &View) -> Option<(Unsteady, u32)> {
         if !self.is_in_doubt(now) {
             return None;
         }
         let is_other = |member: &&Member| member.id != view.me && member.state != MemberState::Down;
         let others = view.members.iter().filter(is_other).count();
-        // A witness that has not answered is not against this node. Nor is one witness enough: it may be the unsteady one.
+        // A witness that has not answered counts for this node. One witness alone is not enough,
+        // because it may be the unsteady one itself.
         let witnesses = (self.opinions(now).count()).max(others.clamp(2, WITNESSES));
         let flapping = || self.opinions(now).filter(|opinion| opinion.says_flapping());
         if 2 * flapping().count() > witnesses {

@@ -70,16 +70,18 @@ const YOUNG: Duration = Duration::from_secs(10);
 const ASKED_AT_ONCE: usize = 3;
 /// Minimum time between two questions to a process that may have this node's name.
 const ASK_RIVAL_EVERY: Duration = Duration::from_secs(1);
-/// If a timer is later than this, the node did not run or is overloaded. Less than the timeout of a probe, and more than
-/// the usual delays of a busy machine, or the wait of a container that has used up its quota of processor time.
+/// If a timer fires later than this, the node was paused or is overloaded. The time is shorter than
+/// the timeout of a probe. It is longer than the usual delays of a busy machine, or the wait of a
+/// container that has used up its quota of processor time.
 const LATE: Duration = Duration::from_millis(100);
-/// Time after its return in which a member is not believed that others are down. A partition heals within this time, and
-/// then the member has heard from them itself.
+/// For this time after a member has returned, its reports that others are down are ignored. A
+/// network partition heals within this time, and then the member has heard from the others itself.
 const DOUBT_RETURNED_FOR: Duration = Duration::from_secs(10);
 /// Maximum difference of two clocks, in milliseconds. A node could not replace a generation that is further ahead.
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// A node with all properties. If one of them changes, the node is another member for foca. Its state is always alive.
+/// The identity of a node for foca, which includes all its properties. If one of them changes, foca
+/// sees another member. The `state` in it is always alive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity(Arc<Member>);
 
@@ -167,11 +169,13 @@ struct Rival {
     first_hand: bool,
 }
 
-/// The state that a membership shares with its codec.
+/// Checks records before foca sees them. A membership shares it with its codec, which decodes the
+/// records in packets.
 #[derive(Debug)]
 struct Watch {
     identity: Identity,
-    /// Number of times that this node has denied to be down. foca only shows it in packets.
+    /// Number of times that this node has refuted a suspicion. foca shows it only in the packets
+    /// that it sends.
     incarnation: Incarnation,
     /// The latest process with this node's name, if it is later than this one.
     rival: Option<Rival>,
@@ -205,7 +209,7 @@ impl Watch {
         self.unix_ms = self.unix_ms.max(Some(unix_ms));
     }
 
-    /// Returns whether the identity is another one.
+    /// Sets this node's identity. Returns true if it has changed.
     fn set_identity(&mut self, identity: Identity) -> bool {
         let changed = self.identity != identity;
         if changed {
@@ -250,8 +254,9 @@ impl Watch {
             .collect();
     }
 
-    /// Returns true if a record says that a third node is down, and `sender` may have concluded that while it was cut off.
-    /// The news of a real death follows that of a suspicion, so it is believed.
+    /// Returns true if a record says that a third node is down, and `sender` may have concluded
+    /// that only because it was cut off itself. A real death is preceded by a suspicion, so the
+    /// record is believed if this node suspects that node, too.
     fn is_stale_verdict(&self, record: &Record, sender: &Identity) -> bool {
         let about = &record.id().id;
         record.state() == State::Down
@@ -312,7 +317,7 @@ pub fn clocks_differ(caller: &NodeId, caller_ms: u64, me: &NodeId, own_ms: u64) 
     })
 }
 
-/// Keeps refused records from foca.
+/// A codec that hides refused records from foca.
 #[derive(Debug)]
 struct Watched<C> {
     codec: C,
@@ -349,7 +354,8 @@ impl<C: foca::Codec<Identity>> foca::Codec<Identity> for Watched<C> {
         let mut watch = locked(&self.watch);
         let sender = Record::new(header.src.clone(), header.src_incarnation, State::Alive);
         if !about.is_none_or(|about| watch.believes(about)) || !watch.admits(&sender, true) {
-            // foca drops packets with its own name as the sender.
+            // A codec cannot drop a packet without an error. But foca drops packets that have its
+            // own name as the sender.
             header.src = watch.identity.clone();
         }
         Ok(header)
@@ -365,7 +371,7 @@ impl<C: foca::Codec<Identity>> foca::Codec<Identity> for Watched<C> {
         if !watch.is_stale_verdict(&record, &self.sender) && watch.admits(&record, false) {
             return Ok(record);
         }
-        // foca ignores a record that says that this node is alive.
+        // Replace the record by one that foca ignores: that this node is alive.
         Ok(Record::alive(watch.identity.clone()))
     }
 }
@@ -388,7 +394,7 @@ pub enum Input {
     Leave,
 }
 
-/// A task for the shell.
+/// An action for the caller.
 #[derive(Debug)]
 pub enum Output {
     /// Send a gossip packet to this `host:port`, without retries.
@@ -443,7 +449,8 @@ pub struct Membership<C: foca::Codec<Identity>> {
     /// Fingerprint of the members at the last round of exchanges.
     exchanged: u64,
     ask_rival_at: Duration,
-    /// This node's incarnation when it last looked for denials.
+    /// This node's incarnation at the last check of its health. A higher one means that it has
+    /// refuted a suspicion since.
     incarnation: Incarnation,
     /// An exchange with another node has succeeded.
     accepted: bool,
@@ -601,7 +608,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
                 let _ = self.foca.leave_cluster(&mut self.effects);
                 self.left = true;
                 self.gossip();
-                // Packets to members that drain at the same time are lost, because their identity changes.
+                // Also tell a few members by an exchange. A member that drains at the same time
+                // changes its identity, and so ignores packets to the old one.
                 for peer in some {
                     self.ask(Target::Peer(peer), Vec::new());
                 }
@@ -629,15 +637,16 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         self.settle();
     }
 
-    /// Returns true for the end of a suspicion that the suspect has denied. foca 2.0 would tell the suspect that it is
-    /// down, and a healthy member would rejoin.
+    /// Returns true for the timer of a suspicion that the suspect has refuted meanwhile. foca 2.0
+    /// would still tell the suspect that it is down, and a healthy member would have to rejoin.
     fn is_refuted(&self, timer: &Timer<Identity>) -> bool {
         let mut all = self.foca.iter_membership_state();
         matches!(timer, Timer::ChangeSuspectToDown { member_id, incarnation, .. }
             if !all.any(|it| it.id() == member_id && it.incarnation() == *incarnation))
     }
 
-    /// Notes an opinion about this node. The first bad one makes it ask others at once, before it is given partitions.
+    /// Records another node's opinion about this one. After the first bad opinion this node asks
+    /// more nodes at once, so that it can stand aside before it is given partitions.
     fn hear(&mut self, from: NodeId, opinion: Opinion) {
         let Effects { now, health, .. } = &mut self.effects;
         let was_in_doubt = health.is_in_doubt(*now);
@@ -647,7 +656,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         }
     }
 
-    /// Notes a denial, and tells the others when this node has become unsteady or steady.
+    /// Counts a refuted suspicion, and tells the others when this node has become unsteady or
+    /// steady.
     fn check_health(&mut self) {
         let (now, incarnation) = (self.effects.now, self.watch().incarnation);
         if std::mem::replace(&mut self.incarnation, incarnation) < incarnation {
@@ -662,6 +672,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         }
     }
 
+    /// Runs after each event: handles a rival, checks this node's health, and publishes a new view
+    /// if the members have changed.
     fn settle(&mut self) {
         self.face_rival();
         self.check_health();
@@ -702,7 +714,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         }
         let (by, peer) = (record.id().generation, Arc::clone(&record.id().peer));
         let was_us = peer == own.peer || record.state() == State::Down || !self.accepted;
-        // The greatest generation has no successor. No clock returns it, so another process claims the name for ever.
+        // `by.next()` is `None` for the greatest generation. No clock gives that value, so it is
+        // from another process, which then keeps the name for ever.
         if let Some(next) = by.next()
             && was_us
         {
@@ -719,7 +732,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
     }
 
     fn change_identity(&mut self, identity: Identity) {
-        // Fails only if the identity is the same, but the revision has changed.
+        // This fails only if the identity is unchanged, and each caller has raised the revision.
         let _ = self.foca.change_identity(identity, &mut self.effects);
     }
 
@@ -768,7 +781,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         }
         for member in members {
             let target = Target::Peer(Arc::clone(&member.id().peer));
-            // The member learns its own state, and denies to be suspect or down. The gossip about it may be lost.
+            // Send the member its own record, so that it can refute being suspect or down. It may
+            // have missed the gossip about that.
             self.ask(target, if alone { known.clone() } else { vec![member] });
         }
     }
@@ -794,7 +808,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         if !self.left {
             self.effects.set_now(now);
             if self.take_in(asked) && !self.accepted && from.id != self.identity().id {
-                // The peer sends clients to this node now. They are refused until this node has joined.
+                // The caller now knows this node and may send clients to it. They are refused until
+                // this node has joined, so ask back at once.
                 let members = self.records();
                 self.ask(Target::Peer(from.peer.clone()), members);
             }
@@ -814,7 +829,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         }
         let mut records = exchange.members;
         records.retain(|record| {
-            // If a member that is down came back after this node has forgotten it, no node would ever forget it.
+            // Ignore unknown members that are down. Otherwise nodes would teach each other the dead
+            // members that they have forgotten, and no node would ever forget one for good.
             let is_known = self.view.member(&record.id().id).is_some();
             let is_news = record.state() != State::Down || !self.accepted || is_known;
             let mut watch = self.watch();
@@ -858,6 +874,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
     }
 }
 
+/// The runtime for foca: it collects the packets to send, and keeps the timers.
 #[derive(Debug, Default)]
 struct Effects {
     now: Duration,

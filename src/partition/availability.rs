@@ -1,4 +1,5 @@
-//! What one node can tell an operator about all partitions, from its map and its view alone.
+//! How many partitions are unavailable or being copied. One node computes this for operators, from
+//! its map and its view alone.
 
 use std::collections::BTreeMap;
 
@@ -14,9 +15,11 @@ pub struct Availability {
     pub total: usize,
     /// Those without a live owner that is in sync.
     pub unavailable: usize,
-    /// For each member that does not take part, the unavailable ones that cannot go on without it or another such member.
+    /// For each member that is absent, the number of unavailable partitions that wait for it. A
+    /// partition may wait for several members.
     pub waiting_for: BTreeMap<NodeId, usize>,
-    /// For each live member, the available ones that the ring gives it and in which it is not in sync yet.
+    /// For each live member, the number of available partitions of which the ring gives it a copy
+    /// that is not in sync yet.
     pub copying: BTreeMap<NodeId, usize>,
 }
 
@@ -47,6 +50,7 @@ impl Availability {
     }
 }
 
+/// Returns true if a partition has a live owner that is in sync.
 fn is_served(entry: &Entry, members: &[Holding]) -> bool {
     entry.owner.is_some_and(|owner| {
         let is_owner = |member: &Holding| member.is_live && member.process == owner.process;

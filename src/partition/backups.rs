@@ -1,4 +1,5 @@
-//! What an owner remembers between two parts of a backup. Losing it costs only time.
+//! A cache of the streams that running backups have not reached yet. If an entry is lost, the owner
+//! lists the streams again.
 
 use std::collections::VecDeque;
 
@@ -13,6 +14,7 @@ const LISTINGS_MAX: usize = 4;
 /// Time after which a backup that does not ask for its next part is taken to have ended.
 const IDLE_MS: Millis = 30_000;
 
+/// The listing of one backup in one partition.
 #[derive(Debug)]
 struct Kept {
     backup: u64,
@@ -55,7 +57,8 @@ impl Listings {
         })
     }
 
-    /// Removes and returns the listing for a cursor, or an empty one. That of another backup would lack newer streams.
+    /// Removes and returns the listing for a cursor, or an empty one. Backups do not share
+    /// listings, because an older listing would lack the streams that were created since.
     fn take(&mut self, cursor: &Cursor) -> Listing {
         let fits = |it: &Kept| (it.backup, it.partition) == (cursor.backup, cursor.partition);
         let kept = self

@@ -80,7 +80,7 @@ pub struct Context<'a> {
     pub map: &'a PartitionMap,
     /// This node has a lease, and sees a majority of the voters. Otherwise it stores nothing.
     pub has_majority: bool,
-    /// It has had none for longer than a start or a change of voters takes.
+    /// The node has had no majority for longer than a start or a change of voters takes.
     pub is_cut_off: bool,
     /// The processes of `view` and `map`.
     pub placement: &'a Placement,
@@ -102,8 +102,9 @@ impl<'a> Context<'a> {
         self.view.partition(key.as_str())
     }
 
-    /// Returns true if a partition cannot be served until something else happens than a failover: this node has lost its majority,
-    /// the in-sync copies are absent, or they are gone and a member that may have a copy is absent.
+    /// Returns true if a partition is unavailable and a failover will not help. That is so if this
+    /// node has lost its majority, if the in-sync copies are absent, or if they are gone and a
+    /// member that may have a copy is absent.
     pub fn is_waiting(&self, partition: PartitionId) -> bool {
         let (entry, holders) = (self.map.entries.of(partition), &self.placement.holders);
         let in_sync = || {

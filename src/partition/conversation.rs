@@ -26,6 +26,8 @@ impl Conversation<'_> {
         self.copy.history().position(offset)
     }
 
+    /// Returns the committed state of a keyed entry. If the copy has an uncommitted one, the member
+    /// log has the state before it.
     fn state(&self, key: &Key) -> Option<&Versioned> {
         if self.copy.keyed_offset(&self.room, key) <= self.committed {
             self.copy.keyed(&self.room, key)
@@ -55,7 +57,8 @@ impl Conversation<'_> {
         membership(self.state(&Key::Member(user.clone())), self.erased())
     }
 
-    /// Returns true if the user is no member, and a mark says so. Without a mark the owner may only lack the membership.
+    /// Returns true if a mark says that the user is no member. A missing membership alone does not
+    /// prove that, because the owner may have lost it.
     pub fn is_removed(&self, user: &UserId) -> bool {
         let state = self.state(&Key::Member(user.clone()));
         (state.is_some() || self.erased().is_some()) && self.member(user).is_none()
@@ -71,8 +74,9 @@ impl Conversation<'_> {
         self.position(first.map_or(self.committed, |it| it.offset - 1))
     }
 
-    /// Returns true if the room may have dropped messages with a version after this one: it has later ones, and has dropped
-    /// one behind the last earlier one. The versions of dropped messages are not kept.
+    /// Returns true if the room may have dropped messages with a version after this one. The
+    /// versions of dropped messages are not kept, so this is a guess: the room has later messages,
+    /// and has dropped one after the last earlier message.
     pub fn may_have_dropped_after(&self, version: Version) -> bool {
         let entries = self.copy.stream(&self.room).into_iter();
         let mut newest_first = entries
@@ -105,6 +109,7 @@ impl Conversation<'_> {
         let Some(tally) = self.copy.tally(&self.room) else {
             return 0;
         };
+        // Messages whose delete is not committed yet still count.
         let runs = self.log.uncounted(&self.room);
         let before = (!runs.is_empty()).then(|| tally.counting_again(runs));
         let tally = before.as_ref().unwrap_or(tally);
@@ -130,14 +135,16 @@ impl Conversation<'_> {
             unread: self.unread(record.count),
             read: self.position(record.read),
             last: last.map(|entry| (self.position(entry.offset), entry.as_of(self.committed))),
-            // Not the partition's commit: a client compares this with its position, to find the rooms that have gone on.
+            // This is the room's last change, not the partition's commit: a client compares it with
+            // its own position to find the rooms that have news.
             top: self.position(served.top().max(record.read)),
         })
     }
 
-    /// Returns the changes of members after one offset and up to another, in their order. It is one lookup if there are
-    /// none. Returns `None` if they are not known any more: after 5 s, after thousands of others, or if they were made by
-    /// an earlier owner. The reader then checks its members again.
+    /// Returns the changes of members after one offset and up to another, in their order. If there
+    /// are none, this takes one lookup. Returns `None` if the changes are no longer known: after 5
+    /// s, after thousands of other changes, or if an earlier owner made them. The caller then has
+    /// to check all its members again.
     pub fn changes(&self, after: Offset, through: Offset) -> Option<Vec<MemberChange>> {
         if self.copy.members_changed(&self.room) <= after {
             return Some(Vec::new());

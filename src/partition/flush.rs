@@ -1,4 +1,5 @@
-//! The owner's wait until an operation is on enough disks, whatever `--sync` says. Removals need that.
+//! Lets a request wait until its operation is on enough disks, whatever `--sync` says. Removals
+//! need that, because a crash must not bring removed data back.
 
 use super::message::{Attempt, ReplicaMessage};
 use super::step::{Output, Step};
@@ -30,7 +31,7 @@ impl<T> Waiting<T> {
     }
 }
 
-/// Those who wait for disks. Each waits for at most [`FLUSH_MS`], and holds up no message.
+/// The requests that wait for disks. Each waits for at most [`FLUSH_MS`], and delays no message.
 #[derive(Debug)]
 pub(super) struct Flushes<T>(Vec<Waiting<T>>);
 
@@ -73,8 +74,9 @@ impl<T> Flushes<T> {
         }
     }
 
-    /// Asks the nodes that have not been asked, and answers those whose wait is over. `replicas` returns the replicas that
-    /// get an operation, with their attempts.
+    /// Sends `Flush` to the nodes that have not got it yet, and answers the requests that are done
+    /// or have timed out. `replicas` returns the replicas that get the operation at an offset, with
+    /// their attempts.
     pub fn advance(
         &mut self,
         step: &mut Step<'_, T>,
@@ -95,6 +97,8 @@ impl<T> Flushes<T> {
                 .into_iter()
                 .map(|(node, attempt)| (Some(node), attempt));
             for (to, attempt) in replicas.chain([(None, 0)]) {
+                // A replica that follows under a new attempt is asked again, because it ignores
+                // requests of the old one.
                 if waiting.asked.contains(&(to, attempt)) {
                     continue;
                 }

@@ -13,16 +13,18 @@ const APPEND_OPERATIONS_MAX: usize = 64;
 /// An operation of this size, in bytes, begins a new message.
 const OWN_APPEND_BYTES: usize = 4096;
 
-/// How far a replica has obeyed its owner's last `Follow`.
+/// How a replica has responded to its owner's last `Follow`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Progress {
     /// It has not answered yet.
     Asked,
     /// It has refused for now, or messages were lost. It gets nothing before the next `Follow`.
     Broken,
-    /// Its copy does not fit, and the owner still counts on it. It has to leave the entry before it can be reset.
+    /// Its copy cannot continue the owner's history, but the owner still awaits it. It has to be
+    /// taken out of the entry before it may be reset (rule 6).
     Unfit,
-    /// It has everything up to `offset`. `tail` is 0 if its copy is whole, and else the offset from which it has all.
+    /// It has applied the operations up to `offset`. `tail` is 0 if its copy is whole. Otherwise
+    /// the copy has all operations only from `tail` on.
     Acked { offset: Offset, tail: Offset },
 }
 
@@ -37,9 +39,10 @@ pub(super) struct Follower {
     pub(super) ordered_ms: Millis,
     /// Last time when the replica answered or owed no answer.
     pub(super) heard_ms: Millis,
-    /// The last question that the owner had asked when it sent `Follow`. The acknowledgement answers it.
+    /// The number of the owner's last `Confirm` when it sent `Follow`. An acknowledgement of that
+    /// `Follow` proves that the replica still obeys this owner, and so counts as the answer.
     pub(super) asked_before: u64,
-    /// The last question that the replica has confirmed.
+    /// The number of the last `Confirm` that the replica has answered.
     pub(super) confirmed: u64,
     /// The last commit of which the replica was told.
     pub(super) told_committed: Offset,
@@ -93,7 +96,9 @@ impl Follower {
         matches!(self.progress, Progress::Asked | Progress::Acked { .. })
     }
 
-    /// Begins the replica's time for an answer anew if it owes none: it has all operations up to `end`, and has confirmed `question`.
+    /// Restarts the replica's timeout if it owes no answer: it has all operations up to `end`, and
+    /// has confirmed `question`. Otherwise an idle replica would count as silent as soon as the
+    /// next operation is sent.
     pub(super) fn excuse(&mut self, now: Millis, end: Offset, question: u64) {
         if self.acked() == Some(end) && self.confirmed == question {
             self.heard_ms = now;
@@ -106,7 +111,8 @@ impl Follower {
             || members.is_silent(self.process, self.heard_ms, SILENT_MS)
     }
 
-    /// Sends an operation. Those of one step travel in one message.
+    /// Sends an operation. It is added to the last `Append` that this step has for the replica, if
+    /// there is space, so that a batch of operations travels in one message.
     pub(super) fn send<T>(
         &mut self,
         step: &mut Step<'_, T>,

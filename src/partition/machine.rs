@@ -21,7 +21,7 @@ use crate::store::{
 
 /// Interval at which a proposal is repeated until the entry has changed.
 const PROPOSE_MS: Millis = 500;
-/// Interval at which a node reminds the owner of a copy that nobody needs.
+/// Interval at which a node reminds the owner that it has a copy which is no longer needed.
 const LEFTOVER_MS: Millis = 2000;
 
 /// What a node is for a partition.
@@ -35,7 +35,8 @@ enum Role<T> {
     Owner(Box<Owner<T>>),
 }
 
-/// A change of the entry that this node has asked for. It may be applied at any time until the entry has another version.
+/// A change of the entry that this node has asked for. The map may apply it at any time until the
+/// entry has another version, so the owner must keep awaiting the proposed copies until then.
 #[derive(Debug)]
 struct Proposal {
     kind: EntryChangeKind,
@@ -83,7 +84,8 @@ impl<T> Partition<T> {
         self.replica.former = former.map(Box::new);
     }
 
-    /// Handles that everything is on disk which was in the journal at an [`Output::AwaitDisk`] with this position.
+    /// Reports that the disk now has all changes that were in the journal when this partition gave
+    /// the [`Output::AwaitDisk`] with this position.
     pub fn written(&mut self, step: &mut Step<'_, T>, through: Position) {
         match &mut self.role {
             Role::Owner(owner) => owner.written(step, through),
@@ -138,14 +140,15 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Returns the owner's work once it has opened the partition.
+    /// Returns the owner's state, if this node is the owner and has opened the partition.
     fn opened_mut(&mut self) -> Option<&mut Owner<T>> {
         self.as_owner_mut()
             .filter(|owner| owner.committed.is_some())
     }
 
-    /// Returns the copy and the last offset that readers may see, if this node has opened the partition. Another node may own it
-    /// by now, so an answer that has to be up to date needs [`Self::confirm`].
+    /// Returns the copy and the last offset that readers may see, if this node has opened the
+    /// partition. Another node may have become the owner without this one knowing, so an answer
+    /// that has to be up to date needs [`Self::confirm`].
     pub fn served(&self) -> Option<(&PartitionLog, Offset)> {
         let owner = self.as_owner()?;
         Some((&owner.copy, owner.committed?))
@@ -196,8 +199,9 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Returns true if this node has the role that the ring gives it: owner, in-sync replica, or no copy. A node that restarts
-    /// keeps its copies as they are, and need not complete one.
+    /// Returns true if this node has the role that the ring gives it: owner, in-sync replica, or no
+    /// copy. A node that drains for a restart keeps its copies as they are, and need not complete
+    /// any.
     pub fn is_at_home(&self, members: &Members<'_>) -> bool {
         let is_in_sync = members.me.is_some_and(|me| self.entry.is_in_sync(me));
         match members.wanted().iter().position(|node| *node == self.me) {
@@ -218,7 +222,8 @@ impl<T> Partition<T> {
         has_done_its_part && self.has_owner(members) && self.entry.stand_ins().next().is_some()
     }
 
-    /// Returns true if this node owns the partition, or has a copy that others still take over.
+    /// Returns true if this node cannot stop yet: it owns the partition, or has a copy that others
+    /// still have to take over.
     pub fn is_needed(&self, members: &Members<'_>) -> bool {
         let is_named = members.me.is_some_and(|me| self.entry.names(me));
         // Too few nodes stay for `--min-copies`, so the map keeps naming this copy.
@@ -230,7 +235,8 @@ impl<T> Partition<T> {
 
     // ---- clients -------------------------------------------------------------------------------
 
-    /// Returns the place from which a client reads on, or `None` if this node does not serve it now; see [`PartitionLog::resume`].
+    /// Returns the offset from which a client reads on, or `None` if this node cannot tell now; see
+    /// [`PartitionLog::resume`].
     pub fn subscribe(
         &self,
         now: Millis,
@@ -239,6 +245,8 @@ impl<T> Partition<T> {
         is_reader: bool,
     ) -> Option<Resumed> {
         let (copy, committed) = self.served()?;
+        // An uncommitted removal may be undone by a failover. A reader that began now would then
+        // have skipped these messages.
         if (copy.uncommitted_removals(committed)).any(|(of, _)| of == stream) {
             return None;
         }
@@ -247,7 +255,9 @@ impl<T> Partition<T> {
             if copy.history().knows(at) {
                 return at.offset > committed;
             }
-            // The position is of another cluster, or of an owner that has replaced this one unnoticed. Only replicas can tell.
+            // An unknown position with a later epoch is either from another cluster, or from an
+            // owner that has replaced this one without its knowledge. Only a recent confirmation by
+            // the replicas rules out the second case.
             at.epoch > self.entry.epoch && !self.as_owner().is_some_and(|owner| owner.is_fresh(now))
         };
         (!from.position().is_some_and(is_ahead))
@@ -278,7 +288,7 @@ impl<T> Partition<T> {
         Some(offset)
     }
 
-    /// Like [`Self::append`], for operations that are committed together if the replicas get them together.
+    /// Like [`Self::append`], for several operations. It tries to commit only after the last one.
     pub fn append_all(&mut self, step: &mut Step<'_, T>, operations: &[Operation]) {
         if let Some(owner) = self.opened_mut() {
             for operation in operations {
@@ -301,8 +311,10 @@ impl<T> Partition<T> {
         })
     }
 
-    /// Tells a sender the outcomes of its messages once the accepted ones are committed. Each comes with the offset of the
-    /// message, or with 0 if it was refused. A final refusal waits for the commit of all that it may depend on, and is confirmed.
+    /// Tells a sender the outcomes of its messages, once the accepted ones are committed. Each
+    /// outcome comes with the offset of its message, or with 0 if that was refused. A final refusal
+    /// may depend on any operation so far, so it waits until all are committed and the replicas
+    /// have confirmed this owner (rule 7).
     pub fn wait(&mut self, step: &mut Step<'_, T>, to: T, outcomes: Vec<(Offset, Outcome)>) {
         self.wait_with(step, to, outcomes, false);
     }
@@ -406,14 +418,18 @@ impl<T> Partition<T> {
     /// Takes the partition's entry from this node's newest map, and does the work that is due. Call it when the entry, the
     /// members or the ring have changed.
     pub fn update(&mut self, step: &mut Step<'_, T>, entry: &Arc<Entry>) {
+        // A proposal names the version of the entry, so the map ignores it once the entry has
+        // changed.
         if self.entry != *entry {
             self.proposal = None;
         }
         self.entry = Arc::clone(entry);
+        // A newer epoch ends both the following of the old owner and this node's own epoch.
         if self.orders.note(step, entry.epoch) {
             self.replica.stop_following();
             self.stop_owning(step);
         }
+        // The map may still name this node as the owner after an order has shown it a newer epoch.
         let is_me = |owner: &crate::map::Owner| {
             owner.process == self.me && self.orders.is_latest(entry.epoch)
         };
@@ -422,8 +438,10 @@ impl<T> Partition<T> {
             return self.tick(step);
         };
         match self.role {
-            // The node was removed, and has joined again.
+            // The node was removed and has joined again as a new holder. The entry names its old
+            // holder.
             _ if step.me.is_some_and(|holder| holder != me) => self.stop_owning(step),
+            // A process takes no role before it has joined the map (rule 5).
             Role::Replica | Role::Rebuilding(_) if step.me.is_none() => {}
             Role::Replica | Role::Rebuilding(_) if entry.is_in_sync(me) => {
                 let is_loss = entry.loss == Some(entry.epoch);
@@ -481,7 +499,8 @@ impl<T> Partition<T> {
         self.proposal = None;
     }
 
-    /// Asks the owner whether a copy can go that the entry does not name, and the ring does not want.
+    /// Asks the owner whether this node may drop its copy, if neither the entry nor the ring wants
+    /// it.
     fn report_leftover(&mut self, step: &mut Step<'_, T>) {
         let is_unnamed = step.me.is_some_and(|me| !self.entry.names(me));
         let is_leftover = is_unnamed && !step.wanted().contains(&self.me) && !self.is_at_home(step);
@@ -497,11 +516,13 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Continues the work of an owner, and proposes what that asks for.
+    /// Continues the work of an owner or a rebuilding owner, and proposes the change of the entry
+    /// that results.
     fn advance(&mut self, step: &mut Step<'_, T>) {
         let wish = match &mut self.role {
             Role::Replica => return,
-            // The copy that was proposed stays as it is.
+            // While its proposal is open, a rebuilding owner must not change the copy that it has
+            // proposed.
             Role::Rebuilding(_) if self.proposal.is_some() => None,
             Role::Rebuilding(rebuild) => {
                 rebuild.advance(step, &self.entry, &mut self.orders, &mut self.replica)
@@ -548,7 +569,8 @@ impl<T> Partition<T> {
                 }
             }
             ReplicaMessage::Drop(order) => {
-                // The ring wants the copies again when a node that restarts is back.
+                // A node that drains for a restart keeps its copies, because the ring wants them
+                // again when it is back.
                 if self.obey(step, from, order) && !step.is_restarting() {
                     (self.replica.copy, self.replica.former) = (None, None);
                 }
@@ -654,7 +676,9 @@ impl<T> Partition<T> {
         self.advance(step);
     }
 
-    /// Returns true if this node obeys an order. From then on it takes nothing from an earlier order, and is no owner itself.
+    /// Returns true if this node obeys an order, and refuses the order otherwise. After it has
+    /// obeyed, the node is no longer an owner, and accepts no message that belongs to an earlier
+    /// order.
     fn obey(&mut self, step: &mut Step<'_, T>, from: Process, order: Order) -> bool {
         let is_own_epoch = order.epoch == self.entry.epoch && self.owner() == Some(self.me);
         let obeys = !is_own_epoch && self.orders.obey(step, order);

@@ -1,5 +1,6 @@
-//! What an owner remembers of recent changes of members: the states before those that are not committed, and the changes
-//! that live readers have to get with the messages.
+//! What an owner remembers of recent changes of members, for two purposes. It answers reads with
+//! the committed state, which the copy no longer has after an uncommitted change. And it gives the
+//! changes to live readers together with the messages.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -36,18 +37,19 @@ pub enum MemberChangeKind {
     Read(Offset),
 }
 
-/// What an uncommitted operation has replaced.
+/// The state of a keyed entry before an uncommitted operation changed it.
 #[derive(Debug)]
 struct Replaced {
     offset: Offset,
     room: StreamKey,
     key: Key,
     state: Option<Versioned>,
-    /// Number of the room's members.
+    /// Number of the room's members before the operation.
     members: usize,
 }
 
-/// The messages that an uncommitted operation has stopped counting. The tally before it would be far larger.
+/// The messages that an uncommitted operation has taken out of a room's count. Only the difference
+/// is kept, because the whole tally before the operation would be far larger.
 #[derive(Debug)]
 struct Uncounted {
     offset: Offset,
@@ -74,7 +76,8 @@ pub(super) struct MemberLog {
     changes: VecDeque<(Millis, StreamKey, MemberChange)>,
     /// All changes after this offset are remembered.
     from: Offset,
-    /// The readers of a quiet room are before `from` although they have missed nothing. At most [`CHANGES_MAX`] rooms;
+    /// A lower bound of its own for each recently changed room. The readers of a quiet room may be
+    /// before `from` although they have missed nothing. There are at most [`CHANGES_MAX`] rooms;
     /// for further ones only `from` counts.
     rooms: BTreeMap<StreamKey, ActiveRoom>,
 }
@@ -96,7 +99,7 @@ impl MemberLog {
         self.changes.is_empty() && self.rooms.is_empty()
     }
 
-    /// Notes what the next operation of `copy` is about to do.
+    /// Records the effect of an operation. Call it before the operation is applied to `copy`.
     pub fn note(&mut self, now: Millis, copy: &PartitionLog, operation: &Operation) {
         let offset = copy.end() + 1;
         let (room, key) = match operation {
@@ -148,10 +151,13 @@ impl MemberLog {
             self.rooms
                 .insert(room.clone(), ActiveRoom { from, last_ms });
         }
-        // Sessions keep a membership that the owner has lost.
+        // After a loss, sessions may still have a membership that this copy lacks. They have to
+        // hear of its removal all the same.
         let may_lack_members = copy.history().has_loss();
         if *key == Key::Members && (may_lack_members || copy.count_live(room) > CHANGES_MAX) {
-            // Readers check all their members. Too many removals would push each other out, and the changes of all other rooms.
+            // Do not list the removals: the list would be incomplete, or so long that it would push
+            // out the changes of all other rooms. Raising `from` makes the readers check all their
+            // members.
             self.from = offset;
             (self.rooms.entry(room.clone())).and_modify(|known| known.from = offset);
             return;
@@ -164,6 +170,7 @@ impl MemberLog {
             (self.changes).push_back((now, room.clone(), MemberChange { offset, user, kind }));
         };
         let removed = MemberChangeKind::Removed(state.version);
+        // The mark "all members" ends each membership that it covers.
         let Key::Member(user) = key else {
             for (key, before, _) in copy.keyed_of(room, Some(&Key::Members)) {
                 let ends =
@@ -213,6 +220,7 @@ impl MemberLog {
         }
     }
 
+    /// Drops the oldest `count` changes, and raises the bounds from which the log is complete.
     fn forget(&mut self, count: usize) {
         for (_, room, change) in self.changes.drain(..count) {
             self.from = self.from.max(change.offset);

@@ -5,10 +5,12 @@ use crate::store::{
     Chunk, CopyExtent, EpochId, History, KeptOperation, Offset, Operation, ResumePoint,
 };
 
-/// Numbers an owner's [`Order`]s. All that follows from an order carries its number, so late messages are recognised.
+/// The number of an owner's [`Order`]. All later requests and answers carry it, so that messages of
+/// an earlier order are recognised and ignored.
 pub type Attempt = u32;
 
-/// The right by which an owner begins something with another node. That node obeys only the latest order that it knows.
+/// The fencing token with which an owner begins to work with another node. That node obeys only the
+/// latest order that it knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Order {
     /// The name of the generation of the map that has chosen the owner. The epochs of two clusters cannot be compared.
@@ -18,15 +20,15 @@ pub struct Order {
     pub attempt: Attempt,
 }
 
-/// What a node may do with a copy that cannot take the owner's next operation.
+/// What a node may do with a copy that is too far behind to take the owner's next operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IfBehind {
-    /// Nothing, because the owner counts on this copy.
+    /// It must not change the copy, because the owner awaits it (rule 6). It answers with a report.
     Refuse,
     /// It may leave a gap in the copy, and fetch what has changed.
     Fill,
-    /// It begins a new copy, and keeps the old one whole. That may have all that the partition's stand-in lacks, and then
-    /// catches up by the operations of the stand-in.
+    /// It begins a new copy, and keeps the old one whole (rule 8). The old copy may have all that
+    /// the partition's stand-in lacks, and can then catch up from the stand-in's operations.
     KeepFormer,
 }
 
@@ -80,7 +82,8 @@ pub enum ReplicaMessage {
         /// 0 if the copy is whole. Otherwise it has the operations from this offset on.
         tail: Offset,
     },
-    /// Asks whether the replica still follows this owner, before that answers a read.
+    /// Asks whether the replica still follows this owner. The owner needs the answer before it
+    /// answers a read (rule 7).
     Confirm { attempt: Attempt, question: u64 },
     /// Answers `Confirm`, with its fields.
     Confirmed { attempt: Attempt, question: u64 },
@@ -88,7 +91,8 @@ pub enum ReplicaMessage {
     Flush { attempt: Attempt, offset: Offset },
     /// Answers `Flush`, with its fields.
     Flushed { attempt: Attempt, offset: Offset },
-    /// Says that the sender does not obey this order or what follows from it. The owner gives a new one after a pause.
+    /// Says that the sender does not obey this order, or cannot apply a request under it. The owner
+    /// gives a new order after a pause.
     Refused { attempt: Attempt },
     /// Requests the next chunk of what a replica's copy lacks.
     Fetch {
@@ -102,21 +106,22 @@ pub enum ReplicaMessage {
     Snapshot(Option<Box<SnapshotChunk>>),
     /// Tells a stand-in not to put off its `Fetch`, because a sender waits for the old data.
     FillNow { attempt: Attempt },
-    /// Asks a stand-in for the committed operations that it keeps after an offset. A node sends it that was away, and has all before.
+    /// Asks a stand-in for the operations that it keeps after an offset. The sender has been away,
+    /// and has all operations up to that offset.
     Recall {
         /// Distinguishes the requests of the sender, like that of `Fetch`.
         id: u32,
         after: Offset,
-        /// The answer has the size of a transfer's first chunk.
+        /// Asks for a small answer, of the size of a transfer's first chunk.
         is_first: bool,
     },
     /// Answers `Recall`, with its id in place of the attempt.
     Recalled(Box<Report>),
-    /// Asks for a `Report`, with the operations after an offset. An owner sends it that has to rebuild the partition.
+    /// Asks for a `Report` with the operations after an offset. A rebuilding owner sends it.
     Query { order: Order, after: Offset },
     /// Answers `Query`, and a `Follow` that a copy cannot obey.
     Report(Box<Report>),
-    /// Tells the owner of a copy that the entry does not name, and that the ring does not want.
+    /// Tells the owner that the sender has a copy which neither the entry nor the ring wants.
     Leftover,
     /// Tells the receiver to delete its copies.
     Drop(Order),
@@ -153,7 +158,8 @@ pub struct TransferStart {
 }
 
 impl TransferStart {
-    /// Returns the operation after which the replica's copy was last right about the message of a stream at `offset`.
+    /// Returns the offset at which the replica's copy was last up to date for the message at
+    /// `offset` in this stream. The replica needs the message only if it has changed since.
     pub(super) fn right_at(&self, stream: &StreamKey, offset: Offset) -> Offset {
         let has_passed = |point: &&ResumePoint| (stream, offset) <= (&point.stream, point.through);
         let resume = self.resume.as_ref().filter(has_passed);

@@ -5,13 +5,13 @@ use super::step::Members;
 use crate::map::{Entry, Holder, ProposedCopy};
 use crate::store::{Offset, Process};
 
-/// What an owner knows when it chooses.
+/// What an owner knows when it chooses the named copies.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Situation<'a> {
     pub me: Holder,
     pub entry: &'a Entry,
     pub followers: &'a [Follower],
-    /// The nodes that should hold the partition, without those that fail.
+    /// The nodes that should hold the partition, with replacements for those that do not answer.
     pub home: &'a [Process],
     /// A copy is named only if it has acknowledged the operations up to here.
     pub committed: Offset,
@@ -49,6 +49,7 @@ pub(super) fn next_named(
             .clone()
             .filter(is_home)
             .all(|follower| has_all(&follower));
+    // The owner, the in-sync copies that stay, and the copies that have become whole are in sync.
     let mut named = vec![copy(me, 0)];
     for follower in working.clone() {
         let stays = entry.is_in_sync(follower.holder) && (is_home(&follower) || !is_replaced);
@@ -58,7 +59,7 @@ pub(super) fn next_named(
         }
     }
 
-    // Stand-ins fill the places that are left: first those that are named already.
+    // Stand-ins fill the remaining places. Those that are named already come first.
     let is_working = |holder| working.clone().any(|follower| follower.holder == holder);
     let old = entry.stand_ins().filter(|copy| is_working(copy.holder));
     let old = old.map(|stand_in| copy(stand_in.holder, stand_in.first));
@@ -75,7 +76,8 @@ pub(super) fn next_named(
     let has_more_soon = working
         .filter(is_home)
         .any(|follower| !is_kept(follower.holder));
-    // With one named copy, the death of that node would stop the partition.
+    // Do not remove a copy if too few would be left: with one named copy, the death of that node
+    // would stop the partition. Also wait if a replacement is about to be ready.
     let is_too_few =
         named.len() < members.min_copies.min(2) || (named.len() < target && has_more_soon);
     let is_known = |new: &ProposedCopy| {

@@ -1,4 +1,5 @@
-//! The numbers of the orders that a node gives as an owner, and the latest order that it has got from another one.
+//! Fencing: numbers the orders that a node gives as an owner, and remembers the latest order that
+//! it has obeyed.
 
 use super::message::{Attempt, Order};
 use super::step::Members;
@@ -18,7 +19,8 @@ pub(super) struct Orders {
 }
 
 impl Orders {
-    /// Takes note of an epoch of this node's map. Returns true if all that follows from earlier orders has to stop.
+    /// Records an epoch. Returns true if it is newer than all known ones, or from another map. All
+    /// work under earlier orders then has to stop.
     pub(super) fn note(&mut self, members: &Members<'_>, epoch: EpochId) -> bool {
         let is_new = self.map != members.map || epoch > self.epoch;
         if is_new {
@@ -34,8 +36,9 @@ impl Orders {
 
     /// Returns true if this node has to obey an order, and takes note of it.
     ///
-    /// An order proves that the map has begun its epoch, so it counts before this node has seen that record. A process obeys
-    /// nobody until it has joined: only then does its map have all epochs that an earlier process of this node knew.
+    /// An order proves that the map has begun its epoch, so the node obeys it even before it has
+    /// seen that record. A process obeys nobody until it has joined, because only then does its map
+    /// have all epochs that an earlier process of this node knew.
     pub(super) fn obey(&mut self, members: &Members<'_>, order: Order) -> bool {
         if members.me.is_none() || order.map != members.map {
             return false;

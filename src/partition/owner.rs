@@ -20,9 +20,10 @@ use crate::store::{
 
 /// Time before a replica that was silent is tried again.
 const RETRY_MS: Millis = 5000;
-/// Least time between two orders to a replica that refuses them, as one does that has not seen its own join yet.
+/// Minimum time between two orders to a replica that refuses them. A node does that until it has
+/// seen its own join in the map.
 const PAUSE_MS: Millis = 100;
-/// Time that operations wait for another copy while fewer than wanted are named.
+/// Time for which commits wait for another copy, while fewer copies are named than are wanted.
 const SHORT_MS: Millis = 500;
 /// Time for which the ring's first node must have been ready before the owner hands over.
 const SETTLED_MS: Millis = 1000;
@@ -30,9 +31,11 @@ const SETTLED_MS: Millis = 1000;
 const HAND_OVER_MS: Millis = 1000;
 /// Time without a commit after which senders and readers no longer wait, although a copy still has to be replaced.
 const STALLED_MS: Millis = 5000;
-/// Time after a confirmation in which no other owner can have opened without this one. That takes a longer silence.
+/// For this long after a confirmation, no other owner can have opened the partition, because
+/// replacing this one takes a longer silence.
 const FRESH_MS: Millis = 1000;
-/// Number of committed operations that a replica may keep until the next one tells it of their commit.
+/// A replica learns of commits with the next operation. If none comes, the owner tells it
+/// separately once it keeps more committed operations than this.
 const UNTOLD_MAX: Offset = 8;
 
 /// The disk of the owner's node under `--sync always`. Operations are committed only when they are on it.
@@ -50,12 +53,14 @@ pub(super) struct Owner<T> {
     me: Holder,
     epoch: EpochId,
     pub(super) copy: Box<PartitionLog>,
-    /// Last operation that readers may see. `None` until the owner has *opened*: all that it holds is committed.
+    /// Last operation that readers may see. `None` until the owner has *opened* the partition,
+    /// which it does when all operations that it began with are committed.
     pub(super) committed: Option<Offset>,
     followers: Vec<Follower>,
     /// The other copies that the entry names.
     named: Vec<Holder>,
-    /// Those, and the ones in the open proposal. No operation is committed without all of them.
+    /// The named copies, and those in the open proposal. No operation is committed without all of
+    /// them.
     awaited: Vec<Holder>,
     /// Nodes that have failed as replicas, each with the time from which it is tried again.
     passed_over: Vec<(Process, Millis)>,
@@ -63,9 +68,10 @@ pub(super) struct Owner<T> {
     stalled_since: Option<Millis>,
     /// The number of the last [`ReplicaMessage::Confirm`].
     question: u64,
-    /// A question that is not confirmed yet, and its time.
+    /// A `Confirm` whose answers are still missing, and the time at which it was sent.
     timed_question: Option<(u64, Millis)>,
-    /// The time of a question that was confirmed.
+    /// The time at which the last timed `Confirm` was sent that all awaited copies have answered;
+    /// see [`FRESH_MS`].
     confirmed_ms: Option<Millis>,
     /// In the order of their arrival.
     waiters: VecDeque<Waiter<T>>,
@@ -74,11 +80,13 @@ pub(super) struct Owner<T> {
     pub(super) member_log: MemberLog,
     /// Number of other copies that should be named.
     wanted: usize,
-    /// Time since which fewer are.
+    /// Time since which fewer copies are named than `wanted`.
     short_since: Option<Millis>,
-    /// Time since which another node could take over: the ring's first one with all wanted copies in sync, or any heir in a drain.
+    /// Time since which another node could take over: the ring's first node once all wanted copies
+    /// are in sync or, in a drain, any in-sync node that stays.
     ready_since: Option<Millis>,
-    /// The owner accepts nothing new, so that no sender has to repeat its message.
+    /// The owner accepts nothing new, so that no operation is uncommitted at the hand-over and no
+    /// sender has to repeat its message.
     is_handing_over: bool,
     disk: Option<StrictDisk>,
 }
@@ -91,7 +99,8 @@ impl<T> Owner<T> {
         mut copy: Box<PartitionLog>,
         is_strict: bool,
     ) -> Self {
-        // The owner that has decided on a loss may have stopped before its copy had the mark.
+        // The owner that decided on the last loss may have stopped before it marked the loss in its
+        // copy. Then this epoch gets the mark.
         let is_unmarked = entry.loss > Some(copy.history().position(0).epoch);
         let is_loss = entry.loss == Some(entry.epoch) || is_unmarked || !copy.is_complete();
         copy.open(entry.epoch, is_loss);
@@ -173,7 +182,8 @@ impl<T> Owner<T> {
 
     /// Returns true if no replica still has to fetch old data.
     pub(super) fn are_replicas_complete(&self) -> bool {
-        // An awaited copy that is absent has no follower, and is not reset when it returns.
+        // An awaited copy that is absent has no follower. It is not reset when it returns, so it
+        // may still need the marks.
         let is_present = |holder: &Holder| self.follower(*holder).is_some();
         let is_whole = |follower: &Follower| follower.tail() == Some(0);
         self.awaited.iter().all(is_present) && self.followers.iter().all(is_whole)
@@ -203,8 +213,10 @@ impl<T> Owner<T> {
 
     // ---- operations and reads ----------------------------------------------------------------------
 
-    /// Applies an operation and sends it to the replicas. If it takes messages from a conversation, a second one changes
-    /// the tally. Returns the last offset. [`Self::commit`] has to follow.
+    /// Applies an operation and sends it to the replicas. The operation may need others with it:
+    /// events for open messages that it drops come before it, and the change of a conversation's
+    /// tally comes after it. Returns the last offset. The caller has to call [`Self::commit`]
+    /// afterwards.
     pub(super) fn append(&mut self, step: &mut Step<'_, T>, operation: &Operation) -> Offset {
         assert!(
             self.committed.is_some(),
@@ -259,7 +271,7 @@ impl<T> Owner<T> {
         question
     }
 
-    /// Answers a waiter in its turn.
+    /// Queues a waiter. Waiters are answered in the order of their arrival.
     pub(super) fn wait(&mut self, step: &mut Step<'_, T>, waiter: Waiter<T>) {
         self.waiters.push_back(waiter);
         self.commit(step);
@@ -278,6 +290,7 @@ impl<T> Owner<T> {
         let (epoch, offset) = (self.epoch, self.copy.end());
         if let Some(disk) = self.disk.as_mut().filter(|disk| disk.awaited < offset) {
             disk.awaited = offset;
+            // Waiting for this position includes the wait for an earlier one in the same step.
             step.out.pop_if(|last| matches!(last, Output::AwaitDisk(_)));
             step.out.push(Output::AwaitDisk(Position { epoch, offset }));
         }
@@ -301,6 +314,8 @@ impl<T> Owner<T> {
 
     /// Returns the last operation that may be committed, or `None` if no commit is possible now.
     fn acknowledged(&mut self, members: &Members<'_>) -> Option<Offset> {
+        // While too few copies are named, wait a moment for a stand-in, so that messages get the
+        // wanted number of copies.
         if self.named.len() >= self.wanted {
             self.short_since = None;
         } else if members.now < *self.short_since.get_or_insert(members.now) + SHORT_MS {
@@ -310,13 +325,16 @@ impl<T> Owner<T> {
         if !members.has_majority || !self.awaited.iter().all(follows) {
             return None;
         }
-        // Commits also wait for a replica that is not named yet. Otherwise a slow one would never have all that is committed, and
-        // nothing would bound the queue to it.
+        // Commits also wait for a replica that follows but is not named yet. Otherwise a slow one
+        // would never have all committed operations, which it needs to be named, and nothing would
+        // bound the queue to it.
         let end = self.copy.end();
         let acked = self.followers.iter().filter_map(Follower::acked);
         let acked = acked.chain(self.disk.as_ref().map(|disk| disk.written));
         let acked = acked.min().unwrap_or(end);
         match self.committed {
+            // The first commit opens the partition, and must include all that the owner began with
+            // (rule 4). Later, a new follower may be behind, but a commit is never taken back.
             None => (acked == end).then_some(end),
             Some(committed) => Some(acked.max(committed)),
         }
@@ -344,6 +362,7 @@ impl<T> Owner<T> {
             .awaited
             .iter()
             .filter_map(|holder| self.follower(*holder));
+        // A question counts as confirmed only when all awaited copies have answered it (rule 7).
         let confirmed = awaited.map(|follower| follower.confirmed).min();
         let confirmed = confirmed.unwrap_or(self.question);
         if let Some((_, asked_ms)) = self
@@ -364,6 +383,7 @@ impl<T> Owner<T> {
             (step.out).push(waiter.settle(step.min_copies, step.replicas, holders, positions));
         }
         if self.waiters.is_empty() {
+            // Free the capacity: a node has thousands of idle partitions.
             self.waiters = VecDeque::new();
         }
     }
@@ -392,7 +412,8 @@ impl<T> Owner<T> {
 
     // ---- the answers of replicas -------------------------------------------------------------------
 
-    /// Returns the follower that answers its last order.
+    /// Returns the follower that an answer is from, or `None` if the answer belongs to an earlier
+    /// order.
     fn answering(&mut self, from: Process, attempt: Attempt) -> Option<&mut Follower> {
         let mut followers = self.followers.iter_mut();
         followers.find(|follower| {
@@ -400,7 +421,8 @@ impl<T> Owner<T> {
         })
     }
 
-    /// Handles an acknowledgement. Returns true if only [`Self::commit`] has to follow, and not [`Self::advance`].
+    /// Handles an acknowledgement. Returns true if it cannot change which copies should be named.
+    /// The caller then only calls [`Self::commit`], and saves the more expensive [`Self::advance`].
     pub(super) fn handle_ack(
         &mut self,
         now: Millis,
@@ -435,7 +457,8 @@ impl<T> Owner<T> {
         let (asked, end) = (self.question, self.copy.end());
         if let Some(follower) = self.answering(from, attempt).filter(|_| question <= asked) {
             follower.confirmed = follower.confirmed.max(question);
-            // A replica whose disk stands still confirms, and acknowledges nothing. It must count as silent.
+            // A replica whose disk hangs still answers `Confirm`, but acknowledges no operations.
+            // It must count as silent, so this answer counts only if the replica has them all.
             if follower.acked() == Some(end) {
                 follower.heard_ms = now;
             }
@@ -449,7 +472,8 @@ impl<T> Owner<T> {
         }
     }
 
-    /// Starts again with a replica at once, because messages on the old connection may be lost.
+    /// Makes the owner send a new `Follow` to a replica at once, because messages on the old
+    /// connection may be lost.
     pub(super) fn connected(&mut self, now: Millis, node: Process) {
         for follower in self
             .followers
@@ -461,8 +485,10 @@ impl<T> Owner<T> {
         }
     }
 
-    /// Handles the report of an awaited copy that cannot follow. Before the owner has opened, it takes what continues its own
-    /// copy (rule 4). Returns a holder that should own the partition, because it has committed operations that this node lacks.
+    /// Handles the report of an awaited copy that cannot follow. If the owner has not opened yet
+    /// and that copy continues its own, it takes the additional operations (rule 4). Returns a
+    /// holder that should own the partition instead, if that has committed operations which this
+    /// node lacks.
     pub(super) fn handle_report(
         &mut self,
         now: Millis,
@@ -478,13 +504,17 @@ impl<T> Owner<T> {
         }
         self.copy
             .continue_with(now, &other.history, &report.operations);
-        // The epoch has had no operation and no reader yet, so it can begin later than the replicas were told.
+        // Begin this epoch again, after the new operations. That is safe although the replicas were
+        // told an earlier start, because the epoch has had no operation and no reader yet.
         self.copy.open(self.epoch, false);
         if self.copy.end() == end {
-            // This node's directory must be an old one that was put back without a word.
+            // The other copy no longer keeps the operations that this one lacks, so they were
+            // committed. This node's directory must be an old one that was restored without being
+            // declared.
             return (!other.has_gap()).then_some(holder);
         }
         self.member_log = MemberLog::new(self.copy.end());
+        // The owner's history has changed, so all replicas need a new `Follow`.
         for follower in &mut self.followers {
             (follower.progress, follower.attempt, follower.heard_ms) = (Progress::Broken, 0, now);
         }
@@ -588,17 +618,21 @@ impl<T> Owner<T> {
             let is_ready = out.is_empty() && step.is_at_home(entry);
             step.first().filter(|first| is_ready && *first != self.me)
         } else {
-            // A node that drains or stands aside does not wait for new copies, which may never be filled if it restarts.
+            // A node that drains or stands aside does not wait until all wanted copies are in sync.
+            // If it is restarting, its stand-ins may never be filled.
             let mut heirs = step.heirs(entry);
             let heir = heirs.find(|heir| !out.contains(&heir.process));
             heir.map(|heir| heir.holder)
         };
+        // Only one proposal can be open, and a change of the named copies goes first.
         let successor = successor.filter(|_| named.is_none() && self.is_answering());
         let successor = self.hand_over(step.now, successor);
         named.or(successor.map(EntryChangeKind::HandOver))
     }
 
-    /// Returns true while this node, after a crash, would begin again once more. A copy that it had named would not fit then.
+    /// Returns true while this epoch follows a loss and the owner's disk does not have its copy
+    /// yet. After a crash now, this node would go on from another state, which a copy that it had
+    /// named meanwhile would contradict.
     fn has_unwritten_loss(&self) -> bool {
         let is_unwritten = |disk: &StrictDisk| disk.written < self.copy.end();
         self.committed.is_none()
@@ -606,7 +640,8 @@ impl<T> Owner<T> {
             && self.disk.as_ref().is_some_and(is_unwritten)
     }
 
-    /// Forgets the replicas that are dead, and those that are not awaited and fail, stand aside or are about to stop.
+    /// Forgets the followers that are dead. Also forgets those that fail, stand aside or are about
+    /// to stop, unless they are awaited. A failing one is then left out for [`RETRY_MS`].
     fn pass_over_failing(&mut self, step: &mut Step<'_, T>) {
         let (now, end) = (step.now, self.copy.end());
         self.passed_over
@@ -633,13 +668,15 @@ impl<T> Owner<T> {
         });
     }
 
-    /// Sends a follower what is due: the order to follow, or the news of commits that no operation has brought it.
+    /// Sends a follower what is due: a new `Follow`, or the commit offset if no operation has
+    /// carried it for a while.
     fn remind(&mut self, step: &mut Step<'_, T>, entry: &Entry, orders: &mut Orders, place: usize) {
         let (follower, end) = (&mut self.followers[place], self.copy.end());
         let committed = self.committed.unwrap_or_default();
         let is_due = match follower.progress {
             Progress::Broken => follower.attempt == 0 || step.now >= follower.ordered_ms + PAUSE_MS,
-            // Its acknowledgement may be lost with a disk that has failed for a while.
+            // Repeat the order to a silent replica now and then: if its disk failed for a while,
+            // its acknowledgement was dropped.
             _ => {
                 follower.is_failing(step)
                     && step.now >= follower.ordered_ms.max(follower.heard_ms) + RETRY_MS
@@ -705,7 +742,8 @@ impl<T> Owner<T> {
         }
     }
 
-    /// Notes whether anything can be committed. If that takes long, nobody waits for it, so waiters cannot pile up.
+    /// Tracks whether commits are possible. After [`STALLED_MS`] without that, all waiters get an
+    /// unknown outcome, so that they cannot pile up.
     fn note_stall(&mut self, step: &mut Step<'_, T>) {
         let works = |holder: &Holder| {
             self.follower(*holder)
@@ -718,14 +756,17 @@ impl<T> Owner<T> {
         }
     }
 
-    /// Hands over to `to`, if there is one. Stops accepting messages, and returns `to` when all are committed.
+    /// Prepares the hand-over to `to`, if there is one. After [`SETTLED_MS`] the owner stops
+    /// accepting messages. Returns `to` once all operations are committed.
     fn hand_over(&mut self, now: Millis, to: Option<Holder>) -> Option<Holder> {
         if to.is_none()
             || self
                 .ready_since
                 .is_some_and(|since| now > since + SETTLED_MS + HAND_OVER_MS)
         {
-            // The replicas or the coordinator are too slow. An election is safe at any time, so this owner need not wait for it.
+            // There is no successor, or the replicas or the coordinator are too slow: accept
+            // messages again. That is allowed, because a change of owner is safe at any time. The
+            // pause only spares senders a repeat.
             self.ready_since = None;
         }
         let ready_since = to.map(|_| *self.ready_since.get_or_insert(now));

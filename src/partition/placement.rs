@@ -57,7 +57,8 @@ pub struct Placement {
     pub(super) me: Option<Holder>,
     /// The members of the map.
     pub(super) holders: Vec<Holding>,
-    /// Those of them that live, are off the ring, and still keep their copies.
+    /// The live members that are off the ring but still keep their copies, because they drain or
+    /// cannot be replaced.
     draining: Vec<Process>,
     /// Number of the map's members, without those that are leaving.
     pub(crate) staying: usize,
@@ -98,7 +99,8 @@ impl Placement {
             awaits_leases: map.awaits_leases.is_some(),
             ..Self::default()
         };
-        // Gossip counts a node before it has joined the map. Until enough have, one that stands aside keeps its copies as in a drain.
+        // Gossip counts a new node before it has joined the map. Until enough steady nodes have
+        // joined, a node that stands aside keeps its copies, as in a drain.
         let steady = map.members.iter().filter(|(node, joined)| {
             view.member(node).is_some_and(|member| {
                 let has_joined = joined.has_joined && member.generation == joined.process;
@@ -139,7 +141,8 @@ impl Placement {
             }
             (all.zones).extend(member.zone.clone().map(|zone| (process, zone)));
             all.sorted.push((fingerprint(process), place));
-            // While nodes are restarted with another number, the highest one counts.
+            // The nodes differ in `--replicas` during a rolling change of it. The highest value
+            // counts.
             all.replicas = all.replicas.max(member.replicas.into());
             if member.refuses_copies() {
                 continue;

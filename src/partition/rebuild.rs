@@ -1,7 +1,12 @@
 //! The work of an owner that is not in sync: it finds out what is left of the partition, by rules 9 and 10 of `docs/replication.md`.
 //!
-//! Its epoch fences all copies that report to it. Then it does one of three things. It hands the partition to a node with a better
-//! copy. Or it completes its own copy from the operations of others, and proposes that as the only in-sync one. Or it waits.
+//! The epoch of the rebuilding owner fences all copies that report to it. From the reports it
+//! decides on one of three actions:
+//!
+//! - It hands the partition over to a node with a better copy.
+//! - It completes its own copy with the operations of others, and proposes it as the only in-sync
+//!   copy.
+//! - It waits for more reports, or for absent nodes.
 
 use std::collections::BTreeMap;
 
@@ -14,10 +19,10 @@ use crate::store::{CopyExtent, Millis, Offset, PartitionLog, Position, Process};
 
 /// Interval at which a member is asked again. A new connection triggers it at once.
 const REPEAT_MS: Millis = 1000;
-/// Time for which a member is waited for that the entry does not mention.
+/// Time to wait for the report of a member that the entry does not mention.
 const PATIENCE_MS: Millis = 4000;
 
-/// The question to one member.
+/// The state of the `Query` to one member.
 #[derive(Debug)]
 struct Question {
     /// The first attempt whose answer counts. Later ones only repeat the question.
@@ -38,7 +43,7 @@ impl Question {
     }
 }
 
-/// One copy that is left.
+/// A copy that a member has reported.
 #[derive(Debug, Clone, Copy)]
 struct Found<'a> {
     at: &'a Holding,
@@ -46,7 +51,7 @@ struct Found<'a> {
     is_former: bool,
 }
 
-/// What the reports allow.
+/// The decision that follows from the reports so far.
 #[derive(Debug)]
 enum Verdict {
     Wait,
@@ -59,7 +64,8 @@ enum Verdict {
     },
 }
 
-/// How far this node's disk has the rebuilt copy. That matters only under `--sync always`.
+/// Whether this node's disk has the rebuilt copy, up to which position. That matters only under
+/// `--sync always`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OnDisk {
     No,
@@ -129,14 +135,16 @@ impl Rebuild {
         // Without a loss only a stand-in's operations may be taken. Those of another copy could contradict them.
         let is_source = |holder| is_loss || entry.names(holder);
         if let Some(former) = replica.former.as_mut().filter(|_| from_former) {
-            // The present copy goes only together with the operations that it gives to the former one.
+            // The present copy will be replaced by the former one, so the former one takes its
+            // operations first.
             let is_taken = step.me.is_some_and(is_source) && is_continued(former, &own);
             if let Some(copy) = replica.copy.as_ref().filter(|_| is_taken) {
                 let kept: Vec<_> = copy.kept_after(former.end()).cloned().collect();
                 former.continue_with(step.now, copy.history(), &kept);
             }
-            // Until the map has the loss, the present copy may be a stand-in. A former one in its place would pass for that
-            // stand-in by rule 9, and the loss would go unmarked.
+            // After a loss the copies are swapped only when the map has recorded it. Until then the
+            // present copy may be a named stand-in. A former copy in its place would pass for that
+            // stand-in by rule 9, and the loss would not be marked.
             if !is_loss {
                 replica.copy = replica.former.take();
             }
@@ -154,7 +162,8 @@ impl Rebuild {
             epoch: entry.epoch,
             offset: self.chosen(replica).map_or(0, |copy| copy.end()),
         };
-        // After a crash this node would be the same holder, and the only one in sync.
+        // Propose the copy only when it is on disk. After a crash this node would return as the
+        // same holder, and the map would have it as the only in-sync copy.
         let is_strict = replica
             .journal
             .as_ref()
@@ -202,7 +211,8 @@ impl Rebuild {
         }
     }
 
-    /// Applies the operations of the source that continues a copy furthest. Returns false if it has more, and has to be asked again.
+    /// Applies the operations of the source that continues `copy` furthest. Returns false if that
+    /// source has more operations than its report had space for, and has to be asked again.
     fn take_operations(
         &mut self,
         now: Millis,
@@ -260,7 +270,9 @@ impl Rebuild {
         // Rule 9: a whole copy and the operations of a stand-in are the whole partition.
         let stand_ins = reports.filter(|(member, _)| entry.names(member.holder));
         let is_enough = |found: &Found<'_>| {
-            // A former copy replaces the present one of its node. If that is a stand-in, it must lose nothing by that.
+            // A node that goes on from its former copy gives up its present one. If that is a
+            // stand-in, the former copy must reach up to this very stand-in, so that none of its
+            // operations is lost.
             let is_witness = |member: &Holding| {
                 !entry.names(found.at.holder) || member.holder == found.at.holder
             };
@@ -272,7 +284,8 @@ impl Rebuild {
             return verdict(Some(best), false);
         }
 
-        // Rule 10: only a decision loses data.
+        // Rule 10: the partition goes on with a loss, but only when no better copy can appear any
+        // more.
         let is_awaited = |member: &Holding| match self.questions.get(&member.process) {
             _ if report_of(member).is_some() => false,
             _ if entry.mentions(&member.node) => true,
@@ -289,7 +302,8 @@ impl Rebuild {
     }
 }
 
-/// Returns false for a member that is known to have nothing of a partition. So a new cluster begins without questions.
+/// Returns false for a member that is known to have no copy of a partition. This lets a new cluster
+/// begin without any queries.
 fn may_have_copy(entry: &Entry, member: &Holding) -> bool {
     entry.has_past || member.had_copies
 }

@@ -1,7 +1,8 @@
 //! Decides when a copy with a gap begins to fetch its old data.
 //!
-//! Most absent nodes are back within a minute, and have that data. So a stand-in takes the new operations at once, and leaves the
-//! old data where it is for `--repair-after`. Elasticsearch calls this *delayed allocation*.
+//! Most absent nodes are back within a minute, and still have the old data. So a stand-in takes the
+//! new operations at once, but waits for `--repair-after` before it fetches the old data.
+//! Elasticsearch calls this *delayed allocation*.
 
 use super::step::{Holding, Members};
 use crate::map::{Entry, NamedCopy};
@@ -16,12 +17,13 @@ const WITHOUT_DISK_MS: Millis = 10_000;
 /// thousands of partitions, and the budget does not count these operations.
 const KEPT_BYTES_MAX: usize = 256 * 1024;
 
-/// The wait of one copy, from its gap until it is whole.
+/// How long a copy with a gap has put off fetching its old data.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Wait {
     #[default]
     NotBegun,
-    /// A node that comes back and goes again does not begin the time anew. Otherwise a crash loop would prevent the repair.
+    /// The wait began at this time. It does not restart if the absent node comes back and goes
+    /// again, because a crash loop would then prevent the repair.
     Since(Millis),
     Over,
 }
@@ -52,7 +54,7 @@ impl Wait {
         *self = if members.now >= since + delay.unwrap_or(0) || copy.kept_bytes() > KEPT_BYTES_MAX {
             Self::Over
         } else if expected.iter().all(|member| member.intent.is_restart()) {
-            // The absence has not begun yet.
+            // The nodes still drain. The time counts from when they have stopped.
             *self
         } else {
             Self::Since(since)
@@ -61,19 +63,22 @@ impl Wait {
     }
 }
 
-/// Returns the members whose return would make this node's copy needless. Holders that are gone are not among them.
+/// Returns the absent members whose return would make this node's copy unnecessary. If there are
+/// none, the copy should fetch its old data now.
 fn expected_back<'a>(members: &Members<'a>, entry: &Entry) -> Vec<&'a Holding> {
     let Some(me) = members.me.and_then(|me| members.of_holder(me)) else {
         return Vec::new();
     };
-    // A drain waits for this copy if it replaces one of a node that leaves for good, or if that node has the last whole one.
+    // Fetch at once if a drain waits for this copy: it replaces the copy of a node that leaves for
+    // good, or no node that stays has a whole copy.
     let leaves = |copy: &NamedCopy| members.intent_of(copy.holder) == Intent::Leave;
     let is_awaited = entry.named.iter().any(leaves) || members.heirs(entry).next().is_none();
-    // A node that has come back lacks little.
+    // Also fetch at once if this node is itself one that has come back, because it lacks little.
     if is_awaited || entry.former.contains(&me.node) {
         return Vec::new();
     }
-    // The ring does not want the stand-in of a node that lives, and is too slow or still catches up.
+    // If the ring does not want this node, it stands in for a live node that is too slow or still
+    // catches up. That node is expected back, too.
     let is_wanted = members.wanted().contains(&me.process);
     let is_away = |member: &&Holding| {
         let is_off_ring = member.intent.is_restart() || member.intent == Intent::StandAside;

@@ -34,17 +34,18 @@ struct Transfer {
     asked: Option<u32>,
 }
 
-/// A node's copies of one partition. An owner takes `copy` away for the time of its epoch.
+/// A node's copies of one partition. While the node is the owner, `copy` is in its `Owner` instead.
 #[derive(Debug)]
 pub(super) struct Replica {
     budget: Arc<Budget>,
     /// The journal for the disk, if there is one, and the partition's id.
     pub(super) journal: Option<(Arc<Journal>, PartitionId)>,
     pub(super) copy: Option<Box<PartitionLog>>,
-    /// What the node had before `copy` began empty. It goes when that is whole.
+    /// The copy that the node had before `copy` was reset. It is dropped when `copy` is whole.
     pub(super) former: Option<Box<PartitionLog>>,
     following: Option<Following>,
-    /// The former copy fits the owner's last order, and no stand-in has failed to continue it since.
+    /// The former copy may catch up from a stand-in's operations: it fits the owner's last order,
+    /// and no such attempt has failed since.
     may_recall: bool,
     wait: Wait,
     transfer: Option<Transfer>,
@@ -76,8 +77,10 @@ impl Replica {
         copy
     }
 
-    /// Gives up the copies, and returns the one with which this node owns the partition. After a loss that is the better one. An
-    /// in-sync copy has a gap only if the process that decided on a loss has stopped before it went on.
+    /// Returns the copy with which this node becomes the owner, and drops the other one. That is
+    /// normally the present copy. After a loss it is the better one of the two. The same holds if
+    /// the present copy has a gap, which means that an earlier process decided on a loss and
+    /// stopped before it went on.
     pub(super) fn take_for_owner(&mut self, now: Millis, is_loss: bool) -> Box<PartitionLog> {
         let (copy, former) = (self.copy.take(), self.former.take());
         let has_choice = is_loss || copy.as_ref().is_some_and(|copy| !copy.is_complete());
@@ -86,7 +89,7 @@ impl Replica {
         best.unwrap_or_else(|| self.new_copy(now))
     }
 
-    /// Takes no further operation of the owner so far.
+    /// Accepts no further operations from the present owner.
     pub(super) fn stop_following(&mut self) {
         (self.following, self.transfer) = (None, None);
     }
@@ -157,7 +160,8 @@ impl Replica {
 
     // ---- the owner's operations ------------------------------------------------------------------
 
-    /// Obeys the order to follow an owner, or answers with a report if that would take from a copy that the owner counts on.
+    /// Obeys the order to follow an owner. If that would need a reset or a gap in a copy that the
+    /// owner awaits, it answers with a report instead (rule 6).
     pub(super) fn follow<T>(&mut self, step: &mut Step<'_, T>, owner: Process, follow: &Follow) {
         self.stop_following();
         let attempt = follow.order.attempt;
@@ -167,7 +171,8 @@ impl Replica {
         };
         copy.continue_with(step.now, &follow.history, &follow.earlier);
         if copy.history().position(0).epoch != follow.order.epoch {
-            // The owner has left out operations, which no correct one does.
+            // The order lacks some operations of earlier epochs. A correct owner never sends such
+            // an order.
             return step.send(owner, ReplicaMessage::Refused { attempt });
         }
         self.following = Some(Following { owner, attempt });
@@ -177,7 +182,8 @@ impl Replica {
         self.acknowledge(step, false);
     }
 
-    /// Returns a copy that can take the operations after the order's start, unless the order forbids what that takes.
+    /// Returns a copy that can take the operations after the order's start. This may reset the copy
+    /// or give it a gap. Returns `None` if that is needed and the order forbids it.
     fn prepare(&mut self, now: Millis, follow: &Follow) -> Option<&mut PartitionLog> {
         let Follow {
             history,
@@ -204,10 +210,12 @@ impl Replica {
         Some(copy)
     }
 
-    /// Begins an empty copy. The best old one stays until the new one is whole, in case all others are lost before.
+    /// Begins an empty copy. The best old copy stays until the new one is whole, in case all other
+    /// copies are lost before then.
     fn reset(&mut self, now: Millis, forgotten: Offset) {
         let mut new = self.new_copy(now);
-        // It gets nothing that the forgotten marks have removed.
+        // An empty copy cannot have data that the owner's forgotten marks have removed, so it has
+        // not missed them.
         new.forgotten.offset = forgotten;
         self.wait = Wait::NotBegun;
         let old = self.copy.replace(new).into_iter().chain(self.former.take());
@@ -227,7 +235,8 @@ impl Replica {
             return false;
         };
         copy.commit(committed);
-        // After a new connection the owner repeats all that is not committed.
+        // After a new connection the owner repeats all uncommitted operations. Skip those that the
+        // copy has.
         let (mut offset, end) = (before, copy.end());
         for operation in operations {
             if offset >= end {
@@ -235,8 +244,9 @@ impl Replica {
             }
             offset = operation.offset_after(offset);
         }
-        // A copy with a gap keeps its operations as a list, also on disk, until it is whole. Text that somebody has deleted must not
-        // stay in that list for `--repair-after`, so the copy fetches its old data now.
+        // A copy with a gap keeps its operations as a list, also on disk, until it is whole.
+        // Deleted text must not stay in that list for all of `--repair-after`, so the copy fetches
+        // its old data now.
         let tail = copy.extent.tail;
         if tail > 0
             && operations
@@ -259,7 +269,7 @@ impl Replica {
         if copy.is_complete() {
             (self.former, self.wait) = (None, Wait::NotBegun);
         }
-        // This acknowledgement covers the one before, if this step has several operations.
+        // Acknowledgements are cumulative, so this one replaces an earlier one of the same step.
         step.out.pop_if(|last| {
             matches!(
                 last,
@@ -287,7 +297,8 @@ impl Replica {
         self.following.is_some() && self.copy.as_ref().is_some_and(|copy| !copy.is_complete())
     }
 
-    /// Returns true if the copy lacks old data, and leaves that to a node that is expected back.
+    /// Returns true if the copy lacks old data, and does not fetch it yet because an absent node is
+    /// expected back.
     pub(super) fn is_put_off(&self) -> bool {
         self.is_filling() && self.wait != Wait::Over
     }
@@ -312,6 +323,7 @@ impl Replica {
             .in_sync()
             .filter(|copy| step.is_holder_live(copy.holder))
             .count();
+        // A transfer is under way. Only its priority may have changed.
         if let Some(transfer) = &mut self.transfer {
             if std::mem::replace(&mut transfer.wish.copies, copies) != copies {
                 step.out
@@ -321,13 +333,17 @@ impl Replica {
         }
         let mut from = owner;
         if let Some((former, copy)) = self.continuable() {
-            // The stand-in with the longest list. Only a copy that reaches up to that one is of use for rule 9.
+            // Ask the stand-in with the longest list of operations. Rule 9 can use the former copy
+            // only if it reaches up to that list.
             let stand_in = entry.stand_ins().min_by_key(|stand_in| stand_in.first);
             let me = step.me.and_then(|me| step.of_holder(me));
             if stand_in.is_none() && me.is_some_and(|me| entry.mentions(&me.node)) {
-                // This node's map is older than the owner's.
+                // The owner has told this node to keep its former copy, so its map has a stand-in.
+                // Wait until this node's map has it, too.
                 return;
             }
+            // No stand-in is needed if the present copy keeps all operations that the former one
+            // lacks. If there is none to ask, the former copy goes on with a gap.
             if former.end() >= copy.kept_from()
                 || (stand_in.is_none() && copy.keeps_all_after_gap())
             {
@@ -353,7 +369,8 @@ impl Replica {
         (self.transfer.take_if(|transfer| transfer.from == from)).is_some()
     }
 
-    /// Like [`Self::end_transfer`], for a node that sends nothing. If that is a stand-in, the owner takes its place.
+    /// Like [`Self::end_transfer`], for a node that sends nothing. If that node is a stand-in, the
+    /// next transfer is from the owner.
     pub(super) fn give_up_transfer(&mut self, from: Process) {
         if self.end_transfer(from) {
             self.may_recall = false;
@@ -413,7 +430,8 @@ impl Replica {
         let Some(wish) = self.take_answered(from, chunk.id) else {
             return;
         };
-        // A chunk is the owner's state between two operations. This copy has missed some if it ends elsewhere.
+        // A chunk shows the owner's state after the operation `chunk.end`. It can be applied only
+        // to a copy that ends at the same operation.
         let Some(copy) = self.copy.as_mut().filter(|copy| copy.end() == chunk.end) else {
             return;
         };
@@ -434,7 +452,8 @@ impl Replica {
         (self.may_recall && fits).then_some((former, copy))
     }
 
-    /// Applies a stand-in's operations to the former copy, which stays whole by that. [`Self::fetch_missing`] has to follow.
+    /// Applies a stand-in's operations to the former copy, which stays whole. The caller has to
+    /// call [`Self::fetch_missing`] afterwards.
     pub(super) fn add_recalled<T>(
         &mut self,
         step: &mut Step<'_, T>,
@@ -445,13 +464,16 @@ impl Replica {
         let (Some(wish), Some((former, copy))) = (wish, self.continuable()) else {
             return;
         };
-        // The copy has the later operations itself, and all up to these are committed.
+        // The former copy needs only the operations before those that the present copy keeps. All
+        // of them are committed.
         let (before, needed) = (former.end(), copy.history().through(copy.kept_from()));
         let other = report.copy.as_ref().map(|other| &other.history);
         let is_same =
             other.is_some_and(|other| other.common(&needed) >= other.end().min(needed.end()));
         if is_same && report.kept_from > before && copy.keeps_all_after_gap() {
-            // The stand-in cannot continue the former copy, so that need not stay whole. It still saves most of the transfer.
+            // The stand-in's list does not reach back to the former copy, so rule 9 could not use
+            // that, and it need not stay whole. Going on from it with a gap still saves most of the
+            // transfer.
             return self.go_on_from_former(step);
         }
         if let Some(former) = self.former.as_mut().filter(|_| is_same) {
@@ -479,9 +501,11 @@ impl Replica {
 /// Returns true if the operations and the chunks of an owner can make a copy equal to the owner's.
 fn is_usable(copy: &PartitionLog, follow: &Follow) -> bool {
     let whole = copy.extent.whole;
-    // Chunks bring marks in place of what was removed, and the owner has forgotten some that the copy lacks.
+    // A snapshot tells a copy of removals by their marks. That fails if the owner has forgotten
+    // marks that the copy has missed.
     let is_outdated = whole.max(copy.forgotten.offset) < follow.forgotten;
-    // The owner may have begun again from a copy with a gap, and lack data from before `whole`.
+    // After a loss the owner may have gone on from a copy with a gap. It may then lack data that
+    // this copy has, and a snapshot of later changes would not make them equal.
     let known = copy.history().position(0).epoch;
     let mut unknown = (follow.history.0.iter().rev()).take_while(|epoch| epoch.id != known);
     let is_before_loss = unknown.any(|epoch| epoch.lossy && whole + 1 < epoch.first);

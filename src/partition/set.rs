@@ -1,9 +1,13 @@
 //! The partitions of one shard, as the router uses them.
 //!
-//! Each call gets a [`Context`] and queues [`Effect`]s. This file passes messages, views and ticks to the state machines,
-//! and handles their outputs. The files beside it have the requests (`writes`, `changes`, `reads`, `removal`, `members`, `backup`) and what
-//! the partitions share (`disk`). `upkeep` has an owner's schedule for the messages that change, and `targets` those of them that
-//! are archived. `feed` has the events for the backend; `unread` adds one kind of them, by `timers`.
+//! Each call gets a [`Context`] and queues [`Effect`]s. This file passes messages, views and ticks
+//! to the state machines, and handles their outputs. The submodules have the rest:
+//!
+//! - `writes`, `changes`, `reads`, `removal`, `members`, `backup`: the requests
+//! - `disk`: what waits for the node's disk
+//! - `upkeep`: when an owner folds changes and cancels open messages
+//! - `targets`: lookups of archived messages that are edited or deleted
+//! - `feed`, `unread`, `timers`: the events for the backend, and the schedule of the event `unread`
 
 mod backup;
 mod changes;
@@ -48,14 +52,14 @@ const PROBE_MS: Millis = 10_000;
 /// Time that a new owner waits for other nodes to register their readers. They may be alive behind a broken connection.
 const REGISTER_MS: Millis = 4000;
 
-/// Time in which another node repeats a registration that was refused. It does so in its next tick, which may be late by much while
-/// it applies a large change of the map.
+/// Time within which another node repeats a registration that was refused. It does so in its next
+/// tick, which may be very late while it applies a large change of the map.
 const REPEAT_REGISTER_MS: Millis = 500;
 
 /// How far all other live nodes have registered their readers.
 #[derive(Debug, Clone, Copy)]
 pub struct Registered {
-    /// They know the owners that the map has chosen up to this index.
+    /// They have registered with the owners that the map has chosen up to this index.
     pub index: u64,
     /// They have the same ring as this node. So they agree with it where the map gives no owner that lives.
     pub has_same_ring: bool,
@@ -79,7 +83,8 @@ pub struct Shortfall {
     pub streams: usize,
     /// No partition is on its way to this node or from it, and all have their owner and copies.
     pub is_settled: bool,
-    /// The same, apart from partitions that are served with a stand-in. Their repair may be put off for long.
+    /// Like `is_settled`, but ignores partitions that are served with a stand-in, because their
+    /// repair may be put off for a long time.
     pub has_taken_over: bool,
 }
 
@@ -144,7 +149,7 @@ pub enum Effect<T> {
     LookUp(Box<Lookup>),
 }
 
-/// A step that waits for the disk.
+/// An action that waits until the disk has the changes before it.
 #[derive(Debug)]
 enum Unwritten {
     /// An acknowledgement to another node.
@@ -198,9 +203,11 @@ pub struct PartitionSet<T> {
     journal: Option<Arc<Journal>>,
     /// Steps that wait for the disk, each with the number of changes that must be written first.
     unwritten: VecDeque<(u64, PartitionId, Unwritten)>,
-    /// Time that each live node has taken for its latest answer.
+    /// Time that each live node has taken for its latest answer. Timeouts are longer for slow
+    /// nodes; see [`Members::is_silent`].
     delays: Vec<(Process, Millis)>,
-    /// The question to each node by which the next such time is measured.
+    /// For each node, the partition and the time of the request whose answer will measure its next
+    /// delay.
     probes: BTreeMap<Process, (PartitionId, Millis)>,
     listings: Listings,
     turn: usize,
@@ -250,6 +257,7 @@ impl<T> PartitionSet<T> {
         self.effects.pop_front()
     }
 
+    /// Returns the index of a partition in `all`.
     fn place(&self, partition: PartitionId) -> usize {
         // `first` is less than `step`.
         partition.get() / self.step
@@ -264,7 +272,9 @@ impl<T> PartitionSet<T> {
         &self.all[self.place(partition)]
     }
 
-    /// Changes a partition and handles the outputs.
+    /// Calls `change` with a partition's state machine and a new step, and handles the outputs. It
+    /// also updates the sets of partitions with work to do, so that a tick need not search for
+    /// them.
     fn change<R>(
         &mut self,
         ctx: &Context<'_>,
@@ -304,13 +314,14 @@ impl<T> PartitionSet<T> {
         use ReplicaMessage::{Append, Follow};
         let effect = match output {
             Output::Send { to, message } => {
-                // The receiver always answers these.
+                // The receiver always answers these, so they can measure its delay.
                 let asks = matches!(&message, Append { operations, .. } if !operations.is_empty());
                 if asks || matches!(message, Follow(_)) {
                     let probe = (partition, millis(ctx.now));
                     let last = self.probes.entry(to).or_insert(probe);
                     if probe.1 > last.1 + PROBE_MS {
-                        // The partition has another owner by now, so the node will not answer the old question.
+                        // The old request has had no answer for so long that none will come,
+                        // probably because its partition has another owner.
                         *last = probe;
                     }
                 }
@@ -324,8 +335,9 @@ impl<T> PartitionSet<T> {
                 return self.acknowledge(partition, to, message, is_just_filled);
             }
             Output::Propose(change) => {
-                // Another node may learn of the hand-over before this one does, and then takes its readers away. So from now on
-                // this node cannot tell that a user is offline.
+                // Other nodes may learn of the hand-over before this one does, and move their
+                // readers to the new owner. So from now on this node cannot tell that a user is
+                // offline.
                 if self.of(partition).has_proposed_hand_over() {
                     ctx.owners.set(partition, Some(self.me), false);
                     self.unready.entry(partition).or_insert(millis(ctx.now));
@@ -354,7 +366,8 @@ impl<T> PartitionSet<T> {
             Output::Serving => {
                 self.opened.insert(partition);
                 self.await_all_reads(ctx, partition);
-                // The copy may have come from a node that has missed a removal, or has been the only one to know it.
+                // A new owner's copy may have a mark about a sender that the node's index lacks. It
+                // may also have messages whose removal the previous owner missed.
                 self.index_sent_marks(ctx, partition);
                 return self.remove_sent_from(ctx, partition);
             }
@@ -387,7 +400,8 @@ impl<T> PartitionSet<T> {
     ) {
         use ReplicaMessage::{Acked, Append, Refused, Report, Snapshot};
         if self.journal.iter().any(|journal| journal.is_full()) {
-            // The owner finds this replica silent, or its next operation does not fit. Either way it starts again.
+            // The disk is too far behind, so drop the operations. The owner finds this replica
+            // silent, or gets a refusal for the next operation. Either way it sends a new `Follow`.
             messages.retain(|message| !matches!(message, Append { .. }));
         }
         let is_answer = |it: &ReplicaMessage| {
@@ -405,7 +419,9 @@ impl<T> PartitionSet<T> {
                 self.delays.push((from, delay));
             }
         }
-        // The shards get a new map one after the other. A process that has just joined must know its epochs before it obeys anybody.
+        // The shards get a new map one after the other, so this partition may not have it yet. A
+        // process that has just joined must know the map's epochs before it obeys an order (rule
+        // 5).
         if self.is_outdated(ctx, partition) {
             self.update_partition(ctx, partition);
         }
@@ -432,7 +448,8 @@ impl<T> PartitionSet<T> {
     pub fn connected(&mut self, ctx: &Context<'_>, node: Process) {
         self.probes.remove(&node);
         for id in self.ids() {
-            // The others have nothing under way, and a cluster that starts has thousands of new connections.
+            // Skip settled replicas. They have nothing under way, and a cluster that starts has
+            // thousands of new connections.
             if self.of(id).is_owner() || self.active.contains(&id) {
                 self.change(ctx, id, |machine, step| machine.connected(step, node));
             }
@@ -460,6 +477,7 @@ impl<T> PartitionSet<T> {
         let (old, new) = (self.of(id).entry(), ctx.map.entries.of(id));
         let has_moved = (old.epoch, old.owner) != (new.epoch, new.owner);
         let owner = new.owner.map(|owner| owner.process);
+        // The second call needs the first: `owner_elsewhere` reads the table of owners.
         let was_ready = ctx.owners.is_ready(id) && !has_moved;
         ctx.owners.set(id, owner, was_ready);
         if ctx.owner_elsewhere(id).is_some() {
@@ -479,13 +497,15 @@ impl<T> PartitionSet<T> {
         include_if(&mut self.ownerless, id, !has_owner);
     }
 
-    /// Records that this node has refused a reader, because its map has another owner. The reader's node may have a newer map, and
-    /// has then reported its readers as registered although it still has to repeat this one.
+    /// Records that this node has refused a reader, because its map has another owner. The reader's
+    /// node may have a newer map, and may report all its readers as registered although it still
+    /// has to repeat this one. So no partition becomes ready until that repeat is due.
     pub fn note_refused_reader(&mut self, ctx: &Context<'_>) {
         self.readers_due_ms = millis(ctx.now) + REPEAT_REGISTER_MS;
     }
 
-    /// Notes the partitions for which this node knows all readers by now.
+    /// Marks as ready the partitions for which all other nodes have registered their readers, or
+    /// have had enough time for it.
     pub fn note_readers(&mut self, ctx: &Context<'_>, registered: Registered) {
         self.unready.retain(|id, since| {
             let partition = &self.all[id.get() / self.step];
@@ -515,7 +535,8 @@ impl<T> PartitionSet<T> {
             self.change(ctx, partition, Partition::tick);
         }
         if self.awaits_disk() {
-            // The writer reports only new changes, and a rebuilt copy may have been on the disk already.
+            // The writer reports only new changes. A rebuilt copy may have been on disk already,
+            // and would wait for ever.
             self.changes_written(ctx);
         }
         self.listings.expire(now);
@@ -585,7 +606,8 @@ impl<T> PartitionSet<T> {
 
     /// Returns what these partitions lack.
     pub fn shortfall(&self, ctx: &Context<'_>) -> Shortfall {
-        // A partition that waits for absent nodes is no work that this node could finish.
+        // A partition that waits for absent nodes counts as settled, because this node can do
+        // nothing about it.
         let is_waiting = |id| ctx.has_majority && ctx.is_waiting(id);
         let has_owners = self.ownerless.iter().copied().all(is_waiting);
         let mut all = Shortfall::new(has_owners && self.unready.is_empty());
@@ -651,7 +673,8 @@ fn can_age(copy: &PartitionLog) -> bool {
     !copy.is_empty() || copy.has_past()
 }
 
-/// Returns the owner's copy and its last committed offset, if it can be changed now.
+/// Returns the owner's copy and its last committed offset, if the partition accepts new operations
+/// now. Otherwise returns the outcome for the sender.
 fn writable<'a, T>(
     ctx: &Context<'_>,
     partition: PartitionId,
@@ -663,7 +686,8 @@ fn writable<'a, T>(
     check_copies(ctx, copies).map(|()| served)
 }
 
-/// Checks whether an owner with so many named copies may take a new operation.
+/// Checks whether an owner with so many named copies may take a new operation. The outcome is
+/// `Unreachable` if too few nodes can store it at all, and `Busy` if a repeat may succeed soon.
 fn check_copies(ctx: &Context<'_>, named: usize) -> Result<(), Outcome> {
     let refuses = ctx.disk == LocalDisk::Refusing;
     if usize::from(!refuses) + ctx.placement.others_storing < ctx.min_copies() {

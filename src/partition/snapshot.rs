@@ -10,13 +10,13 @@ use crate::store::{
     Chunk, FeedEntry, Key, KeyedEntry, MessageKey, Millis, Offset, PartitionLog, StreamState,
 };
 
-/// What is left of the size of a chunk.
+/// The space that is left in a chunk.
 #[derive(Debug)]
 struct Space {
     bytes: usize,
     /// The next item is taken whatever its size is. Otherwise a message that is larger than a chunk would never be sent.
     takes_any: bool,
-    /// An item did not fit. No later one is taken, because they have an order.
+    /// An item did not fit. No later one is taken, because the items must be sent in their order.
     is_full: bool,
 }
 
@@ -36,7 +36,8 @@ pub(super) struct OutgoingSnapshot {
     has_begun: bool,
     /// What the receiver has.
     start: TransferStart,
-    /// The end of the copy at its first chunk. Later events and messages are not sent: a transfer that followed them might never end.
+    /// The end of the copy at the first chunk. The replica gets later events and messages as
+    /// operations. A transfer that included them might never end.
     end: Offset,
     /// The last event that was sent.
     event: Option<FeedEntry>,
@@ -48,7 +49,8 @@ pub(super) struct OutgoingSnapshot {
     streams: VecDeque<(StreamKey, Offset)>,
     /// The last id that was sent.
     id: Option<(Offset, MessageKey)>,
-    /// The end of the copy when all streams were sent. A replica gets the ids of later messages and changes with these.
+    /// The end of the copy when all streams were sent. The replica gets later ids with their
+    /// operations.
     ids_end: Option<Offset>,
 }
 
@@ -93,8 +95,9 @@ impl OutgoingSnapshot {
             takes_any: has_begun,
             is_full: false,
         };
-        // After a loss the partition may go on from a copy that has got only a part. So events and marks go before their
-        // messages, and ids last: an id without its message would pass a repeat for stored.
+        // After a loss, the partition may go on from a copy that has got only some of the chunks.
+        // So events and marks are sent before their messages. Ids come last, because an id without
+        // its message would make a repeat count as stored.
         let mut content = Chunk {
             feed: self.next_events(copy, space),
             keyed: self.next_keyed(copy, space),

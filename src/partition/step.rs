@@ -15,7 +15,7 @@ const SLOW_MAX_MS: Millis = 6000;
 /// What the state of this node's disk means for its partitions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum LocalDisk {
-    /// Nothing special, or the node has no disk.
+    /// The disk works, or the node has none, or the node goes on from memory.
     #[default]
     Usual,
     /// The disk has failed under `--sync always`, so this node acknowledges and commits nothing.
@@ -108,7 +108,8 @@ impl<'a> Members<'a> {
         self.me.is_some_and(|me| self.intent_of(me).is_restart())
     }
 
-    /// Returns the members that could own the partition for long, in the ring's order: they live, stay, and are in sync.
+    /// Returns the members that could take over as the owner, in the ring's order: they live, are
+    /// not about to stop, and are in sync.
     pub(super) fn heirs(&self, entry: &Entry) -> impl Iterator<Item = &'a Holding> {
         let members = self.preference.iter().filter_map(|node| self.live(*node));
         members.filter(|member| member.intent == Intent::Stay && entry.is_in_sync(member.holder))
@@ -147,8 +148,9 @@ impl<'a> Members<'a> {
         order
     }
 
-    /// Returns true if a member has owed an answer since `since` for longer than `time` and twice the time of its last
-    /// answer. A busy member must not be given up early, because new questions would make it busier still.
+    /// Returns true if a member has owed an answer since `since` for too long: for more than `time`
+    /// plus twice the delay of its last answer. A busy member must not be replaced early, because
+    /// the work of replacing it and asking it again would make it busier still.
     pub(super) fn is_silent(&self, node: Process, since: Millis, time: Millis) -> bool {
         let delay = self.delays.iter().find(|(from, _)| *from == node);
         let delay = delay.map_or(0, |(_, delay)| 2 * delay);
@@ -195,8 +197,9 @@ pub enum Output<T> {
         to: Process,
         message: ReplicaMessage,
     },
-    /// Send an acknowledgement, after all earlier ones. It waits for the disk if the node's journal asks for that, and if the copy
-    /// `is_just_filled`: the owner may then let other copies go.
+    /// Send an acknowledgement, after all earlier ones. It waits for the disk if the node's journal
+    /// demands that. It also does if the copy `is_just_filled`, because the owner may then drop
+    /// other copies.
     Acknowledge {
         to: Process,
         message: ReplicaMessage,

@@ -1,9 +1,11 @@
 //! Decides when this node asks another one for the next chunk of a copy.
 //!
-//! Chunks share their connection, and the network, with new messages. So all partitions together have one **window** for each
-//! node: the bytes that are asked for and have not arrived. The window is what that node has delivered in its last round trip
-//! and [`QUEUE_MS`] more. It grows while the network has capacity to spare, and a new message finds at most about [`QUEUE_MS`] of
-//! old data before it, however many nodes send. LEDBAT (RFC 6817) gives way to other traffic by the same measure.
+//! Chunks share their connection, and the network, with new messages. So all partitions together
+//! have one **window** for each node, which limits the bytes that are requested and have not
+//! arrived. Its size is what that node has delivered in its last round trip plus [`QUEUE_MS`]. So
+//! it grows while the network has spare capacity, and a new message waits behind at most about
+//! [`QUEUE_MS`] of old data, however many nodes send. LEDBAT (RFC 6817) yields to other traffic in
+//! the same way.
 //!
 //! All windows together stay within `--repair-rate`, because old data also costs processor time and writes to the disk.
 
@@ -17,13 +19,15 @@ use crate::store::{Millis, Process};
 pub(super) const CHUNK_BYTES: usize = 64 * 1024;
 /// Time for which chunks may queue in the network.
 const QUEUE_MS: Millis = 50;
-/// A longer round trip is taken for a queue, not for distance.
+/// A longer round trip is assumed to come from a queue and not from distance, so it does not
+/// enlarge the window.
 const ROUND_TRIP_MAX_MS: Millis = 250;
 /// The smallest window, in bytes: one chunk travels while the one before it is applied. That is 21 ms at 50 Mbit/s.
 const WINDOW_BYTES_MIN: usize = 2 * CHUNK_BYTES;
 /// The largest window, in bytes. Flow control lets no more than this be under way on a link.
 const WINDOW_BYTES_MAX: usize = 1024 * 1024;
-/// After a pause, what `--repair-rate` allows in this time may arrive at once. Two ticks, because these end a wait for the rate.
+/// After a pause, as much may arrive at once as `--repair-rate` allows in this time. It is two
+/// ticks, because only a tick ends a wait for the rate.
 const BURST_MS: Millis = 100;
 /// The transfers from a node are given up when it has owed a chunk, and has sent none at all, for this long.
 const STALLED_MS: Millis = 10_000;
@@ -33,7 +37,7 @@ pub(super) const fn first_chunk_bytes(chunk_bytes: usize) -> usize {
     chunk_bytes / 16
 }
 
-/// A partition's wish for a chunk. Lesser wishes are served first.
+/// The priority of a partition's next chunk. The smallest value is served first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ChunkWish {
     /// Number of live copies that are in sync. The partition that is closest to a loss goes first.
@@ -66,8 +70,8 @@ pub struct ChunkRequest {
 /// The transfers from one node.
 #[derive(Debug)]
 struct Window {
-    /// Few wishes for each partition. Among equal wishes the lowest partition goes first, so that one copy after the
-    /// other becomes complete.
+    /// The partitions that want a chunk, with at most a few entries for each. Among equal
+    /// priorities the lowest partition goes first, so that copies become whole one after the other.
     waiting: BTreeSet<(ChunkWish, PartitionId)>,
     /// The requests without an answer, the oldest first.
     asked: VecDeque<ChunkRequest>,

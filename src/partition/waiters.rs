@@ -1,4 +1,5 @@
-//! Those who wait for an owner's answer: until their operations are committed, and until the replicas have confirmed the epoch.
+//! Requests that wait for an owner's answer: until their operations are committed, and until the
+//! replicas have confirmed the epoch.
 
 use super::step::Output;
 use crate::error::Outcome;
@@ -9,7 +10,8 @@ use crate::store::{Offset, PartitionLog, Position};
 pub(super) struct Waiter<T> {
     /// The last operation that has to be committed.
     pub(super) last: Offset,
-    /// The question that all awaited copies have to confirm, or 0. It is needed for an answer that no commit stands behind.
+    /// The `Confirm` that all awaited copies have to answer, or 0. A read or a refusal needs one,
+    /// because it has no commit to prove that this node is still the owner.
     pub(super) question: u64,
     pub(super) to: T,
     /// The outcome of each message, with its offset, or with 0 if it has none.
@@ -19,7 +21,8 @@ pub(super) struct Waiter<T> {
 }
 
 impl<T> Waiter<T> {
-    /// Tells the outcomes without a commit: those of accepted messages are unknown, and an unconfirmed answer is not given.
+    /// Answers without a commit. The outcome of accepted messages becomes unknown, and an answer
+    /// that needed a confirmation becomes `Busy`.
     pub(super) fn abandon(mut self) -> Output<T> {
         for (offset, outcome) in &mut self.outcomes {
             let is_answer = *outcome == Outcome::Done || outcome.is_lasting_refusal();
@@ -30,8 +33,9 @@ impl<T> Waiter<T> {
         self.settle(1, 1, |_| 0, Vec::new())
     }
 
-    /// Tells the outcomes. Accepted messages that fewer than `min` nodes hold have an unknown outcome. Counts at most `max`
-    /// copies, because there may be more while a partition moves.
+    /// Answers after the commit. An accepted message that fewer than `min` nodes hold gets an
+    /// unknown outcome. The receipt counts at most `max` copies, although there may be more while a
+    /// partition moves.
     pub(super) fn settle(
         self,
         min: usize,

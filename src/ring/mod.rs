@@ -273,7 +273,8 @@ impl ZoneTable {
 /// Skips nodes that have [`LOAD_MAX_PERCENT`] of their share, first among the owners, then among their successors. If all
 /// are full, the first one takes the partition. For successors, the zone counts more than the load.
 ///
-/// Partitions choose in the order of their mirrored bits, so that the changed lists are spread over the circle.
+/// Partitions choose in the order of their bit-reversed numbers. Those that choose last are the
+/// ones that skip full nodes, and this order spreads them over the circle.
 fn place_copies(
     partitions: Partitions,
     nodes: &[RingNode],
@@ -293,7 +294,8 @@ fn place_copies(
         let most: Vec<u64> = nodes.iter().map(most).collect();
         for number in 0..partitions.count() {
             let list = &mut lists[partitions.at(u64::from(number).reverse_bits()).get()];
-            // The later nodes are in the list only because of their zones.
+            // The owner is chosen among the first `len` nodes. The later ones are in the list only
+            // because of their zones, and zones must not change an owner.
             let end = if place == 0 { len } else { list.len() };
             let is_full = |node: &NodeIndex| {
                 let node = usize::from(*node);
@@ -337,6 +339,7 @@ impl Hasher for Identity {
     }
 }
 
+/// Returns the points of all nodes, sorted. Each is the hash of the node's id and a number.
 fn points(seed: Seed, nodes: &[RingNode]) -> Vec<Point> {
     let count = nodes.iter().map(points_of).sum();
     assert!(count < 1 << 31, "a ring has at most 2^31 points");
@@ -377,7 +380,8 @@ fn candidates(
     let hashes = points.iter().map(|point| point.hash);
     ring.batch_add(hashes.zip(0_usize..).collect());
     let middle = 1 << (partitions.shift() - 1);
-    // A list goes round the zones. It has all nodes of the complete rounds, and the first ones of the last round.
+    // A list takes nodes in rounds, one from each zone in each round. It needs all nodes of the
+    // complete rounds, and the first ones of the last round.
     let is_complete = |rounds: &usize| zones.supply(*rounds) < len;
     let rounds = (1..len).take_while(is_complete).count();
     let in_rounds = zones.supply(rounds);

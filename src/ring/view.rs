@@ -20,6 +20,7 @@ pub struct Member {
     pub revision: u32,
     /// `host:port` for other nodes.
     pub peer: Arc<str>,
+    /// The URL at which clients reach the node.
     pub url: Arc<str>,
     /// Share of the ring, relative to other members.
     pub weight: u16,
@@ -143,11 +144,12 @@ pub struct View {
     places: Vec<usize>,
     /// The normalized URL of each of `members`.
     entrances: Vec<String>,
-    /// The ring does without the unsteady members.
+    /// The unsteady members are left off the ring.
     spares_unsteady: bool,
 }
 
-/// Returns true if the steady members can hold all copies, and are the majority. Otherwise they would only be overloaded in turn.
+/// Returns true if the unsteady members can be left off the ring: the steady ones can hold all
+/// copies, and are the majority. Otherwise the steady ones would become overloaded in their turn.
 fn can_spare_unsteady(members: &[Member]) -> bool {
     let live = (members.iter()).filter(|member| member.state != MemberState::Down);
     let replicas = live.map(|member| member.replicas).max().unwrap_or(1);
@@ -195,7 +197,8 @@ impl View {
         }
     }
 
-    /// Returns true if a member is off the ring only because it is unsteady. It is back at once when the others need it.
+    /// Returns true if a member is off the ring only because it is unsteady. It returns to the ring
+    /// at once if too few steady members are left.
     pub fn stands_aside(&self, member: &Member) -> bool {
         self.spares_unsteady && member.unsteady.is_some() && member.takes_copies()
     }

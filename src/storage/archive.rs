@@ -1,4 +1,5 @@
-//! The file `archive`: how much each node had written to the archive, for a database that goes back while this node is down.
+//! The file `archive`: how much each node has written to the archive. With it, a node that starts
+//! can notice that the database went back to an older state while the node was down.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};

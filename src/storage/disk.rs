@@ -1,9 +1,10 @@
 //! The files of a running node: appends to the journal, and replaces it by checkpoints. All calls block.
 //!
-//! A *compaction* begins a new journal, writes a new checkpoint for each group of partitions that has changed, and then
-//! deletes the older journals. It goes in short steps between the commits, and each group replaces its old file at once.
-//! A *repair* is a compaction after records were lost, by damage or by a failure of the disk. Until it has finished, new
-//! changes follow a gap and do not count as written.
+//! A *compaction* begins a new journal, writes a new checkpoint for each group of partitions that
+//! has changed, and then deletes the older journals. It runs in short steps between the commits,
+//! and each new checkpoint replaces its group's old file as soon as it is complete. A *repair* is a
+//! compaction after records were lost, by damage or by a failure of the disk. Until it has
+//! finished, a replay would stop at the missing records, so new changes do not count as written.
 //!
 //! *Invariant:* a file is deleted only after a manifest without it is on disk. So a crash at any point loses nothing.
 
@@ -30,11 +31,13 @@ const MIB: u64 = 1024 * 1024;
 const COMMIT_BYTES: usize = 4 * 1024 * 1024;
 /// The journals are compacted when they are larger than the checkpoints, and than this.
 const JOURNAL_BYTES_MIN: u64 = 32 * MIB;
-/// Bytes that a step of a compaction writes at least. Commits wait for a step. A file counts as at least so much, too.
+/// Minimum number of bytes that one step of a compaction writes. Commits wait while a step runs. A
+/// smaller file also counts as this size, because each file costs a sync.
 const STEP_BYTES: u64 = MIB;
 /// A compaction writes this many bytes for each byte of new changes, so that it ends before the journal has grown much.
 const PACE: u64 = 2;
-/// A checkpoint is synced whenever so much of it is not, because one long sync would hold up commits.
+/// A checkpoint is synced whenever it has so many unsynced bytes, because one long sync would hold
+/// up commits.
 const UNSYNCED_BYTES_MAX: u64 = 4 * MIB;
 /// Shortest time between two periodic checks that no file was deleted.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -98,17 +101,18 @@ struct Checkpoint {
     records: VecDeque<Changes>,
 }
 
-/// A request of an operator, which is carried out once the changes before it are written.
+/// An operator's request for a compaction. It is carried out once all changes up to `after_count`
+/// are written.
 #[derive(Debug, Clone, Copy)]
 struct Request {
     number: u64,
     after_count: u64,
 }
 
-/// What the file [`COMPLETE`] says.
+/// The state of the marker file [`COMPLETE`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Marker {
-    /// It may be there, and would be wrong. Nothing else is written before it is deleted.
+    /// It may exist although it must not. Nothing else is written before it is deleted.
     Wrong,
     Absent,
     Present,
@@ -125,7 +129,8 @@ pub(super) struct Disk {
     last_number: u64,
     /// The journal that grows. `None` before the first one and after a failure.
     current: Option<OpenFile>,
-    /// A journal that has ended, and may have more than its length in `files`.
+    /// A journal that has ended, and whose file may be longer than `files` says. It is cut to that
+    /// length before the next journal begins.
     unsealed: Option<FileName>,
     /// Files to delete after the next manifest.
     obsolete: Vec<FileName>,
@@ -136,7 +141,8 @@ pub(super) struct Disk {
     /// Groups that need a new checkpoint before the older journals can go. The journal knows of further ones.
     stale: BTreeSet<usize>,
     needs_repair: bool,
-    /// Time at which a compaction has to begin, because the files have content that is gone from the copies.
+    /// Time at which a compaction has to begin, because the files have content that was removed
+    /// from the copies.
     erase_at: Option<Duration>,
     /// Time of the next check that no file was deleted.
     check_at: Duration,
@@ -171,7 +177,7 @@ impl Disk {
                 found.changed
             },
             needs_repair: has_gaps,
-            // Nobody knows how long that content has been gone.
+            // It is unknown when that content was removed, so compact at once.
             erase_at: found.has_erased.then_some(Duration::ZERO),
             check_at: Duration::ZERO,
             request: None,
@@ -227,7 +233,9 @@ impl Disk {
             self.begin_compaction(source, request.map(|it| it.number))?;
             self.request.take_if(|_| request.is_some());
         }
-        // Such a file may have text that was removed half an interval before, and a commit may come a tenth late.
+        // Removed text must leave the disk within `--compact-interval`. A damaged file may have
+        // text that was removed half an interval before it was set aside, and this check may come a
+        // tenth late. That leaves four tenths.
         let (now_s, age_max) = (unix_s(source), self.settings.compact_interval / 10 * 4);
         (self.set_aside).delete(|at_s| now_s.abs_diff(at_s) >= age_max.as_secs())?;
         Ok(Commit {
@@ -256,7 +264,8 @@ impl Disk {
         if let Some(name) = self.end_journal()
             && self.needs_repair
         {
-            // Nothing in it has counted as written, and a disk that stays full must not get a file with each attempt.
+            // Nothing in this journal has counted as written, so drop it. Otherwise a disk that
+            // stays full would get another file with each attempt.
             self.files.remove(&name);
             self.obsolete.push(name);
         }
@@ -286,10 +295,12 @@ impl Disk {
         Ok(aside)
     }
 
-    /// Writes all that waits, and goes on in a new journal, so that no file with the present copies grows any more.
+    /// Writes all waiting changes, and begins a new journal. The files with the present copies then
+    /// no longer change.
     fn cut_journal(&mut self, source: &impl Source) -> io::Result<()> {
         self.commit(source)?;
-        // After a failure the journal has a gap, and only the checkpoints of the repair make up for it.
+        // After a failure the journal lacks changes, and only the checkpoints of the repair have
+        // them.
         while self.needs_repair && self.compaction.is_some() {
             self.compact(source)?;
         }
@@ -324,12 +335,12 @@ impl Disk {
         if let Some(compaction) = &mut self.compaction {
             compaction.debt += PACE * (current.writer.bytes() - before);
         }
-        // Writing to a deleted file succeeds.
+        // A write to a deleted file succeeds, so check that the file still exists.
         let name = current.name.to_string();
         self.check_file(&name)
     }
 
-    /// Ends the journal that grows at what is synced of it, and returns its name.
+    /// Ends the present journal at its synced length, and returns its name.
     fn end_journal(&mut self) -> Option<FileName> {
         let OpenFile { name, writer } = self.current.take()?;
         self.files.insert(name, Some(writer.synced_bytes()));
@@ -339,6 +350,7 @@ impl Disk {
         Some(name)
     }
 
+    /// Ends the present journal, if there is one, and begins a new one that the manifest names.
     fn begin_journal(&mut self, source: &impl Source) -> io::Result<()> {
         let directory = self.settings.directory.clone();
         if let Some(lock) = &mut self.lock {
@@ -353,14 +365,19 @@ impl Disk {
             && let Some(Some(bytes)) = self.files.get(&name)
             && data_dir::cut(&self.path(&name.to_string()), *bytes).is_err()
         {
-            // Its end may not be on disk, so nothing may build on it.
+            // The end of that file may not be on disk, so later changes must not depend on it.
+            // Suspending the journal forces a repair.
             self.settings.journal.suspend();
         }
         if self.files.is_empty() || !self.obsolete.is_empty() {
-            // A journal without a manifest would look like damage. And on a full disk the space comes first.
+            // Write the manifest first in two cases. In a new directory, a journal without a
+            // manifest would look like damage. And on a full disk, obsolete files have to be
+            // deleted before there is space for a new one.
             self.write_manifest(source)?;
         }
         let mut file = self.create(|number| FileName::Journal { number })?;
+        // If the first write fails, the file stays in `obsolete`, and is deleted with the next
+        // manifest.
         self.obsolete.push(file.name);
         file.writer.commit()?;
         self.obsolete.pop();
@@ -382,12 +399,14 @@ impl Disk {
         for (name, bytes) in &self.files {
             match (name, bytes) {
                 (FileName::Checkpoint { .. }, Some(bytes)) => checkpoints += bytes,
-                // So that restarts do not leave ever more small files.
+                // Each journal counts with a minimum size, so that restarts do not leave ever more
+                // small files.
                 (FileName::Journal { .. }, Some(bytes)) => journals += STEP_BYTES.max(*bytes),
                 (_, None) => {}
             }
         }
-        // What is only in the journals needs space a second time, so a disk that fills up is compacted early.
+        // A compaction needs space for a second copy of what is only in the journals. So compact
+        // early if the disk is filling up.
         let is_short = |free: u64| journals > free / 2;
         self.erase_at.is_some_and(|at| at <= source.now())
             || journals > checkpoints.max(JOURNAL_BYTES_MIN)
@@ -455,7 +474,7 @@ impl Disk {
         Ok(false)
     }
 
-    /// Deletes the older journals, for which the checkpoints stand now.
+    /// Deletes the older journals, whose changes are all in checkpoints now.
     fn finish(&mut self, source: &impl Source, request: Option<u64>) -> io::Result<()> {
         let current = self.current.as_ref().map(|file| file.name);
         self.retire(|name| name.group().is_none() && Some(name) != current);
@@ -510,7 +529,7 @@ impl Disk {
         }
     }
 
-    /// Takes files off the list. They go with the next manifest.
+    /// Takes files off the list. They are deleted after the next manifest is written.
     fn retire(&mut self, goes: impl Fn(FileName) -> bool) {
         let names = self.files.keys().copied();
         self.obsolete.extend(names.filter(|name| goes(*name)));
@@ -541,8 +560,9 @@ impl Disk {
         Ok(())
     }
 
-    /// Deletes a marker that says more than this process can promise. The next one then assumes a loss, so what told
-    /// this one of a loss may go afterwards.
+    /// Deletes the marker [`COMPLETE`] if this process cannot guarantee what it says. The next
+    /// process then assumes a loss in any case, so the file [`RESTORED`] is deleted, too, but only
+    /// afterwards.
     fn withdraw_marker(&mut self) -> io::Result<()> {
         if self.marker == Marker::Wrong {
             for name in [COMPLETE, RESTORED] {

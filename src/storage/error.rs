@@ -8,8 +8,9 @@ use crate::wire::WireError;
 /// The format of `proto/ringpost/disk/v1`. Each change of the files raises it, and a node reads no other one.
 pub(super) const FORMAT: u32 = 6;
 
-/// Why a node must not use a directory. Its files are as they were, and only the operator can help. A disk that is full
-/// and files that are damaged are no such reasons.
+/// Why a node must not use a directory. The node has not changed its files, and only the operator
+/// can help. A full disk and damaged files are not among the reasons: the node starts in spite of
+/// them.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Unusable {
     #[error("another process uses it")]
@@ -41,7 +42,8 @@ pub(crate) struct OpenError {
     pub reason: Unusable,
 }
 
-/// Returns true for an error of the disk itself, which may pass, as against a wrong path or missing rights.
+/// Returns true for an error of the disk itself, which may go away, and false for a wrong path or
+/// missing rights.
 pub(super) fn is_fault_of_disk(error: &io::Error) -> bool {
     use io::ErrorKind::{FileTooLarge, QuotaExceeded, StorageFull};
     /// `EIO`, for which the standard library has no kind.

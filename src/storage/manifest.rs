@@ -15,8 +15,9 @@ use crate::wire::proto::{self, FileHeader};
 pub(super) const MANIFEST: &str = "manifest";
 /// The name of a manifest while it is written.
 const NEW_MANIFEST: &str = "manifest.new";
-/// An empty file that is there only while the files have everything that the node has confirmed. It is a file of its
-/// own, because deleting works on a full disk.
+/// An empty file that exists only while the other files have everything that the node has
+/// confirmed. It is a separate file, not a flag in the manifest, because a file can be deleted even
+/// on a full disk.
 pub(super) const COMPLETE: &str = "complete";
 /// The file by which an operator says that the directory was put back to an older state.
 pub(super) const RESTORED: &str = "restored";
@@ -115,15 +116,17 @@ pub(super) fn files_of(manifest: &proto::Manifest) -> Option<Files> {
         .collect()
 }
 
-/// Returns true if a manifest is in another file than the one that it was written to.
+/// Returns true if a manifest is in another file than the one that it was written to, which means
+/// that the directory was copied.
 pub(super) fn is_copy(manifest: &proto::Manifest, file: &Metadata) -> bool {
     let (inode, born_ns) = identity(file);
     let knows_birth = born_ns != 0 && manifest.born_ns != 0;
     inode != manifest.inode || (knows_birth && born_ns != manifest.born_ns)
 }
 
-/// Returns the inode of a file and its time of birth, or 0 for what the system does not have. No copy keeps them. Unlike
-/// the time of the last change and the device, they stay when a volume gets another owner or is mounted elsewhere.
+/// Returns the inode of a file and its time of birth, or 0 for what the system does not have. Both
+/// change when a file is copied. Unlike the device and the time of the last change, they stay the
+/// same when a volume gets another owner or is mounted elsewhere.
 fn identity(file: &Metadata) -> (u64, u64) {
     #[cfg(unix)]
     let inode = std::os::unix::fs::MetadataExt::ino(file);

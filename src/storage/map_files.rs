@@ -20,16 +20,19 @@ use crate::wire::proto::{FileHeader, map as proto};
 const MAP: &str = "map";
 /// The next content, until it is complete and replaces the file.
 const NEW_MAP: &str = "map.new";
-/// A log that may be older than what its voter has said. It is still a map, but no longer that voter's.
+/// A log that may lack votes or entries that its voter has acknowledged. The node still reads its
+/// map, but becomes a new voter.
 const DOUBTED_MAP: &str = "map.old";
 const TOKENS: &str = "tokens";
 const NEW_TOKENS: &str = "tokens.new";
 const TOKENS_BYTES_MAX: u64 = 4096;
 
-/// Takes back what the files say about a directory that has had a loss. This comes before the journal's repair, after
-/// which the next process would see no sign of the loss. Deleting and renaming work on a full disk.
+/// Records that a directory has had a loss: deletes its tokens, so that the node becomes a new
+/// holder, and marks its log as doubted if it may be an old one. This must come before the
+/// journal's repair, after which the next process would see no sign of the loss. It only deletes
+/// and renames, which works on a full disk.
 pub(super) fn note_loss(directory: &Path, loss: Option<Loss>) -> io::Result<()> {
-    // Damage hides whether the directory is a copy, too.
+    // A damaged directory may be a copy, too: the manifest that would show it may be unreadable.
     let may_be_old = matches!(loss, Some(Loss::Restored | Loss::Damage));
     let (map, tokens) = (directory.join(MAP), directory.join(TOKENS));
     let doubts_map = may_be_old && map.exists();
@@ -120,7 +123,8 @@ impl MapFiles {
         SavedLog::default()
     }
 
-    /// Returns `None` if something is missing that was synced. A flaw after that is a write that was never finished.
+    /// Reads the records into `records`. Returns `None` if something is missing that was synced. A
+    /// flaw after the synced length is only a write that was never finished.
     fn read_records(
         &self,
         mut reader: RecordReader,

@@ -54,8 +54,9 @@ fn header(config: &Config, partitions: usize) -> FileHeader {
     }
 }
 
-/// Checks that this node could use a data directory. Creates nothing that lasts. A directory that a process uses passes:
-/// operators check new settings while the node runs.
+/// Checks that this node could use a data directory, and leaves no files behind. The check passes
+/// even if a process has locked the directory, because operators check new settings while the node
+/// runs.
 pub(crate) fn check(directory: &Path, config: &Config) -> Result<(), Unusable> {
     data_dir::check_writable(directory)?;
     recovery::check(directory, &header(config, Partitions::DEFAULT.all().len()))
@@ -127,7 +128,8 @@ fn open_directory(router: Router, config: &Config, path: &Path) -> Result<Journa
     };
     let started = noted.and_then(|()| locked(&writer.disk).start(&*writer.router));
     if let Err(error) = started {
-        // The kernel makes a file system read-only when its disk fails. One without files was mounted so by mistake.
+        // The kernel makes a file system read-only when its disk fails, so the node starts as with
+        // any failed disk. But a read-only directory without files was mounted that way by mistake.
         let was_writable = error.kind() == io::ErrorKind::ReadOnlyFilesystem && !is_new;
         if !is_fault_of_disk(&error) && !was_writable {
             return Err(error.into());

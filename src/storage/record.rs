@@ -19,7 +19,8 @@ const BUFFER_BYTES: usize = 256 * 1024;
 /// The unit in which a disk fails to read.
 const BLOCK_BYTES: usize = 4096;
 
-/// Returns the seed of a record's checksum. It ties the record to its file and its place there.
+/// Returns the seed of a record's checksum. It depends on the file's number and the record's
+/// position, so a record is invalid anywhere else.
 fn seed(number: u64, position: u64, length: [u8; 4]) -> u64 {
     let mut place = [0; 20];
     place[..8].copy_from_slice(&number.to_le_bytes());
@@ -28,8 +29,8 @@ fn seed(number: u64, position: u64, length: [u8; 4]) -> u64 {
     xxh3_64(&place)
 }
 
-/// A new file, to which records are appended. After an error it is of no more use: nobody knows what a failed write or
-/// sync has left.
+/// A new file, to which records are appended. It must not be used after an error, because it is
+/// unknown what a failed write or sync has left in the file.
 #[derive(Debug)]
 pub(super) struct RecordWriter {
     file: BufWriter<File>,
@@ -89,12 +90,14 @@ impl RecordWriter {
         Ok(())
     }
 
-    /// Like [`Self::sync`], and notes the length in the header. By that a reader tells a file that has lost its end from
-    /// a write that was never finished.
+    /// Like [`Self::sync`], and records the length in the header. With that, a reader can tell a
+    /// file that has lost its end from a write that was never finished.
     pub fn commit(&mut self) -> io::Result<()> {
         self.header.written_bytes = Some(self.bytes);
         self.write_header()?;
         self.sync()?;
+        // This header reaches the disk only with the next sync, so it never claims more than is
+        // there.
         self.header.synced_bytes = Some(self.bytes);
         self.write_header()
     }
@@ -120,7 +123,7 @@ impl RecordWriter {
     }
 }
 
-/// Why there is no record at some place.
+/// Why there is no valid record at some position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Flaw {
     /// The file ends within the record.
@@ -160,7 +163,7 @@ impl RecordReader {
         self.length
     }
 
-    /// Returns the place of the next record.
+    /// Returns the position of the next record.
     pub fn position(&self) -> u64 {
         self.position
     }
@@ -183,7 +186,7 @@ impl RecordReader {
         })
     }
 
-    /// Returns the length of the content of the record at a place.
+    /// Checks the record at a position, and returns the length of its content.
     fn check(&mut self, at: u64) -> Result<usize, Flaw> {
         let frame: [u8; FRAME_BYTES] =
             (self.read(at, FRAME_BYTES).try_into()).map_err(|_| Flaw::CutOff)?;
@@ -203,13 +206,14 @@ impl RecordReader {
         }
     }
 
-    /// Returns the next place where a record may begin, or the end of the file.
+    /// Returns the next position at which a record may begin, or the end of the file.
     fn find_magic(&mut self, mut from: u64) -> u64 {
         loop {
             let bytes = self.read(from, BLOCK_BYTES);
             match memchr::memmem::find(bytes, &MAGIC) {
                 Some(found) => return from + found as u64,
                 None if bytes.len() < BLOCK_BYTES => return self.length,
+                // The blocks overlap, so that a magic number across their border is found.
                 None => from += (BLOCK_BYTES - MAGIC.len()) as u64,
             }
         }

@@ -129,7 +129,8 @@ impl Recovered {
         let header = read_header(&mut reader, own)?;
         let mut damage = header.is_none().then_some(Damage::Record(0));
         let header = header.filter(|_| name.group().is_none());
-        // Where nothing says how far the file was synced, all of it was.
+        // If neither the manifest nor the header says how far the file was synced, assume that all
+        // of it was.
         let synced = bytes.or(header.as_ref().and_then(|it| it.synced_bytes));
         let synced = synced.unwrap_or(reader.length());
         let written = header.and_then(|it| it.written_bytes).unwrap_or(0);
@@ -150,12 +151,16 @@ impl Recovered {
                     return Err(Unusable::UnknownContent { file, error });
                 }
                 Some(Err(flaw)) if bytes.is_none() && at >= synced => {
-                    // A crash has interrupted this write. Or it was synced, the power failed before the header said
-                    // so, and it was damaged afterwards: that cannot be told apart, but it would not be cut off.
+                    // A flaw after the synced length is normally a write that a crash has
+                    // interrupted. But the write may also have been synced and confirmed just
+                    // before a power failure, and damaged afterwards. The two cases look alike,
+                    // except that a synced record cannot be cut off. So a garbled one counts as a
+                    // possible loss.
                     if flaw == Flaw::Garbled && at < written {
                         self.loss = Some(Loss::LastWrite);
                     }
-                    // What is cut off may be a part of a message that nothing will ever remove.
+                    // The rest of the file may have a part of a message that no copy has, so no
+                    // removal would ever erase it. A compaction does.
                     (end, self.has_erased) = (at, true);
                     break;
                 }
@@ -208,7 +213,8 @@ fn read_manifest(directory: &Path, own: &FileHeader) -> Result<Result<Listing, D
     }))
 }
 
-/// Opens a file. One that the node may not open is not damaged, and must not be replaced.
+/// Opens a file. If the node lacks the right to open it, the whole directory is unusable: the file
+/// is not damaged, and must not be replaced.
 fn open(
     directory: &Path,
     file: &str,

@@ -1,5 +1,6 @@
-//! Files that wait for an operator: damaged ones, and those of a cluster that was given up. They have the text of messages, so
-//! damaged ones do not stay long, and an erasure deletes both kinds.
+//! Files that are kept for an operator: damaged ones, and those of a cluster that was given up.
+//! They have the text of messages, so damaged files are soon deleted, and a compaction that an
+//! operator requests deletes both kinds.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -34,7 +35,7 @@ pub(super) fn delete_given_up(directory: &Path) -> io::Result<()> {
 /// The damaged files of a directory that are set aside.
 #[derive(Debug, Default)]
 pub(super) struct SetAside {
-    /// Each file after the Unix time in seconds at which it was set aside, the oldest first.
+    /// Each file with the Unix time in seconds at which it was set aside, the oldest first.
     files: Vec<(u64, PathBuf)>,
 }
 

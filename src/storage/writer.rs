@@ -22,7 +22,8 @@ use crate::util::lock::locked;
 const RETRY: Duration = Duration::from_secs(5);
 /// A write that takes longer counts as a failure until it is done.
 pub(super) const SLOW: Duration = Duration::from_secs(5);
-/// While the disk has failed, what waits for it goes on from memory after this time, unless the node refuses messages.
+/// While the disk has failed, whatever waits for it is released at this interval, and the node goes
+/// on from memory. That does not apply if the node refuses messages.
 const RELEASE: Duration = Duration::from_millis(50);
 /// Longest time between two steps while nothing changes. They check the files, and begin the compactions that are due.
 const IDLE_STEP: Duration = Duration::from_secs(1);
@@ -71,6 +72,7 @@ impl Keeper {
 }
 
 impl JournalWriter {
+    /// Returns a handle that can set this node's copies aside.
     pub fn keeper(&self) -> Keeper {
         Keeper {
             router: Arc::clone(&self.router),
@@ -110,8 +112,9 @@ impl JournalWriter {
         }
     }
 
-    /// Waits for a tick at which changes wait, or at which the files were not looked at for a while. A step takes another
-    /// thread, which costs more than the rest of an idle node's tick.
+    /// Waits for a tick at which changes wait, or at which the files have not been checked for a
+    /// while. Other ticks are skipped, because each step wakes a blocking thread, which costs more
+    /// than the rest of an idle node's tick.
     async fn tick_with_work(&self, ticks: &mut Interval) {
         let pause = IDLE_STEP.min(self.router.config.node.compact_interval / 10);
         // The last tick that is not too late.
@@ -149,7 +152,8 @@ impl JournalWriter {
 
     /// Writes the rest. A repair is finished first; another compaction is left to the next process.
     async fn finish(&self) -> io::Result<()> {
-        // Copies that end with this process stay on disk.
+        // Close the journal first. Otherwise the copies, which are dropped as the process ends,
+        // would record their own deletion.
         self.journal.close();
         loop {
             let commit = self.step().await?;
@@ -161,7 +165,8 @@ impl JournalWriter {
 
     /// Continues with what has waited for the changes up to this count, which are on disk.
     fn confirm(&self, count: u64) {
-        // What was released without the disk has to be on it before the failure is over.
+        // The failure is over only when the disk also has the changes that were released without
+        // it.
         let has_caught_up = count >= self.journal.written() && !self.journal.is_suspended();
         if self.journal.has_failed() && has_caught_up {
             self.journal.set_failed(false);
@@ -184,7 +189,8 @@ impl JournalWriter {
         }
     }
 
-    /// Waits for something while the disk has failed.
+    /// Waits for `end` while the disk has failed, and meanwhile releases whatever waits for the
+    /// disk.
     async fn without_disk<T>(&self, end: impl Future<Output = T>) -> T {
         let mut end = pin!(end);
         loop {
@@ -200,7 +206,8 @@ impl JournalWriter {
         }
     }
 
-    /// Uses the disk on a thread that may wait.
+    /// Uses the disk on a blocking thread. A call that takes longer than [`SLOW`] is reported as a
+    /// failure, but is still awaited.
     async fn with_disk<T: Send + 'static>(
         &self,
         work: fn(&mut Disk, &Router) -> io::Result<T>,

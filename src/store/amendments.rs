@@ -1,7 +1,10 @@
-//! *Amendments:* edits and deletes of messages that only the archive has.
+//! *Amendments:* edits and deletes of messages that have left their stream and are only in the
+//! archive.
 //!
-//! An amendment is an event of the feed and nothing else, apart from the mark of a delete. It goes to the archive, to the
-//! webhook, and for a while to the readers of its stream. For so long it counts in the share of its sender, as the mark does.
+//! There is no stored message to change, so an amendment exists only as an event of the feed. (A
+//! delete also leaves a mark.) The event goes to the archive and to the webhook, and stays for a
+//! while for the readers of its stream. While it stays, it counts in its sender's share of the
+//! memory.
 
 use indexmap::IndexMap;
 
@@ -21,11 +24,13 @@ use crate::config::WebhookEvent;
 use crate::error::Outcome;
 use crate::id::StreamKey;
 
-/// Maximum number of amendments that a stream keeps for its readers. Each delivery of one reads them all.
+/// Maximum number of amendments that a stream keeps for its readers. It bounds the work of a
+/// delivery, which reads all amendments of the stream.
 const AMENDMENTS_MAX: usize = 256;
 
 impl PartitionLog {
-    /// Returns the target of an edit or a delete, if the stream has no message with that name.
+    /// Returns the name of the message that an edit or a delete is about, if the stream does not
+    /// have that message. The caller then has to look for it in the archive.
     pub(crate) fn absent_target(&self, key: &StreamKey, change: &Message) -> Option<MessageName> {
         let (kind, from, id) = change.target()?;
         let is_here = || (self.stream(key)).is_some_and(|it| it.named(from, id).next().is_some());
@@ -33,7 +38,8 @@ impl PartitionLog {
             .then(|| MessageName::new(from, id))
     }
 
-    /// Returns the messages that are on their way to the archive, up to an offset, the last event first.
+    /// Returns the messages that still wait in the feed for the archive, up to an offset, the
+    /// newest event first.
     pub fn unarchived(
         &self,
         key: &StreamKey,
@@ -47,7 +53,8 @@ impl PartitionLog {
     /// Checks whether an archived message may get an edit or a delete. The result may have `bytes_max` bytes.
     ///
     /// # Errors
-    /// [`Outcome::NotFound`], [`Outcome::TooLarge`], and those of a full node or share.
+    /// [`Outcome::NotFound`] if the message is deleted or removed, [`Outcome::TooLarge`], and the
+    /// errors of a full node or a full share.
     pub(crate) fn admit_amendment(
         &self,
         stream: &StreamKey,
@@ -69,8 +76,10 @@ impl PartitionLog {
         }
     }
 
-    /// Checks whether a user's edit stays within `user_percent` of the amendments that a stream keeps. An edit can be repeated
-    /// at will, and would push out those of all others. A delete cannot, and must not wait for an hour.
+    /// Checks whether a user's edit stays within `user_percent` of the amendments that a stream
+    /// keeps. A user can edit a message any number of times, and would push out the amendments of
+    /// all other users. Deletes are not limited: a message can be deleted only once, and a delete
+    /// must not have to wait until older amendments expire.
     ///
     /// # Errors
     /// [`Outcome::RateLimited`] until the user's earlier amendments have gone.
@@ -102,6 +111,8 @@ impl PartitionLog {
         version: Version,
         filter: FeedFilter,
     ) -> Operation {
+        // The amendment must win over every earlier state of the message, even if this node's clock
+        // is behind.
         let version = version.max(target.version.max(target.revision).next());
         let old = &target.message;
         let (mut message, operation) = if change.deletes() {
@@ -134,7 +145,8 @@ impl PartitionLog {
         self.feed.lane(Consumer::Readers, key)
     }
 
-    /// Returns the operation that has to precede an amendment, if the readers of its stream have too many.
+    /// Returns the operation that drops the oldest quarter of a stream's amendments, if the stream
+    /// has the maximum number. It has to precede the next amendment.
     pub(crate) fn limiting_amendments(&self, key: &StreamKey) -> Option<Operation> {
         let lane = self
             .amendments(key)
@@ -146,7 +158,8 @@ impl PartitionLog {
         })
     }
 
-    /// Removes the amendments whose messages a mark of removal covers. Readers no longer get them, and they count for their senders.
+    /// Removes the amendments of the messages that a mark removes. Readers no longer get these
+    /// amendments, so they should not fill the shares of their senders.
     pub(super) fn remove_covered_amendments(&mut self, mark: &KeyedEntry) {
         let key = &mark.stream;
         let is_covered = |record: &MessageRecord| {
@@ -158,7 +171,8 @@ impl PartitionLog {
         self.feed.remove(Consumer::Readers, key, &offsets);
     }
 
-    /// Returns the stored message that a record is about. Only a restore brings back one that was amended.
+    /// Returns the stored message that an amendment is about. There normally is none, but a restore
+    /// can bring the message back into its stream.
     fn stored(&self, key: &StreamKey, record: &MessageRecord) -> Option<&Entry> {
         let mut named = self
             .stream(key)?
@@ -167,7 +181,8 @@ impl PartitionLog {
         self.stream(key)?.entry(offset)
     }
 
-    /// Returns the messages that were amended after one offset and up to another, as they are then, by their last amendments.
+    /// Returns the latest state of each message that was amended after `after` and up to `through`,
+    /// with the offset of its last amendment.
     pub(super) fn amended(
         &self,
         amendments: Option<&Lane>,
@@ -180,6 +195,7 @@ impl PartitionLog {
             return Vec::new();
         };
         let key = &first.stream;
+        // A reader gets a restored message from its stream, and a removed one not at all.
         let all = last_states(lane, through)
             .into_iter()
             .filter(|(offset, it)| {

@@ -1,8 +1,10 @@
 //! Builds a page of history from the three places that a message passes: its stream, the feed, and the archive.
 //!
-//! All three are read in the order of [`SortKey`], so a page does not depend on where their borders are.
+//! All three are read in the order of [`SortKey`], so a page is the same wherever its messages
+//! happen to be stored.
 //!
-//! *Invariant:* the copy is read before the archive. A message leaves the feed only when the archive has it, so none is missed.
+//! *Invariant:* the copy is read before the archive. A message leaves the feed only when the
+//! archive has it, so a message that moves between the two reads is not missed.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -21,7 +23,7 @@ use crate::id::StreamKey;
 #[derive(Debug, Clone)]
 pub struct PageQuery {
     pub stream: StreamKey,
-    /// `None` for the last ones of all.
+    /// The page ends before this position. `None` selects the newest messages.
     pub before: Option<Position>,
     /// Maximum number of messages, at least 1.
     pub count: usize,
@@ -33,22 +35,26 @@ pub struct PageQuery {
     pub dedupe_ms: Millis,
 }
 
-/// The search for the message at [`PageQuery::before`], or else the next one.
+/// The search for the message at [`PageQuery::before`] or, if there is none, for the first one
+/// after it.
 #[derive(Debug)]
 struct Search {
     offset: Offset,
-    /// The epochs whose offsets can be compared with it.
+    /// The epochs whose offsets can be compared with `offset`.
     epochs: Vec<EpochId>,
-    /// Messages of other epochs count up to this offset, because clients get positions in later epochs than those of the messages.
+    /// A message from any other epoch is a candidate only up to this offset. Such messages count at
+    /// all because a client gets positions in the newest epoch, which may be later than the
+    /// message's own.
     others_through: Offset,
-    /// The rank of the best message so far; lower is better.
+    /// The rank of the best candidate so far: its offset, whether it is from another epoch, and its
+    /// version. The lowest rank wins.
     best: Option<(Offset, bool, Reverse<Version>)>,
 }
 
 /// How much of a page the stream alone has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Coverage {
-    /// All of it, and it is known whether there are older messages.
+    /// The stream has the whole page, and can tell whether there are older messages.
     Whole,
     /// No message is known to be missing, but only the archive can tell whether there are older ones.
     Usable,
@@ -65,9 +71,10 @@ pub struct ArchivePage {
     end: Option<MessageRecord>,
     /// False if `before` is no position of this stream. The page then has the last messages.
     pub is_known: bool,
-    /// The last messages so far: one more than the page takes, at most.
+    /// The newest messages found so far. There is at most one more than the page takes, which shows
+    /// that older messages exist.
     records: BTreeMap<SortKey, MessageRecord>,
-    /// The last row that the archive has given, if it may have more.
+    /// The oldest row that was read from the archive, if the archive may have older ones.
     read_to: Option<SortKey>,
     /// See [`Served::top`].
     pub top: Position,
@@ -85,7 +92,9 @@ impl ArchivePage {
             top: served.position(served.top()),
             query,
         };
-        // Until its first message, a partition that began empty is behind the offsets of earlier ones.
+        // A position beyond the last operation normally asks for the newest messages. That does not
+        // hold for an empty stream: after a restart without data, the partition's offsets may be
+        // lower than those that the archive has from before.
         let is_end = |at: &Position| served.is_ahead(*at) && served.stream.is_some();
         if let Some(at) = page.query.before.filter(|at| !is_end(at)) {
             page.locate(served.copy, served.copy.with_epoch(at));
@@ -94,6 +103,8 @@ impl ArchivePage {
         page
     }
 
+    /// Finds the message before which the page ends. If the stream alone cannot tell, this begins a
+    /// [`Search`] in the feed and the archive.
     fn locate(&mut self, copy: &PartitionLog, at: Position) {
         let (history, key) = (copy.history(), &self.query.stream);
         let mut search = Search {
@@ -124,8 +135,9 @@ impl ArchivePage {
         self.search = Some(search);
     }
 
-    /// Returns the offset of `before`, while no message is known to have it. The caller then offers the feed
-    /// ([`Self::search_feed`]), and the rows from this offset on ([`Self::offer`]).
+    /// Returns the offset of `before`, as long as no message at that offset has been found. The
+    /// caller then has to search the feed ([`Self::search_feed`]), and offer the archive's rows
+    /// from this offset on ([`Self::offer`]).
     pub fn sought(&self) -> Option<Offset> {
         let search = self.search.as_ref()?;
         (search
@@ -155,7 +167,7 @@ impl ArchivePage {
         }
     }
 
-    /// Returns true if a message in this place would be among the records.
+    /// Returns true if a message with this key belongs among the newest ones found so far.
     fn takes(&self, key: SortKey) -> bool {
         let oldest = self.records.keys().next();
         key.version >= self.query.visible_from
@@ -163,6 +175,8 @@ impl ArchivePage {
             && (self.records.len() <= self.query.count || oldest <= Some(&key))
     }
 
+    /// Adds a message, or updates the page's record of it. Drops the oldest record if there are too
+    /// many.
     fn insert(&mut self, record: MessageRecord) {
         let entry = self.records.entry(record.sort_key());
         entry
@@ -173,17 +187,20 @@ impl ArchivePage {
         }
     }
 
-    /// Takes the messages of the stream, in place of all earlier ones.
+    /// Replaces the content of the page by the messages of the stream. Returns whether they are
+    /// enough.
     pub fn read_stream(&mut self, served: &Served<'_>) -> Coverage {
         self.records.clear();
         self.top = served.position(served.top());
         let Some(stream) = served.stream else {
             return Coverage::Lacking;
         };
-        // All that the stream has dropped is older than such a message. A restore appends old ones.
+        // A *recent* message is newer than all messages that the stream has dropped, so a page that
+        // begins with one has no hole. A restored message may be older than its offset suggests.
         let whole_after = whole_after(served.copy, &self.query.stream, stream);
         let is_recent = |it: &Entry| it.offset > whole_after && !it.is_restored();
-        // After a loss or a restore the archive may have messages that the stream never had.
+        // After a loss or a restore, the archive may have messages that the stream never had. A
+        // message is *sure* if it came after the last such event, so that none of those follows it.
         let history = served.copy.history();
         let after_loss = history
             .0
@@ -208,6 +225,7 @@ impl ArchivePage {
             .first()
             .and_then(|it| stream.entry(it.position.offset));
         let has_no_hole = first.is_some_and(is_recent);
+        // Without the end of the page, the selected messages may be the wrong ones.
         if self.search.is_some() {
             Coverage::Lacking
         } else if is_rest_hidden || first.is_some_and(is_sure) && more {
@@ -228,7 +246,8 @@ impl ArchivePage {
         }
     }
 
-    /// Returns the place before which the archive is to be read, or `None` for its end.
+    /// Returns the key before which the next rows of the archive are to be read, or `None` for its
+    /// newest rows.
     pub fn rows_before(&self) -> Option<SortKey> {
         (self.read_to).or(self.end.as_ref().map(MessageRecord::sort_key))
     }
@@ -245,11 +264,14 @@ impl ArchivePage {
             self.add(served, sent, row);
         }
         self.read_to = (rows.last().filter(|_| may_have_more)).map(MessageRecord::sort_key);
-        // An archive that lags may have only removed messages here, and an empty page has no position to go on from.
+        // If the archive lags, all these rows may be messages that were removed since. The caller
+        // must then read on, because an empty page gives the client no position from which to
+        // continue.
         self.read_to.is_none() || self.records.keys().next_back() >= self.read_to.as_ref()
     }
 
-    /// Adds a message that is not from the stream, which may know better.
+    /// Adds a message from the feed or the archive. The stream and its marks take precedence,
+    /// because they may have a later edit or a removal.
     fn add(&mut self, served: &Served<'_>, sent: &SentMarks, record: &MessageRecord) {
         if !self.takes(record.sort_key()) {
             return;
@@ -258,7 +280,9 @@ impl ArchivePage {
         let (message, version) = (&record.message, record.version);
         let mut namesakes =
             (served.stream.iter()).flat_map(|it| it.named(message.from(), message.id()));
-        // Such a message is in its place already, unless it came after the stream was read. A restore may have brought an old text.
+        // If the stream has this message, the page has it already, unless it arrived after the
+        // stream was read. The record may still have the later text, because a restore can bring
+        // back an old one.
         if let Some(&Entry {
             version, offset, ..
         }) = namesakes.find(|it| it.version.is_within(dedupe_ms, version))
@@ -281,6 +305,7 @@ impl ArchivePage {
     pub fn messages(&self) -> (Vec<&MessageRecord>, bool) {
         let (mut page, mut bytes) = (Vec::<&MessageRecord>::new(), 0);
         let mut more = self.read_to.is_some() || self.records.len() > self.query.count;
+        // The archive may have unread rows before `read_to`, so older records could leave a hole.
         for (_, record) in self.records.range(self.read_to.unwrap_or_default()..).rev() {
             if page.len() >= self.query.count || bytes >= self.query.bytes_max {
                 more = true;
@@ -296,8 +321,9 @@ impl ArchivePage {
     }
 }
 
-/// Returns an offset after which a stream has dropped no message. The floor also rises for changes, so the numbers of a
-/// conversation may show more.
+/// Returns an offset after which a stream has dropped no message. The floor is such an offset, but
+/// it also rises when a change is dropped. In a conversation, consecutive message numbers may prove
+/// an earlier one.
 fn whole_after(copy: &PartitionLog, key: &StreamKey, stream: &Stream) -> Offset {
     let numbers = (1..=copy.tally(key).map_or(0, |it| it.number)).rev();
     let run = stream.after(0).rev().zip(numbers);

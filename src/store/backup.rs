@@ -1,6 +1,7 @@
 //! Reads a copy in bounded parts for a backup, and turns such parts into the operations that restore them.
 //!
-//! What is saved has no offsets and no times of a node's own clock, so it means the same in every cluster.
+//! A backup has no offsets and no readings of a node's monotonic clock, so it can be restored into
+//! any cluster.
 
 mod members;
 
@@ -52,7 +53,7 @@ pub struct SavedStream {
     pub stream: StreamKey,
     /// The oldest first. Those that are acknowledged precede all others.
     pub messages: Vec<SavedMessage>,
-    /// They are restored after the messages, except a tally.
+    /// A restore applies them after the messages, except for a tally, which it applies first.
     pub keyed: Vec<SavedEntry>,
 }
 
@@ -88,7 +89,8 @@ impl SavedStream {
 
 /// The place in a partition at which a backup goes on. Any owner can continue there.
 ///
-/// Keyed entries come last, so a removal during the backup has its mark behind the messages that were saved before it.
+/// Keyed entries come last. So if messages are removed while the backup runs, it has their mark
+/// after them, and a restore removes them again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Bookmark {
     Start,
@@ -117,16 +119,17 @@ pub struct Part {
     pub may_lack: bool,
 }
 
-/// The streams of a partition that a backup has not reached. A copy has them in no order, so without this each part would
-/// have to look at all of them.
+/// The streams of a partition that a backup has not reached yet. A copy stores its streams
+/// unsorted, so without this cache each part would have to look at all of them.
 #[derive(Debug, Default)]
 pub struct Listing {
-    /// The stream in which the last part has ended. The listing is of no use for any other place.
+    /// The stream in which the last part ended. The listing is valid only for a bookmark in that
+    /// stream.
     at: Option<StreamKey>,
     later: BinaryHeap<Reverse<StreamKey>>,
 }
 
-/// One moment on both clocks of a node.
+/// The same instant on the node's monotonic clock and on its wall clock.
 #[derive(Debug, Clone, Copy)]
 pub struct Moment {
     pub own_ms: Millis,
@@ -140,7 +143,8 @@ pub struct Skipped {
     pub expired: u64,
     /// A mark of removal covers them.
     pub removed: u64,
-    /// They are acknowledged, and would follow an unread message that has come meanwhile.
+    /// They are acknowledged, but the inbox has got an unread message meanwhile. An inbox has only
+    /// one read position, so an acknowledged message cannot follow an unread one.
     pub overtaken: u64,
 }
 
@@ -152,20 +156,23 @@ impl AddAssign for Skipped {
     }
 }
 
-/// The unread messages of an inbox that are not in the part that is being restored, if that has acknowledged ones.
+/// Describes the unread messages that an inbox has apart from the part that is being restored. It
+/// decides whether the acknowledged messages of that part can be restored as read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OtherUnread {
     /// There are none, or they are from earlier parts, and the user acknowledged them while the backup ran.
     Acked,
-    /// They are older, but the stream has dropped messages, so this part may be a repeat of what preceded them. The
-    /// part is restored as unread: a second delivery is better than a hole or a loss.
+    /// They are older than the part, but the stream has dropped messages, so the part may repeat
+    /// messages that came before them. The part is restored as unread, because it is better to
+    /// deliver a message twice than to skip an unread one.
     Unsure,
-    /// One has come meanwhile, or is from a later part.
+    /// At least one is newer than the part: it arrived meanwhile, or came from a later part.
     Newer,
 }
 
 impl PartitionLog {
-    /// Returns about [`SAVED_BYTES`] of what is committed after a place, and the next place unless that was all.
+    /// Returns about [`SAVED_BYTES`] of the committed data after a bookmark. Also returns the next
+    /// bookmark, unless the partition has no more data.
     pub(crate) fn save(
         &self,
         now: Moment,
@@ -184,7 +191,9 @@ impl PartitionLog {
                 if listing.at.as_ref() != Some(&key) {
                     listing.later = self.streams_after(Some(&key));
                 }
-                // In another history the offset means nothing. A restore recognises the messages that are saved twice.
+                // If this copy does not know the position, the offset is from another history, and
+                // the stream is saved again from its start. A restore recognises messages that were
+                // saved twice.
                 let is_known = self.history().knows(position);
                 Some((key, if is_known { position.offset } else { 0 }))
             }
@@ -236,6 +245,7 @@ impl PartitionLog {
             }
             next = listing.later.pop().map(|Reverse(key)| (key, 0));
         }
+        // All messages are saved. The keyed entries follow.
         *listing = Listing::default();
         let concluding = |(room, _): (StreamKey, Key)| {
             let state = self.concluding(&room)?;
@@ -243,7 +253,8 @@ impl PartitionLog {
         };
         let entries = self.keyed_entries(last_entry.as_ref());
         for entry in entries.filter_map(|it| self.saved(it)) {
-            // The state before an uncommitted change is gone, so the backup waits for the commit.
+            // The copy no longer has the state before an uncommitted change, so the backup has to
+            // wait for the commit.
             if bytes >= SAVED_BYTES || self.must_wait_for(&entry, committed) {
                 return (streams, Some(Bookmark::Keyed(last_entry)));
             }
@@ -292,7 +303,8 @@ impl PartitionLog {
         let other = there.map_or(OtherUnread::Acked, |it| {
             other_unread(it, &messages, &offsets)
         });
-        // History before a message that is there already was restored, and has been evicted since.
+        // If the stream has a later message of this part, the part was restored before. The earlier
+        // messages that it lacks were evicted since, and must not be appended again.
         let last_there = offsets.iter().rposition(Option::is_some);
         let read = there.map_or(0, |it| it.read);
         let (mut skipped, mut acked) = (Skipped::default(), read);
@@ -303,7 +315,8 @@ impl PartitionLog {
             .and_then(|it| self.restoring_tally(&stream, &it.state));
         let mut operations: Vec<Operation> = tally.into_iter().collect();
         let (first, mut number) = (operations.len(), self.last_number(&stream));
-        // The last message of a conversation outlives its age. The next sweep drops it if it was only the last of a part.
+        // A conversation keeps its last message however old that is. This part's last message may
+        // not be the room's last one, but then the next sweep drops it.
         let kept = messages.len().checked_sub(1).filter(|_| has_tally);
         for (index, (saved, key)) in messages.into_iter().zip(keys).enumerate() {
             let SavedMessage {
@@ -316,7 +329,8 @@ impl PartitionLog {
                     || there.is_some_and(|it| self.has_evicted(it, &key, version))
             };
             if offset.is_some() || (is_history && is_evicted()) {
-                // This is a repeat, but the acknowledgement may be missing.
+                // The message was restored before. Its acknowledgement may still be missing; see
+                // below.
             } else if age_ms >= age_max_ms && Some(index) != kept {
                 skipped.expired += 1;
             } else if self.keyed.removes(&stream, &message, version)
@@ -357,6 +371,7 @@ impl PartitionLog {
             let (stream, through) = (stream.clone(), acked);
             operations.push(Operation::Read { stream, through });
         }
+        // The marks below must also cover the messages that the operations above append.
         let end = self.end() + operations.len() as Offset;
         for SavedEntry { key, state } in keyed {
             if let Key::Member(_) = key {
@@ -378,8 +393,10 @@ impl PartitionLog {
         Ok((operations, skipped))
     }
 
-    /// Returns true if history that a stream lacks precedes what the stream has left after an eviction. Versions rise
-    /// within a stream, except after a restore, so a remembered id counts, too.
+    /// Returns true if a message that the stream lacks was probably restored before and then
+    /// evicted: it is older than all that the stream has left. A restore breaks the order of
+    /// versions, so it is also enough that the stream has a newer message and remembers this one's
+    /// id.
     fn has_evicted(&self, stream: &Stream, key: &MessageKey, version: Version) -> bool {
         let (first, last) = (stream.entries.front(), stream.entries.back());
         let is_known = || self.accepted(key).is_some();
@@ -388,8 +405,9 @@ impl PartitionLog {
                 || (last.is_some_and(|it| version < it.version) && is_known()))
     }
 
-    /// Returns the offset that each of these messages, with these keys, has in the stream. A sender may use an id again
-    /// after the dedupe window, so the version counts, too.
+    /// Returns the offset that each of these messages has in the stream, if it is there. `keys` are
+    /// the keys of the messages. A sender may use an id again after the dedupe window, so the
+    /// versions are compared, too.
     fn find(
         &self,
         key: &StreamKey,
@@ -400,8 +418,9 @@ impl PartitionLog {
         let Some(stream) = self.stream(key).filter(|_| !messages.is_empty()) else {
             return offsets;
         };
-        // Ids are forgotten in the order of their messages. So while that of the first one is remembered, they show that
-        // a part is new, and a long stream is not searched once for each of its parts.
+        // Ids are forgotten in the order of their messages. So if the copy remembers the id of the
+        // stream's first message, it remembers all, and unknown ids prove that the part is new.
+        // This saves a scan of a long stream for each of its parts.
         let has_all_ids = (stream.entries.front())
             .is_some_and(|it| self.accepted(&it.message.key(key)) == Some(it.offset));
         if has_all_ids && keys.iter().all(|it| self.accepted(it).is_none()) {
@@ -433,7 +452,7 @@ fn other_unread(
         return OtherUnread::Acked;
     };
     let own: HashSet<Offset> = offsets.iter().flatten().copied().collect();
-    // The newest first, because one of them mostly decides.
+    // Start with the newest message, which usually decides the result.
     let unread = stream.after(stream.read).rev();
     let mut others = unread.filter(|it| !own.contains(&it.offset)).peekable();
     let is_unsure = stream.has_dropped && others.peek().is_some();

@@ -1,8 +1,9 @@
 //! The memory that all partitions of a node take, and the part of it that each user's messages take.
 //!
-//! Memory is either *history* or *promised*. History is what readers have already got: acknowledged messages of inboxes,
-//! and messages of rooms. It is evicted when memory runs short; see [`super::eviction`]. Everything else is promised, and
-//! only that can make a node refuse a message.
+//! Memory is either *history* or *promised*. History is what readers have already received: the
+//! acknowledged messages of inboxes, and the messages of rooms. A node evicts it when memory runs
+//! short; see [`super::eviction`]. Everything else is promised, which means that the node may not
+//! evict it. Only promised data can make a node refuse a message.
 //!
 //! The last message of a conversation is promised, too, and counts in the share of its sender until another one follows.
 
@@ -20,20 +21,25 @@ use crate::util::lock::locked;
 const USERS_PERCENT: u8 = 90;
 /// Percentage of a node's memory that the promised data of all anonymous clients may fill, if one user's share is no larger.
 const ANONYMOUS_PERCENT: u8 = 25;
-/// A message is an *exchange* if it takes no more than the last message that it replaces, both rounded up to a multiple of so
-/// many bytes. With a margin in place of the rounding, a sender could let a last message grow step by step.
+/// A message is an *exchange* if it is no larger than the last message of its conversation, which
+/// it turns into history. The sizes are compared after rounding up to a multiple of this many
+/// bytes. If a margin were allowed instead, a sender could make the last message a little larger
+/// each time.
 const EXCHANGE_BYTES: usize = 2048;
-/// Exchanges may exceed the limit of their senders by this fraction of a node's memory, because they add little more than their
-/// ids. So conversations go on in a full node, and those of users leave most of the reserve of backends.
+/// Exchanges may exceed the node's limit for promised data by 1/32 of its memory, because each adds
+/// little more than its id. So conversations continue in a full node. The exchanges of users still
+/// leave most of the reserve for backends free.
 const EXCHANGE_RESERVE: usize = 32;
-/// Marks of deletes may exceed a user's share by this fraction of it, so that a user whose messages fill it can still delete.
+/// Marks of deletes may exceed a user's share by 1/4, so that a user whose messages fill the share
+/// can still delete them.
 const MARKS_RESERVE: usize = 4;
 /// Number of locks for the accounts of users. A guess: more than most machines have processors.
 const LOCKS: usize = 16;
-/// Eviction begins when less than this fraction of a limit is free, and frees twice as much. A larger step wastes more
-/// memory. A smaller one costs more time, because each step reads all history once.
+/// Eviction begins when less than 1/16 of a limit is free, and goes on until 2/16 are free. A
+/// larger step wastes more memory. A smaller one costs more time, because each step reads all
+/// history once.
 const STEPS: usize = 16;
-/// History of less than this fraction of a limit is hardly worth reading all history for.
+/// A survey reads all history. That is worthwhile only if it can free at least 1/64 of a limit.
 pub(super) const WORTHWHILE: usize = 64;
 
 /// Memory with a limit of its own.
@@ -79,13 +85,13 @@ impl Usage {
         self.promised + self.history
     }
 
-    /// Returns true if so little of `limit` is free that history has to go.
+    /// Returns true if so little of `limit` is free that history has to be evicted.
     const fn is_short(self, limit: usize) -> bool {
         self.history > 0 && self.total() > limit - limit / STEPS
     }
 
-    /// Like [`Self::is_short`], for a share. A little history beyond a share harms nobody, but a user who could cause a
-    /// survey with each message would.
+    /// Like [`Self::is_short`], for a user's share. A little history beyond the share is tolerated.
+    /// Otherwise a user with a full share could cause a survey of all copies with each message.
     const fn is_short_share(self, limit: usize) -> bool {
         self.is_short(limit) && self.history >= limit / WORTHWHILE
     }
@@ -106,11 +112,11 @@ impl Add for Usage {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FeedUsage {
     pub bytes: usize,
-    /// The part of it that may be given up.
+    /// The part of `bytes` whose events may be dropped when the feed is full.
     pub expendable_bytes: usize,
 }
 
-/// An account whose history has to give way.
+/// An account that is so close to its limit that some of its history has to be evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Shortage {
     pub account: Account,
@@ -194,7 +200,8 @@ impl Budget {
         account.unwrap_or_default()
     }
 
-    /// Checks whether a message that takes `bytes` fits.
+    /// Checks whether the node has memory for a message with this author and this size in bytes. It
+    /// reserves nothing.
     ///
     /// # Errors
     /// [`Outcome::OverNodeShare`] and [`Outcome::NodeFull`] if promised data leaves no space. [`Outcome::Busy`] if messages
@@ -203,7 +210,8 @@ impl Budget {
         self.takes_instead(charge, None)
     }
 
-    /// Like [`Self::takes`], for a message that turns the `last` one of its conversation into history.
+    /// Like [`Self::takes`], for a message that turns the `last` message of its conversation into
+    /// history. `last` has the author and the size of that message.
     pub(crate) fn takes_instead(
         &self,
         (author, bytes): (Author, usize),
@@ -212,7 +220,9 @@ impl Budget {
         let replaced = last.map_or(0, |(_, bytes)| bytes);
         let is_exchange = replaced > 0 && bytes <= replaced.next_multiple_of(EXCHANGE_BYTES);
         let (node, user) = (self.usage(), self.usage_of(author));
-        // Only the sender's own message makes space in its share. Otherwise users could pass their last messages on.
+        // The replaced message frees memory in the sender's share only if it is the sender's own.
+        // Otherwise a user with a full share could take on more by replacing the messages of
+        // others.
         let own = last.filter(|(of, _)| *of == author).map_or(0, |_| replaced);
         let exceeds = |promised: usize, max: usize| {
             // Copies from other nodes can put a user far over its share, so a message that frees as much as it takes passes.
@@ -239,11 +249,13 @@ impl Budget {
         if (node.promised + bytes).saturating_sub(replaced) > promised_max {
             return Err(Outcome::NodeFull);
         }
-        // A share can be so small that a few messages fill it between two evictions. Up to twice the share harms nobody.
+        // A share can be so small that a few messages fill it between two evictions. So a user has
+        // to wait for eviction only at twice the share.
         let user_waits =
             user.total() / 2 > self.user_bytes_max && user.is_short_share(self.user_bytes_max);
         let node_waits = node.total() + bytes > self.bytes_max && node.is_short(self.bytes_max);
-        // Each exchange makes history. In a full node it would wait for the eviction of that one message.
+        // Each exchange turns one message into history. In a full node, the next exchange would
+        // have to wait until that one message is evicted.
         let is_spared = is_exchange && node.history < self.bytes_max / WORTHWHILE;
         if user_waits || (node_waits && !is_spared) {
             self.waits.fetch_add(1, Ordering::Relaxed);
@@ -252,8 +264,9 @@ impl Budget {
         Ok(())
     }
 
-    /// Checks whether a delete may leave a mark of `bytes`, although it frees nothing in the account of its `author`. That of
-    /// a backend always may, so that a full node keeps no text readable.
+    /// Checks whether there is memory for the mark of a delete that frees nothing in the account of
+    /// its `author`. A backend's delete always passes, so that text can be deleted even in a full
+    /// node.
     ///
     /// # Errors
     /// [`Outcome::OverNodeShare`] and [`Outcome::NodeFull`] if promised data has used up the reserve, too.
@@ -280,7 +293,7 @@ impl Budget {
         share(self.bytes_max, ANONYMOUS_PERCENT).max(self.user_bytes_max)
     }
 
-    /// Returns the accounts whose history has to give way, those of users first.
+    /// Returns the accounts from which history has to be evicted, those of users first.
     pub fn shortages(&self) -> Vec<Shortage> {
         let shortage = |account, usage: Usage, limit: usize| Shortage {
             account,
@@ -306,7 +319,7 @@ impl Budget {
         locked(&self.users[author.index(LOCKS)])
     }
 
-    /// Counts `after` instead of `before` for the node.
+    /// Replaces `before` by `after` in the node's total usage.
     pub(super) fn replace(&self, before: Usage, after: Usage) {
         for (sum, before, after) in [
             (&self.promised, before.promised, after.promised),
@@ -327,7 +340,8 @@ impl Budget {
         self.expendable.fetch_add(expendable, Ordering::Relaxed);
     }
 
-    /// Counts `after` instead of `before` in the account of an author.
+    /// Replaces `before` by `after` in the account of an author. It does not change the node's
+    /// total; see [`Self::replace`].
     pub(super) fn charge(&self, author: Author, before: Usage, after: Usage) {
         if !author.has_account() {
             return;

@@ -1,10 +1,13 @@
 //! Messages that change: edits, deletes, appends and cancels; see "Messages that change" in docs/stored-data.md.
 //!
-//! A change is stored in the entry of its target, as a [`Step`], so it goes wherever that message goes, and counts in no
-//! limit of messages. A later operation *folds* committed steps into the message. Only the offset of the last one stays.
-//! Folding changes nothing that a client can tell, except that it gets one `changed` in place of some `appended`.
+//! A change is stored as a [`Step`] in the entry of its *target*, the message that it changes. So
+//! it is copied and dropped with that message, and does not count against limits on the number of
+//! messages. A later operation *folds* the committed steps into the message: it applies them to the
+//! text, and keeps only the offset of the last one. A client cannot notice a fold, except that it
+//! may get one `changed` instead of several `appended`.
 //!
-//! *Invariant:* [`Entry::message`] lacks the steps. Whoever shows a message takes it from [`Entry::as_of`].
+//! *Invariant:* [`Entry::message`] does not include the steps. Code that shows a message must take
+//! it from [`Entry::as_of`].
 
 use super::budget::Usage;
 use super::history::Offset;
@@ -22,7 +25,8 @@ use crate::id::StreamKey;
 
 /// The body of a deleted message.
 const NO_BODY: &str = "null";
-/// The id of a change that no single request has made. It keeps `echo:false` of the target from hiding the change.
+/// The id of a change that no single request has made. If such a change had the id of its target, a
+/// sender who has asked for `echo:false` would not get it.
 const NO_ID: &str = "\0";
 
 /// Returns the text of a JSON string between its quotes, with its escapes. Any other value has none.
@@ -30,7 +34,7 @@ fn text_of(body: &str) -> Option<&str> {
     body.strip_prefix('"')?.strip_suffix('"')
 }
 
-/// Returns the size of a body of `before` bytes after a change.
+/// Returns the size in bytes that a body of `before` bytes has after a change.
 fn body_len_after(before: usize, change: &Message) -> usize {
     match change.change().map(|it| it.kind) {
         Some(ChangeKind::Edit | ChangeKind::Replace) => change.body_len(),
@@ -52,7 +56,7 @@ impl Message {
         self.rebuilt(self.id(), Meta { state, ..meta }, body)
     }
 
-    /// Returns what a delete leaves of the message.
+    /// Returns the message as it is after a delete.
     pub(crate) fn deleted(&self) -> Self {
         self.in_state(Some(MessageState::Deleted), NO_BODY)
     }
@@ -67,7 +71,8 @@ impl Message {
         (self.change()).is_some_and(|it| it.kind == ChangeKind::Delete || self.is_deleted())
     }
 
-    /// Returns true for a message that was deleted, and for a change that replaces its target by such a one.
+    /// Returns true for a deleted message, and for a change that replaces its target by a deleted
+    /// message.
     pub fn is_deleted(&self) -> bool {
         self.state() == Some(MessageState::Deleted)
     }
@@ -99,7 +104,8 @@ impl Entry {
         self.changed_at(Offset::MAX)
     }
 
-    /// Returns true if an operation after `offset` has made this entry, or changed it in any way.
+    /// Returns true if an operation after `offset` has created this entry, or has changed it in any
+    /// way.
     pub(crate) fn is_touched_after(&self, offset: Offset) -> bool {
         self.last_change().max(self.rewritten_at()) > offset
     }
@@ -158,8 +164,9 @@ impl Entry {
         self.revision().map_or(0, Revision::size)
     }
 
-    /// Returns the account of the message after its changes up to an offset. A message that a backend has sent in a user's
-    /// name becomes that user's with the user's first text. Otherwise the user could let it grow outside its share.
+    /// Returns the account in which the message counts after its changes up to an offset. A message
+    /// that a backend has sent in a user's name moves to the user's account when the user first
+    /// edits it or appends to it. Otherwise the user could make it grow without being charged.
     pub(super) fn author_as_of(&self, through: Offset) -> Author {
         let mut steps = self.steps_through(through).iter();
         if self.message.is_of_backend() && steps.any(Step::is_text_of_user) {
@@ -180,7 +187,8 @@ impl Entry {
         )
     }
 
-    /// Returns the message with its changes up to an offset. Without unfolded changes that copies no text.
+    /// Returns the message with its changes up to an offset. This copies text only if some of these
+    /// changes are not folded.
     pub fn as_of(&self, through: Offset) -> Message {
         let steps = self.steps_through(through);
         let Some(last) = steps.last() else {
@@ -223,6 +231,8 @@ impl Entry {
         revision.steps.push(step);
     }
 
+    /// Applies the steps up to `through` to the stored message, and drops them. `at` is the offset
+    /// of the fold itself.
     fn fold(&mut self, at: Offset, through: Offset) {
         let done = self.steps_through(through);
         let Some(last) = done.last() else { return };
@@ -247,7 +257,7 @@ impl Entry {
         }
     }
 
-    /// Returns the change with this id that makes this entry's message the same as `message`.
+    /// Returns the change with this id that replaces this entry's message by `message`.
     pub(super) fn replacement(&self, id: &str, message: &Message) -> Message {
         let (meta, body) = message.meta_and_body();
         let change = Some(self.target(ChangeKind::Replace));
@@ -255,8 +265,10 @@ impl Entry {
         message.rebuilt(id, Meta { change, ..meta }, body)
     }
 
-    /// Returns true if a reader can get the changes after `cursor` one by one: they end with an append, none is folded,
-    /// and the reader has exactly the text before them, because that came after `exact_after`.
+    /// Returns true if a reader can get the changes after `cursor` one by one, instead of the whole
+    /// text. That needs three things: the last change is an append, none of the changes is folded,
+    /// and the reader has exactly the text before them. The last is certain only for a text that it
+    /// got after `exact_after`.
     fn is_stepwise(&self, cursor: Offset, committed: Offset, exact_after: Offset) -> bool {
         let last = self.steps_through(committed).last();
         last.is_some_and(|step| step.kind() == Some(ChangeKind::Append))
@@ -264,8 +276,9 @@ impl Entry {
             && self.changed_at(cursor) > exact_after
     }
 
-    /// Returns what a reader gets for the operation at `offset`, which has made or changed this message: the message, an
-    /// append or a replacement. `None` if a later change stands for this one. See [`super::next_messages`].
+    /// Returns what a reader gets for the operation at `offset`, which has created or changed this
+    /// message: the message, an append or a replacement. Returns `None` if the reader will get a
+    /// later change that includes this one. See [`super::next_messages`].
     pub(super) fn for_reader(
         &self,
         offset: Offset,
@@ -395,8 +408,8 @@ impl Stream {
         last.map_or(0, |(offset, _)| *offset)
     }
 
-    /// Returns the messages and changes after an offset in their order: the offset of each, and the message that it is
-    /// or has changed.
+    /// Returns the messages and changes after an offset, in their order. Each item has the offset
+    /// of the operation, and the entry that it created or changed.
     pub(super) fn events_after(&self, offset: Offset) -> impl Iterator<Item = (Offset, &Entry)> {
         let mut messages = self.after(offset).map(|it| (it.offset, it)).peekable();
         let index = self.changes.iter();
@@ -411,7 +424,8 @@ impl Stream {
         })
     }
 
-    /// Checks a change against its target, and returns that. The result may have `bytes_max` bytes with its [`Meta`].
+    /// Checks a change against its target, and returns the target. The changed message may have up
+    /// to `bytes_max` bytes, including its [`Meta`].
     ///
     /// # Errors
     /// [`Outcome::NotFound`], [`Outcome::Closed`] or [`Outcome::TooLarge`].
@@ -424,7 +438,7 @@ impl Stream {
         if needs_open && !entry.is_open() {
             return Err(Outcome::Closed);
         }
-        // Only an owner replaces a message, and never by this way.
+        // Only an owner makes a `Replace`, and it does not call this function for that.
         if entry.is_deleted() || kind == ChangeKind::Replace {
             return Err(Outcome::NotFound);
         }
@@ -435,13 +449,14 @@ impl Stream {
         Ok(entry)
     }
 
-    /// Returns the older messages that a delete of `target` takes with it, because they have the same sender and id.
+    /// Returns the older messages with the same sender and id as `target`. A delete of `target`
+    /// deletes them, too.
     pub(crate) fn namesakes<'a>(&'a self, target: &'a Entry) -> impl Iterator<Item = &'a Entry> {
         let named = self.named(target.message.from(), target.message.id());
         named.filter(|it| it.offset < target.offset && !it.is_deleted())
     }
 
-    /// Adds a step to the message at this place.
+    /// Adds a step to the message at this index of `entries`.
     fn add_step(&mut self, place: usize, step: Step) {
         let (entry, index) = (
             &mut self.entries[place],
@@ -455,7 +470,8 @@ impl Stream {
         index.bytes += entry.revision_bytes();
     }
 
-    /// Folds the steps of the message at this place up to an offset, by the operation `at`.
+    /// Folds the steps up to `through` into the message at this index of `entries`. `at` is the
+    /// offset of the fold itself.
     fn fold(&mut self, place: usize, at: Offset, through: Offset) {
         let entry = &mut self.entries[place];
         let before = entry.message.size();
@@ -478,8 +494,9 @@ impl PartitionLog {
         !self.changing.is_empty()
     }
 
-    /// Checks whether the node has memory for the mark of a `delete`. Only a message in the account of the user who deletes it
-    /// pays for its mark. An archived one, or one that a backend has sent in the user's name, does not.
+    /// Checks whether the node has memory for the mark of a `delete`. The check is needed if the
+    /// delete frees nothing in the account of the user who deletes: the message is archived, or a
+    /// backend has sent it in the user's name.
     ///
     /// # Errors
     /// Those of [`Budget::takes_mark`](super::Budget::takes_mark).
@@ -494,7 +511,8 @@ impl PartitionLog {
         self.budget.takes_mark(delete.author, bytes)
     }
 
-    /// Changes the message at `target` by the operation at `at`, and counts its memory. `change` gets its place.
+    /// Calls `change` with the index of the message at `target`, and updates the memory budget
+    /// afterwards. `at` is the offset of the operation.
     fn change_entry(
         &mut self,
         key: &StreamKey,
@@ -516,8 +534,9 @@ impl PartitionLog {
         });
     }
 
-    /// Applies [`Operation::Change`]. Returns false if this copy has a gap with the target, or with the text before an
-    /// append. Then a chunk brings the result.
+    /// Applies [`Operation::Change`]. Returns false if the change cannot be applied, because the
+    /// target or the text before an append is in this copy's gap. A chunk of the snapshot then
+    /// brings the changed message.
     pub(super) fn add_step(
         &mut self,
         key: &StreamKey,
@@ -529,6 +548,8 @@ impl PartitionLog {
         let entry = self.stream(key).and_then(|stream| stream.entry(target));
         let is_append = step.change.is_append();
         let fits = entry.is_some_and(|entry| !is_append || entry.last_change() == after);
+        // The mark is set even if the target is missing, because it also hides the text in the feed
+        // and in the archive.
         if step.change.deletes()
             && let Some((_, author, id)) = step.change.target()
         {
@@ -560,7 +581,8 @@ impl PartitionLog {
 
     // ---- backups --------------------------------------------------------------------------------
 
-    /// Returns a message of a backup as this copy takes it: deleted, if a mark says so.
+    /// Returns a message from a backup or the archive, without its text if this copy has the mark
+    /// of its delete.
     pub(super) fn unless_deleted(
         &self,
         key: &StreamKey,

@@ -1,7 +1,8 @@
-//! Writes whole copies in bounded parts, and makes them from these parts again.
+//! Cuts whole copies into bounded parts for the disk, and builds copies from such parts.
 //!
-//! The parts are cut at one moment, and share the text of their messages with the copy. So the copy may change while
-//! they are encoded and written, one at a time, and the journal continues exactly where they end.
+//! All parts are cut at one moment, and share the text of their messages with the copy. So the copy
+//! may change while the parts are encoded and written one at a time, and the journal continues
+//! exactly where the checkpoint ends.
 
 use std::sync::Arc;
 
@@ -20,9 +21,9 @@ const ITEM_BYTES: usize = 48;
 /// Maximum number of kept operations in one change.
 const KEPT_PART_MAX: usize = 16;
 
-/// Fills one part after the other.
+/// Distributes the content of a copy over parts of a bounded size.
 struct Cutter {
-    /// What each part begins as.
+    /// The template for each new part.
     empty: Chunk,
     parts: Vec<Chunk>,
     /// Size of the last part.
@@ -31,7 +32,7 @@ struct Cutter {
 }
 
 impl Cutter {
-    /// Returns the part that takes an item of this size.
+    /// Returns the part to which the next item goes, and counts the item's size in it.
     fn part_for(&mut self, bytes: usize) -> &mut Chunk {
         if self.bytes >= self.bytes_max {
             self.parts.push(self.empty.clone());
@@ -50,8 +51,8 @@ impl PartitionLog {
         self.recorder = Some(recorder);
     }
 
-    /// Returns the changes that make this copy from nothing. The history comes after the content, so that a copy claims nothing if
-    /// only some of the changes reach the disk.
+    /// Returns the changes that build this copy from nothing. The history comes after the content.
+    /// So if only the first changes reach the disk, the copy does not claim to have any operations.
     fn as_changes(&self, now: Millis, part_bytes: usize) -> impl Iterator<Item = Change> + use<> {
         let parts = self.parts(now, part_bytes).into_iter();
         let parts = parts.map(move |chunk| Change::Part { now, chunk });
@@ -103,7 +104,8 @@ impl PartitionLog {
         for entry in self.feed_entries(0, None) {
             cutter.part_for(entry.event.size()).feed.push(entry);
         }
-        // All of these have one size, so their order does not change the number of parts.
+        // Floors and ids come from hash maps, but all have the same size. So their order does not
+        // change the number of parts.
         for (hash, floor) in &self.floors {
             let meta = cutter.part_for(0).meta.get_or_insert_default();
             meta.floors.push((*hash, *floor));
@@ -114,7 +116,8 @@ impl PartitionLog {
         cutter.parts
     }
 
-    /// Adds a part that was cut at `now`, as this node's clock has that time.
+    /// Adds a part of a checkpoint. `now` is the time at which it was cut, converted to this
+    /// process's clock.
     pub(super) fn add_part(&mut self, now: Millis, part: Chunk) {
         let Some(meta) = self.add_content(now, part) else {
             return;
@@ -128,8 +131,9 @@ impl PartitionLog {
 }
 
 impl Journal {
-    /// Returns a checkpoint of a partition: records of about `part_bytes` each, which stand for all its changes so far.
-    /// `copies` are all of its copies that this journal records. `clock` is for [`Changes::clock`].
+    /// Returns a checkpoint of a partition: records of about `part_bytes` each, which replace all
+    /// its changes so far. `copies` must be all copies of the partition that this journal records.
+    /// `clock` is for [`Changes::clock`].
     pub fn checkpoint<'a>(
         &self,
         partition: PartitionId,

@@ -1,14 +1,15 @@
-//! Chooses the history that gives way when a node's memory, or a user's share of it, runs short.
+//! Chooses the history to evict when a node's memory, or a user's share of it, runs short.
 //!
-//! The oldest history goes first, across all streams and partitions; that of conversations goes last. A node stores copies of partitions that other nodes
-//! own, and only an owner may change a partition. So eviction has two steps:
+//! The oldest history goes first, across all streams and partitions. The history of conversations
+//! goes only after all other history. A node also stores copies of partitions that other nodes own,
+//! and only an owner may change a partition. So eviction has two steps:
 //!
 //! 1. The node that is short of memory reads all its copies in a [`Survey`], and finds for each partition the offset up to
 //!    which history has to go.
 //! 2. The owner of each partition gets an [`Eviction`], and removes the history up to that offset by operations.
 //!
-//! A request names an offset and no amount, so it does no harm if it is repeated, or if several nodes ask at once. One that
-//! is lost is made again by the next survey.
+//! A request names an offset instead of an amount. So it does no harm if it is repeated, or if
+//! several nodes ask at once. If a request is lost, the next survey makes it again.
 
 use std::collections::{BTreeMap, BinaryHeap};
 
@@ -21,10 +22,12 @@ use super::stream::{Entry, Stream};
 use crate::id::{StreamKey, UserId};
 use crate::ring::PartitionId;
 
-/// Time after which history that was chosen and is still stored no longer counts as about to go. Its owner cannot be
-/// reached, or it is in a room and not delivered yet. Younger history goes in its place.
+/// If history was chosen for eviction and is still stored after this time, surveys stop relying on
+/// it and choose younger history in addition. That happens if its owner cannot be reached, or if it
+/// is in a room and not delivered yet.
 const OVERDUE_MS: Millis = 1000;
-/// Time until the next survey after one that was not [`WORTHWHILE`]. It bounds the work that a full account can cause.
+/// Pause after a survey that found too little history to be [`WORTHWHILE`]. It bounds the work that
+/// a full account can cause.
 const PAUSE_MS: Millis = 1000;
 
 /// Asks the owner of a partition to remove history.
@@ -80,7 +83,8 @@ struct Rank {
     at_ms: Millis,
 }
 
-/// A time for the history of conversations, and one for all other history.
+/// An optional time for each class of history: index 1 is for conversations, and index 0 for all
+/// other streams.
 #[derive(Debug, Clone, Copy, Default)]
 struct Times([Option<Millis>; 2]);
 
@@ -101,7 +105,7 @@ impl Times {
     }
 }
 
-/// A message that may be evicted. Victims are ordered by their rank, the first to go first.
+/// A message that may be evicted. The smallest victim is evicted first.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Victim {
     rank: Rank,
@@ -117,7 +121,8 @@ pub struct Survey {
     shortage: Shortage,
     /// Messages up to these times were chosen before, and have not gone; see [`OVERDUE_MS`].
     overdue: Times,
-    /// The oldest messages so far, and no more than end the shortage. The youngest of them is on top.
+    /// The oldest messages found so far, but only as many as are needed to end the shortage. The
+    /// youngest of them is on top.
     oldest: BinaryHeap<Victim>,
     /// Sum of the bytes in `oldest`.
     bytes: usize,
@@ -125,7 +130,8 @@ pub struct Survey {
     through: BTreeMap<PartitionId, Offset>,
     /// The same for conversations.
     conversations: BTreeMap<PartitionId, Offset>,
-    /// Name of the user whose account this is. Accounts have only a hash of it, which other nodes do not know.
+    /// Name of the user whose account is short. The account has only a hash of the name, which
+    /// means nothing to other nodes, so the survey takes the name from a message.
     user: Option<UserId>,
 }
 
@@ -141,6 +147,8 @@ impl Survey {
                     at_ms: entry.at_ms,
                 };
                 let youngest = self.oldest.peek().map(|it| it.rank);
+                // The survey has enough older victims, and the rest of this stream is younger
+                // still.
                 if self.bytes >= self.shortage.bytes && Some(rank) > youngest {
                     break;
                 }
@@ -159,6 +167,7 @@ impl Survey {
     /// Returns the bytes that the account gets back without this message, or `None` if the message is not in the account.
     fn gain(&mut self, entry: &Entry, is_last: bool) -> Option<usize> {
         let Account::User(user) = self.shortage.account else {
+            // When a stream loses its last message, only its floor stays in memory.
             let stream = usize::from(is_last) * (STREAM_BYTES - FLOOR_BYTES);
             return Some(stream + ENTRY_BYTES + entry.size());
         };
@@ -171,6 +180,8 @@ impl Survey {
     }
 
     fn add(&mut self, victim: Victim) {
+        // An overdue message is requested again, but its bytes do not count: they may never be
+        // freed.
         if self.overdue.covers(victim.rank) {
             return self.choose(&victim);
         }
@@ -184,6 +195,7 @@ impl Survey {
         }
     }
 
+    /// Extends the range that will be evicted in the victim's partition up to the victim.
     fn choose(&mut self, victim: &Victim) {
         let all = if victim.rank.is_of_conversation {
             &mut self.conversations
@@ -213,7 +225,7 @@ struct ShortageState {
     next_ms: Millis,
     /// See [`Survey::overdue`].
     overdue: Times,
-    /// The survey whose messages are the next to become overdue.
+    /// The victims of an earlier survey, which become overdue next.
     awaited: Option<Awaited>,
 }
 
@@ -225,15 +237,18 @@ struct Awaited {
     due_ms: Millis,
 }
 
-/// Decides when the accounts of a node are surveyed. It has an entry for each account that is short of memory: one for the
-/// node, and one for each share that fits into what the node stores.
+/// Decides when the accounts of a node are surveyed. It has an entry for each account that is short
+/// of memory. That bounds its size: a user's account is short only if it nearly fills its share,
+/// and only so many shares fit into a node.
 #[derive(Debug, Default)]
 pub struct Evictor(BTreeMap<Account, ShortageState>);
 
 impl Evictor {
-    /// Returns the surveys that are due for the present shortages. Give each all copies, and then to [`Self::finish`].
+    /// Returns the surveys that are due for the present shortages. The caller lets each survey read
+    /// all copies, and then passes it to [`Self::finish`].
     pub fn begin(&mut self, now: Millis, shortages: &[Shortage]) -> Vec<Survey> {
-        // A pause outlasts its shortage, which may be back with the next message.
+        // Keep the pause of an account even if its shortage has ended, because the next message may
+        // bring the shortage back.
         self.0.retain(|account, state| {
             now < state.next_ms || shortages.iter().any(|it| it.account == *account)
         });

@@ -9,7 +9,7 @@ use super::feed_event::{Consumer, EventKind, FeedEvent};
 use super::history::Offset;
 use crate::id::StreamKey;
 
-/// An event with its place.
+/// An event with its consumer and its offset.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FeedEntry {
     pub consumer: Consumer,
@@ -24,18 +24,19 @@ pub type Lane = BTreeMap<Offset, Arc<FeedEvent>>;
 /// The offsets of all events of each consumer, rising, in the order of [`Consumer::ALL`].
 pub type FeedOffsets = [Vec<Offset>; Consumer::ALL.len()];
 
-/// The waiting events of a copy. They count in the node's budget. Its share for the feed bounds the expendable ones, and the
-/// share of their sender bounds those about deleted messages.
+/// The waiting events of a copy. They count in the node's budget. The feed's share of the node
+/// bounds the expendable events. Events about deleted messages are never dropped, so they count in
+/// the share of their sender.
 #[derive(Debug)]
 pub struct Feed {
-    /// For each consumer. No lane is empty.
+    /// The lanes of each consumer, in the order of [`Consumer::ALL`]. No lane is empty.
     lanes: [BTreeMap<StreamKey, Lane>; Consumer::ALL.len()],
-    /// The places of the gaps among the events.
+    /// The keys of the events that are gaps, so that they are found without a search.
     gaps: BTreeSet<(Consumer, StreamKey, Offset)>,
     budget: Arc<Budget>,
 }
 
-/// Counts the memory of one event of a consumer in place of another.
+/// Updates the budget for a consumer's event that is added, replaced or removed.
 fn replace(
     budget: &Budget,
     consumer: Consumer,
@@ -46,8 +47,9 @@ fn replace(
         bytes: event.size(),
         expendable_bytes: usize::from(event.is_expendable()) * event.size(),
     };
-    // Nobody takes the events for readers, and that of a delete is never given up. So the sender's next messages have to be
-    // refused instead.
+    // Two kinds of events also count in their sender's account: those for readers, which no
+    // consumer removes, and those of deletes, which are never dropped. A sender who piles them up
+    // then has its next messages refused.
     let charge = |event: &FeedEvent| {
         let stays = consumer == Consumer::Readers || !event.is_expendable();
         let record = event.record().filter(|_| stays)?;
@@ -103,7 +105,7 @@ impl Feed {
         lanes.flat_map(Lane::values).map(Arc::as_ref)
     }
 
-    /// Returns the places of a consumer's gaps.
+    /// Returns the stream and the offset of each gap that waits for a consumer.
     pub fn gaps(&self, consumer: Consumer) -> impl Iterator<Item = (&StreamKey, Offset)> {
         let own = self.gaps.iter().filter(move |(of, ..)| *of == consumer);
         own.map(|(_, stream, offset)| (stream, *offset))
@@ -134,7 +136,7 @@ impl Feed {
         })
     }
 
-    /// Adds an event, or replaces the one in its place.
+    /// Adds an event, or replaces the one with the same consumer, stream and offset.
     pub(super) fn insert(&mut self, entry: FeedEntry) {
         let (stream, after) = (entry.event.stream.clone(), Arc::clone(&entry.event));
         if let EventKind::Gap(_) = entry.event.kind {
@@ -159,7 +161,7 @@ impl Feed {
         }
     }
 
-    /// Removes those of these events that are there.
+    /// Removes the events at these offsets. Offsets without an event are ignored.
     pub(super) fn remove(&mut self, consumer: Consumer, stream: &StreamKey, offsets: &[Offset]) {
         let lanes = &mut self.lanes[consumer as usize];
         let Some(lane) = lanes.get_mut(stream) else {

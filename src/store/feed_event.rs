@@ -11,12 +11,13 @@ use super::version::Version;
 use crate::config::WebhookEvent;
 use crate::id::{StreamKey, UserId};
 
-/// Takes events of the feed, at a pace of its own.
+/// A receiver of the feed's events. Each takes them at its own pace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Consumer {
     Webhook,
     Archive,
-    /// The readers of the stream. They get only changes of archived messages, which have no entry that could keep them.
+    /// The readers of the stream. They get only the changes of archived messages from the feed. All
+    /// other changes are stored with their message.
     Readers,
 }
 
@@ -57,7 +58,8 @@ impl FeedFilter {
         }
     }
 
-    /// Returns the filter for a restore, which is no news for the webhook.
+    /// Returns the filter for a restore. The archive gets restored messages, but the webhook does
+    /// not.
     #[must_use]
     pub fn for_restore(self) -> Self {
         Self { webhook: 0, ..self }
@@ -101,16 +103,17 @@ impl MessageRecord {
         }
     }
 
-    /// Returns true for another record of the same message in the same stream. After a loss it may have been accepted again, with
-    /// another version. After `dedupe_ms` its id names a new message.
+    /// Returns true if `other` is a record of the same message; both must be from one stream. The
+    /// versions may differ, because a sender may have repeated the message after a loss. If they
+    /// differ by `dedupe_ms` or more, the sender has used the id for a new message.
     pub fn is_same(&self, other: &Self, dedupe_ms: Millis) -> bool {
         let (own, theirs) = (&self.message, &other.message);
         (own.from(), own.id()) == (theirs.from(), theirs.id())
             && self.version.is_within(dedupe_ms, other.version)
     }
 
-    /// Takes the text of another record of the same message, if that is a later state. A deleted message stays deleted.
-    /// Returns true if it was.
+    /// Takes the text of another record of the same message, if that record has a later state.
+    /// Returns true if it did. A deleted message stays deleted.
     pub fn update(&mut self, other: &Self) -> bool {
         let state = |it: &Self| (it.message.is_deleted(), it.revision);
         let is_later = state(other) > state(self);
@@ -121,7 +124,8 @@ impl MessageRecord {
     }
 }
 
-/// Something that has happened in a stream. It is complete in itself, because it may outlive what it is about.
+/// Something that has happened in a stream. The event has all data that a consumer needs, because
+/// its message may be dropped before the event is delivered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FeedEvent {
     pub stream: StreamKey,
@@ -153,7 +157,7 @@ pub enum EventKind {
     Read { user: UserId, position: Position },
     /// A mark has removed messages up to its version. `key` is [`Key::Messages`], [`Key::MessagesFrom`] or [`Key::Sent`].
     Removed { key: Key, version: Version },
-    /// Events were given up.
+    /// Events were dropped without being delivered.
     Gap(Gap),
 }
 
@@ -172,13 +176,14 @@ impl UnreadCount {
     }
 }
 
-/// The account in which an event counts when the feed is full, or its consumer is slow. Like an `Author`, it means nothing
-/// on other nodes.
+/// The account in which an event counts when the feed is full, or its consumer is slow. It has a
+/// hash with a random key, so it means nothing on other nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Payer {
     /// The clients of a user, or the anonymous clients of an address.
     Client(Author),
-    /// Backends that send in this name. They may pass on what a user has written, so each name has an account.
+    /// Backends that send in this user's name. A backend may pass on what a user has written, so
+    /// each name has its own account.
     BackendAs(Author),
     /// Backends that change members or remove messages. Gaps count here, too.
     Backend,
@@ -193,7 +198,7 @@ pub struct Gap {
     pub until: Version,
     /// Some of them were in other streams.
     pub has_other_streams: bool,
-    /// The message, if it was one event about one.
+    /// The message, if the gap replaces a single event about a message.
     pub message: Option<MessageName>,
 }
 
@@ -221,8 +226,8 @@ impl FeedEvent {
         }
     }
 
-    /// Returns the account of whoever has caused the event. For an event about a message that is its sender, who has chosen
-    /// its size.
+    /// Returns the account of whoever has caused the event. An event about a message counts for the
+    /// message's sender, who has chosen its size.
     pub fn payer(&self) -> Payer {
         match (self.record().map(|record| &record.message), &self.kind) {
             (Some(message), _) if message.is_of_backend() => {
@@ -284,7 +289,7 @@ impl FeedEvent {
         }
     }
 
-    /// Returns the sender, if the event tells that the messages of only one were removed.
+    /// Returns the sender, if the event reports the removal of one sender's messages.
     pub fn removed_sender(&self) -> Option<&str> {
         match &self.kind {
             EventKind::Removed { key: Key::Sent, .. } => Some(self.stream.as_str()),
@@ -296,7 +301,8 @@ impl FeedEvent {
         }
     }
 
-    /// Returns true if the event may be given up for lack of memory: it tells of no removal and of no gap.
+    /// Returns true if the event may be dropped for lack of memory. Events that report a delete, a
+    /// removal or a gap may not.
     pub fn is_expendable(&self) -> bool {
         match &self.kind {
             EventKind::Message(_) | EventKind::Unread { .. } | EventKind::Read { .. } => true,

@@ -1,4 +1,5 @@
-//! Gives up events of the feed, and leaves gaps in their place.
+//! Drops events when the feed is full, and leaves a gap event in their place, so that the consumer
+//! learns of the loss.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -15,14 +16,18 @@ use crate::ring::PartitionId;
 
 /// Maximum number of streams in a partition that have a gap of their own for one consumer. Further ones share a gap.
 const GAPS_MAX: usize = 8;
-/// A feed that exceeds its share frees this fraction of it, too, because each survey reads all events.
+/// A feed that exceeds its share is trimmed to 1/8 below the share. Each survey reads all events,
+/// so surveys should be rare.
 const STEPS: usize = 8;
-/// All anonymous clients together may keep as much as this number of users. Anybody can use many addresses.
+/// All anonymous clients together may keep as many bytes as this number of users. One person can
+/// use many addresses, and so many anonymous accounts.
 const ANONYMOUS_USERS: usize = 16;
-/// While the events that cannot be given up take more than this fraction of the feed's share, streams get no gaps of their own.
+/// While the events that cannot be dropped take more than 1/4 of the feed's share, all streams of a
+/// partition share one gap.
 const KEPT_FRACTION: usize = 4;
 
-/// Asks the owner of a partition to give up events of a consumer. It names them, so a repeat does no harm.
+/// Asks the owner of a partition to drop events of a consumer. It names the events, so a repeated
+/// request does no harm.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FeedTrim {
     pub partition: PartitionId,
@@ -33,13 +38,13 @@ pub struct FeedTrim {
     pub offsets: Vec<Offset>,
 }
 
-/// The order in which one payer loses its events.
+/// The order in which the events of one payer are dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Class {
-    /// Readers can ask for the history again.
+    /// Amendments for readers go first, because readers can ask for the history again.
     ForReaders,
     Ordinary,
-    /// An `unread` also stands for the later messages of other senders.
+    /// An `unread` goes last, because it also stands for the later messages of other senders.
     Unread,
 }
 
@@ -53,6 +58,7 @@ impl Class {
     }
 }
 
+/// An event that may be dropped.
 #[derive(Debug)]
 struct Candidate {
     payer: Payer,
@@ -62,10 +68,13 @@ struct Candidate {
     consumer: Consumer,
     offset: Offset,
     bytes: usize,
-    /// The bytes of this event and the later ones of its stream. Within a class a payer loses the event with the most first: one
-    /// user may make a backend write to it without end, under the name in which that answers everybody.
+    /// The bytes of this event and of the later ones of its stream. Within a class, a payer first
+    /// loses the event with the largest backlog. The reason is a backend that answers all users
+    /// under one name: a single user may make it write without end, and that must not cost the
+    /// events of the other users.
     backlog: usize,
-    /// The bytes that the payer has left when this event is the next of its own to go.
+    /// The bytes that the payer has left when this event is the next of its own to be dropped. The
+    /// heaviest event of all payers goes first.
     weight: usize,
 }
 
@@ -76,7 +85,8 @@ impl Candidate {
     }
 }
 
-/// Finds the events to give up in all copies of a node: always one of the [`Payer`] who has most.
+/// Chooses the events to drop from all copies of a node. The next one is always from the [`Payer`]
+/// who has the most bytes left.
 #[derive(Debug, Default)]
 pub(crate) struct FeedSurvey {
     candidates: Vec<Candidate>,
@@ -120,7 +130,8 @@ impl FeedSurvey {
     /// Returns the requests that bring the events below `bytes_max`.
     pub fn finish(mut self, bytes_max: usize) -> Vec<FeedTrim> {
         let mut bytes: usize = self.candidates.iter().map(|event| event.bytes).sum();
-        // Former copies count in the budget but are in no survey.
+        // The budget also counts former copies, which no survey reads. So the surveyed events may
+        // be within the limit.
         if bytes <= bytes_max {
             return Vec::new();
         }
@@ -149,9 +160,11 @@ impl FeedSurvey {
         chosen.into_iter().map(trim).collect()
     }
 
-    /// Puts the events into the order in which they go.
+    /// Sorts the events into the order in which they are dropped.
     fn sort_by_greed(&mut self) {
         let all = &mut self.candidates;
+        // First order the events of each payer, and weigh each with the bytes of those that would
+        // stay after it.
         all.sort_unstable_by_key(|event| {
             (
                 event.payer,
@@ -168,6 +181,7 @@ impl FeedSurvey {
             }
         }
         all.sort_unstable_by_key(|event| (Reverse(event.weight), event.age()));
+        // Anonymous clients are also weighed together, so that many addresses give no larger share.
         let mut anonymous = 0;
         for event in all.iter_mut().rev() {
             if matches!(event.payer, Payer::Client(author) if author.is_anonymous()) {
@@ -191,7 +205,7 @@ pub(crate) struct Loss {
 }
 
 impl PartitionLog {
-    /// Returns the offsets of the events that a request gives up, by stream.
+    /// Returns the offsets of the events that a request drops, by stream.
     pub(crate) fn trimmed_by(&self, trim: &FeedTrim) -> Vec<(StreamKey, Vec<Offset>)> {
         if !self.history().knows(trim.through) {
             return Vec::new();
@@ -207,8 +221,10 @@ impl PartitionLog {
         lanes.collect()
     }
 
-    /// Returns the operations that give up events of a stream: the gap first, so that no copy loses them without one. It
-    /// replaces the gap that waits already. Apply them before the next call. `bytes_max` is the feed's share of the node.
+    /// Returns the operations that drop events of a stream. The first one adds the gap, so that no
+    /// copy loses the events without having it. The new gap absorbs one that is already waiting.
+    /// The caller must apply the operations before the next call. `bytes_max` is the feed's share
+    /// of the node.
     pub(crate) fn giving_up(
         &self,
         consumer: Consumer,
@@ -221,7 +237,8 @@ impl PartitionLog {
             stream: stream.clone(),
             offsets,
         };
-        // A consumer that refuses a gap has been told. Readers learn of theirs by the floor of the stream.
+        // A lost gap needs no new gap: the consumer has refused it, and so has seen it. Readers
+        // learn of a loss from the floor of the stream.
         let needs_gap = |event: &&Arc<FeedEvent>| {
             consumer != Consumer::Readers && !matches!(event.kind, EventKind::Gap(_))
         };
@@ -250,7 +267,8 @@ impl PartitionLog {
     }
 }
 
-/// Returns the gap that stands for at least one event, in the stream of the first. Some of them may be gaps.
+/// Returns one gap that replaces these events, in the stream of the first. There must be at least
+/// one event. Some of them may be gaps themselves.
 fn gap_for(events: &[&Arc<FeedEvent>]) -> FeedEvent {
     let (stream, mut at) = (events[0].stream.clone(), events[0].at);
     let only = (events[0].record()).filter(|_| events.len() == 1 && events[0].parts() == 1);

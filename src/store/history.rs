@@ -69,7 +69,8 @@ impl EpochId {
         began_us: 0,
     };
 
-    /// Stands for the epoch in a position that has only an offset; see [`Position::in_any_epoch`].
+    /// A placeholder for the epoch in a position that has only an offset; see
+    /// [`Position::in_any_epoch`].
     pub(super) const ANY: Self = Self {
         began_us: 1,
         ..Self::ZERO
@@ -96,7 +97,8 @@ impl EpochId {
             number,
             began_us,
         };
-        // Each epoch has one text. Any other text, also one with an invalid part, differs from that of this epoch.
+        // Invalid parts were read as 0 above. Comparing with the canonical text rejects them, and
+        // also leading zeros and extra parts.
         (epoch.to_string() == text).then_some(epoch)
     }
 }
@@ -209,6 +211,7 @@ impl History {
             last,
             lossy,
         });
+        // Keep the history bounded. The first epoch always stays; see `past`.
         let empty = || (1..self.0.len()).filter(|index| self.0[*index].is_empty());
         if let Some(oldest) = empty()
             .next()
@@ -227,7 +230,8 @@ impl History {
         }
     }
 
-    /// Removes some epochs, but not the last one. A loss in them stays known.
+    /// Removes some epochs, which must not include the last one. If one of them was marked as a
+    /// loss, the next epoch inherits the mark.
     fn remove(&mut self, range: Range<usize>) {
         let next = range.start;
         let was_lossy = self.0.drain(range).any(|epoch| epoch.lossy);
@@ -253,7 +257,8 @@ impl History {
         self.0.iter().rev().find(|epoch| epoch.id == id)
     }
 
-    /// Returns true if the position is a point in this history. An epoch also stands for everything before it.
+    /// Returns true if the position is a point in this history. Its offset may be from before its
+    /// epoch began, because clients get all positions in the newest epoch.
     pub fn knows(&self, at: Position) -> bool {
         let epoch = self.epoch(at.epoch);
         at == Position::START || epoch.is_some_and(|epoch| at.offset <= epoch.last)

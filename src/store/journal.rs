@@ -1,4 +1,5 @@
-//! The changes of all copies, for the disk. The same changes in the same order make the same copies again.
+//! The journal: the queue of all changes of a node's copies that wait to be written to the disk.
+//! Applying the same changes in the same order builds the same copies again.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -17,12 +18,12 @@ use crate::util::lock::locked;
 /// Identifies a copy among all that a node has ever had.
 pub type CopyId = u64;
 
-/// One change of one copy: a record of the journal.
+/// One change of one copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     /// The copy begins. It is empty.
     Begin,
-    /// The copy has another history, or another gap.
+    /// The copy's history or its gap has changed.
     Head(CopyExtent),
     /// The copy has applied an operation.
     Apply {
@@ -31,15 +32,17 @@ pub enum Change {
         /// The last operation that the copy knew to be committed.
         committed: Offset,
     },
-    /// The copy is being written as a whole, and keeps these operations, which it has applied.
+    /// Part of a whole copy: operations that the copy has already applied, and keeps for other
+    /// copies.
     Kept(Vec<KeptOperation>),
-    /// The copy has got a chunk of another one.
+    /// The copy has received a chunk of another node's copy.
     Add {
         /// Time when the chunk arrived.
         now: Millis,
         chunk: Chunk,
     },
-    /// The copy is being written as a whole, and has this, too. It claims nothing until the [`Self::Head`] that follows.
+    /// Part of a whole copy: some of its content. The copy has no history, and so counts for
+    /// nothing, until the [`Self::Head`] that follows.
     Part {
         /// Time when the copy was cut into parts.
         now: Millis,
@@ -53,7 +56,8 @@ pub enum Change {
 /// Changes of one partition that are written together: a record on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Changes {
-    /// Wall clock at the time 0 of the node, in milliseconds since the Unix epoch.
+    /// The wall clock at the moment when the writing process's own clock was 0, in milliseconds
+    /// since the Unix epoch. A later process converts the times in the changes with it.
     pub clock: u64,
     pub partition: PartitionId,
     pub place: Place,
@@ -61,7 +65,8 @@ pub struct Changes {
     pub all: Vec<(CopyId, Change)>,
 }
 
-/// Where a record belongs. A node numbers the changes of each partition, so a record that is missing leaves a visible gap.
+/// Whether a record belongs to the journal or to a checkpoint, and where in it. A node numbers the
+/// changes of each partition, so it notices when a record is missing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Place {
     /// The record continues the partition after so many changes.
@@ -88,7 +93,8 @@ impl Change {
         size_of::<Queued>() + content
     }
 
-    /// Returns true if older records may have content that is gone after this change, and so has to leave the disk.
+    /// Returns true if this change may remove content that older records still have. Those records
+    /// then have to be erased from the disk.
     pub fn may_erase(&self) -> bool {
         match self {
             Self::Apply { operation, .. } => match operation.plain() {
@@ -125,13 +131,16 @@ impl Change {
 const MIB: usize = 1024 * 1024;
 /// Changes are written at once when so many bytes wait.
 const URGENT_BYTES: usize = 2 * MIB;
-/// When so many bytes wait, the writer is *behind*: each sender gets only its share.
+/// When so many bytes wait, the writer is *behind*: each sender may add only [`SENDER_BYTES`]
+/// between two writes.
 const BEHIND_BYTES: usize = 8 * MIB;
 /// Bytes that one sender may add between two writes while the writer is behind.
 const SENDER_BYTES: usize = 64 * 1024;
-/// When so many bytes wait, transfers of copies get only their share. One sender's flood stays below it.
+/// When so many bytes wait, transfers of copies are limited to [`TRANSFER_BYTES`]. A flood from a
+/// single sender does not reach this limit.
 const TRANSFERS_WAIT_BYTES: usize = 16 * MIB;
-/// The share of transfers: bytes that they may request between two writes. Without it a steady load would stop them.
+/// Bytes that transfers may still request between two writes. If they got nothing, a steady load
+/// could stop them for ever.
 const TRANSFER_BYTES: usize = MIB;
 /// When so many bytes wait, a replica acknowledges only what is written. That slows the senders at other owners.
 const ACKS_WAIT_BYTES: usize = 24 * MIB;
@@ -142,8 +151,9 @@ const FULL_BYTES: usize = 48 * MIB;
 
 /// Collects the changes of all copies of a node until they are written.
 ///
-/// A writer that falls behind slows down what causes changes; nothing is dropped for that. Only while the disk has failed
-/// is the journal *suspended*: it counts changes and drops them, and checkpoints make up for them later.
+/// If the writer falls behind, the journal slows down whatever causes changes, and drops nothing.
+/// Only while the disk has failed is the journal *suspended*: it counts changes and drops them, and
+/// later checkpoints replace them.
 #[derive(Debug, Default)]
 pub struct Journal {
     waiting: Mutex<Waiting>,
@@ -155,6 +165,7 @@ pub struct Journal {
     bytes: AtomicUsize,
     /// Bytes that transfers have requested since the last write.
     requested: AtomicUsize,
+    /// See [`Self::written`].
     written: AtomicU64,
     /// True if messages are accepted only when they are on disk.
     pub is_strict: bool,
@@ -170,9 +181,9 @@ struct Waiting {
     changes: VecDeque<Queued>,
     /// The [`Journal::count`] at the end of `changes`.
     through: u64,
-    /// By partition, as far as they have had changes.
+    /// Indexed by partition. It grows up to the highest partition that has had a change.
     partitions: Vec<Progress>,
-    /// Is added to the numbers of all partitions; see [`Journal::continue_after`].
+    /// A constant that is added to the numbers of all partitions; see [`Journal::continue_after`].
     skipped: u64,
     /// Bytes that each sender has added since the last write, while the writer was behind.
     senders: HashMap<Box<str>, usize>,
@@ -231,7 +242,8 @@ impl Journal {
 
     // ---- for the partitions ----------------------------------------------------------------------
 
-    /// Returns the number of changes so far. What waits for the disk remembers it, and compares it with [`Self::written`].
+    /// Returns the number of changes so far. To wait for the disk, a caller remembers this number
+    /// until [`Self::written`] reaches it.
     pub fn count(&self) -> u64 {
         self.count.load(Ordering::Acquire)
     }
@@ -254,7 +266,8 @@ impl Journal {
         is_awaited || (is_urgent && self.is_urgent.swap(false, Ordering::AcqRel))
     }
 
-    /// Returns true from a failure of the disk until it has all copies again. [`Self::written`] proves nothing then.
+    /// Returns true from a failure of the disk until the disk has all copies again. During that
+    /// time, [`Self::written`] does not prove that a change is on disk.
     pub fn has_failed(&self) -> bool {
         self.has_failed.load(Ordering::Acquire)
     }
@@ -285,13 +298,13 @@ impl Journal {
         self.is_strict || self.refuses() || self.bytes.load(Ordering::Relaxed) >= ACKS_WAIT_BYTES
     }
 
-    /// Returns true if a replica has to leave out the operations of its owner, and catch up later.
+    /// Returns true if a replica has to ignore the operations of its owner, and catch up later.
     pub fn is_full(&self) -> bool {
         self.bytes.load(Ordering::Relaxed) >= FULL_BYTES
     }
 
-    /// Returns true if an owner may accept this message now, and counts it in its sender's share. So those who send
-    /// much wait for a slow disk, and the others do not.
+    /// Returns true if an owner may accept this message now, and counts it in its sender's share.
+    /// So a slow disk delays only the senders that send much.
     pub fn admits(&self, message: &Message) -> bool {
         if !self.is_behind() {
             return true;
@@ -321,9 +334,11 @@ impl Journal {
             taken.push(queued);
         }
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+        // Each write renews the shares of senders and of transfers.
         waiting.senders = HashMap::new();
         self.requested.store(0, Ordering::Relaxed);
         let left = waiting.changes.len();
+        // Give back the memory that a burst has taken.
         if left == 0 {
             (waiting.changes).shrink_to(URGENT_BYTES / size_of::<Queued>());
         }
@@ -366,8 +381,9 @@ impl Journal {
         self.has_failed.store(has_failed, Ordering::Release);
     }
 
-    /// Makes a node with a failed disk refuse messages even if it is not strict. That is for a disk which says that it
-    /// has everything, and cannot be corrected: the next process would believe it.
+    /// Makes a node with a failed disk refuse messages even if the journal is not strict. This is
+    /// needed if the directory is marked as intact and that mark cannot be removed: the next
+    /// process would take itself for in sync, although it lacks these messages.
     pub fn require_disk(&self, is_required: bool) {
         self.is_disk_required.store(is_required, Ordering::Release);
     }
@@ -422,6 +438,8 @@ impl Journal {
     fn add(&self, partition: PartitionId, copy: CopyId, change: Change) {
         let size = change.size();
         let mut waiting = locked(&self.waiting);
+        // A change is numbered even if it is dropped below, so that a replay notices that it is
+        // missing.
         let after = waiting.number(partition);
         let progress = waiting.progress(partition);
         (progress.changes, progress.has_changed) = (progress.changes.wrapping_add(1), true);

@@ -1,8 +1,9 @@
 //! The last operations of a copy, which another copy may still need.
 //!
-//! A copy is a state, and cannot give up an operation. So a new owner makes copies equal by passing on what they lack, and for
-//! that each copy keeps the operations that it does not know to be committed. A copy with a gap also keeps the committed ones:
-//! together with a whole copy that reaches up to them, they are the whole partition.
+//! A copy is a state, not a log, so it cannot undo an operation. A new owner therefore makes copies
+//! equal by sending each the operations that it lacks. For that, each copy keeps the operations
+//! that it does not know to be committed. A copy with a gap also keeps committed operations: added
+//! to a whole copy that reaches up to them, they give the whole partition.
 
 use std::collections::VecDeque;
 
@@ -12,7 +13,8 @@ use super::operation::Operation;
 /// Size up to which a copy with a gap keeps committed operations, in bytes. Beyond it the oldest go. Most of these bytes are
 /// texts, which the operations share with the copy's messages.
 const COMMITTED_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Number of places that an empty list keeps. One call can change 1,000 members, and a node has thousands of copies.
+/// Capacity that an empty list keeps. One call can add 1,000 operations, and a node has thousands
+/// of copies, so the rest is freed.
 const IDLE_PLACES_MAX: usize = 8;
 
 /// An operation with its place in a history.
@@ -50,7 +52,8 @@ impl Kept {
         self.operations.range(first..)
     }
 
-    /// Drops the committed operations that a copy with or without a gap does not keep.
+    /// Drops committed operations: all of them, or in a copy with a gap only the oldest beyond
+    /// [`COMMITTED_BYTES_MAX`].
     pub fn trim(&mut self, has_gap: bool) {
         while let Some(oldest) = self.operations.front()
             && oldest.before < self.committed

@@ -23,7 +23,7 @@ pub enum Key {
     MessagesFrom(UserId),
     /// In a user's inbox. As a mark, it removes what that user has sent to any stream; see [`super::SentMarks`].
     Sent,
-    /// An entry that means nothing to the store.
+    /// An entry that the store does not interpret.
     Named(Arc<str>),
     /// In a room: its [`Tally`]. It precedes the members, so a copy that is being filled has it before their counts.
     Tally,
@@ -76,7 +76,8 @@ impl Key {
         }
     }
 
-    /// Returns true for a membership and for an entry of an index. There are very many of them.
+    /// Returns true for a membership and for an entry of a user's index. There can be very many of
+    /// these, so their memory is counted differently.
     pub(super) fn is_named(&self) -> bool {
         matches!(self, Self::Member(_) | Self::Room(_))
     }
@@ -137,7 +138,7 @@ impl Versioned {
     }
 }
 
-/// An entry with its place.
+/// An entry with its stream and its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyedEntry {
     pub stream: StreamKey,
@@ -171,13 +172,14 @@ pub(crate) fn size_of_member(name: &str) -> usize {
     MEMBER_BYTES + usize::from(name.len() > INLINE_NAME_BYTES) * (NAME_BYTES + name.len())
 }
 
-/// What a copy has forgotten. A copy that catches up by chunks has missed the operations that did so, and learns it from this.
+/// How far a copy has forgotten its marks and ids. A copy that catches up by chunks has missed the
+/// operations that forget them, and learns their effect from this.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Forgotten {
     /// The copy has no mark that was set up to this offset.
     pub through: Offset,
-    /// A copy that has the operations up to here has received all forgotten marks, or what they did. 0 if
-    /// none was forgotten.
+    /// The offset of the last mark that was forgotten, or 0. A copy that is whole up to here has
+    /// applied all forgotten marks.
     pub offset: Offset,
     /// The copy has no id and no mark of a deleted message from up to this offset.
     pub ids: Offset,

@@ -1,4 +1,5 @@
-//! All keyed entries of one copy, with the counts that spare others a search.
+//! All keyed entries of one copy, with counters and indexes that answer frequent questions without
+//! a search.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -22,7 +23,8 @@ struct Group {
     entries: PagedMap<Key, Slot>,
     /// Number of memberships or entries of the index that no mark covers.
     live: usize,
-    /// Number of all of them, with their marks.
+    /// Number of memberships or entries of the index, including those that are covered or are
+    /// marks.
     named: usize,
     /// Number of marks.
     marks: usize,
@@ -47,12 +49,15 @@ impl Group {
         tally.is_some_and(|(state, _)| !state.value.is_mark())
     }
 
-    /// Returns the memory of the group itself. Only small entries leave it out of their own size.
+    /// Returns the memory of the group itself. It is counted only if the group has memberships or
+    /// entries of an index, because the size of any other entry already includes it.
     fn overhead(&self) -> usize {
         usize::from(self.named > 0) * GROUP_BYTES
     }
 }
 
+/// Returns true for a membership or an entry of an index that is in force. `erased` is the version
+/// of the stream's mark "all members" or "all rooms".
 fn is_live(state: &Versioned, erased: Option<Version>) -> bool {
     matches!(state.value, Value::Member(_) | Value::Indexed) && Some(state.version) > erased
 }
@@ -66,7 +71,8 @@ fn is_pending(state: &Versioned) -> bool {
     }
 }
 
-/// Returns true for an entry that the mark "all members" or "all rooms" has ended, and that is no mark of its own yet.
+/// Returns true for an entry that the mark "all members" or "all rooms" has ended, but that has not
+/// been replaced by a mark of its own yet.
 fn is_covered(state: &Versioned, erased: Option<Version>) -> bool {
     matches!(
         state.value,
@@ -92,8 +98,9 @@ pub(super) struct KeyedEntries {
     mark_offsets: BTreeMap<Offset, usize>,
     /// The memberships whose own state is pending.
     pending: BTreeSet<(StreamKey, Key)>,
-    /// The streams whose mark "all members" or "all rooms" covers entries, each with the first of them. They are found when
-    /// they are asked for, so erasing a large room takes neither memory nor much time.
+    /// The streams whose mark "all members" or "all rooms" covers entries, each with the first
+    /// covered key. The other covered entries are found on demand, so erasing a large room needs no
+    /// list of its members.
     covering: BTreeMap<StreamKey, Key>,
     /// Rooms that have a tally, and neither members nor marks of members.
     idle: BTreeSet<StreamKey>,
@@ -239,6 +246,7 @@ impl KeyedEntries {
         if matches!(key, Key::Member(_) | Key::Members) {
             group.members_changed = group.members_changed.max(offset);
         }
+        // The new state is counted above. Now subtract the state that it replaces.
         match group.entries.insert(key.clone(), (state, offset)) {
             None => group.named += usize::from(key.is_named()),
             Some((old, at)) => {
@@ -253,10 +261,12 @@ impl KeyedEntries {
             }
         }
         self.bytes += group.overhead() - overhead;
+        // A new mark "all members" or "all rooms" can change which of all entries are live.
         if matches!(key, Key::Members | Key::Rooms) {
             return self.recount(&stream);
         }
         self.update_idle(&stream);
+        // Keep `covering` at the first covered key.
         let first = self.covering.get(&stream);
         if is_covered && first.is_none_or(|first| key < *first) {
             self.covering.insert(stream.clone(), key.clone());
@@ -270,7 +280,8 @@ impl KeyedEntries {
         }
     }
 
-    /// Finds the first covered entry of a stream, which has none up to `after`.
+    /// Updates `covering` with the first covered entry of a stream. The caller knows that there is
+    /// none up to `after`.
     fn find_covered(&mut self, stream: &StreamKey, after: Option<&Key>) {
         let erased = self.erased(stream);
         let first = (self.of(stream, after)).find(|(_, state, _)| is_covered(state, erased));
@@ -280,7 +291,8 @@ impl KeyedEntries {
         };
     }
 
-    /// Looks at all entries of a stream, because the mark that covers them has changed.
+    /// Counts the live entries of a stream again, because its mark "all members" or "all rooms" has
+    /// changed.
     fn recount(&mut self, stream: &StreamKey) {
         if let Some(group) = self.groups.get_mut(stream) {
             let (erased, entries) = (group.erased(stream), group.entries.after(None));
@@ -323,7 +335,8 @@ impl KeyedEntries {
         }
     }
 
-    /// Returns true if a mark "all members" or "all rooms" still covers an entry, which would come back without it.
+    /// Returns true if a mark "all members" or "all rooms" still covers an entry. No marks may be
+    /// forgotten then, because the entry would be in force again.
     pub fn has_covered(&self) -> bool {
         !self.covering.is_empty()
     }
@@ -340,7 +353,7 @@ impl KeyedEntries {
         stream: &StreamKey,
     ) -> impl Iterator<Item = (&MessageName, Version, Offset)> + use<'_> {
         let group = self.groups.get(stream).filter(|group| group.marks > 0);
-        // They are the last keys, so the members are not read.
+        // `Key::Message` sorts last, so starting there skips the members.
         let entries =
             group.map(|group| (group.entries).after(Some(&Key::Message(MessageName::new("", "")))));
         (entries.into_iter().flatten()).filter_map(|(key, (state, offset))| match key {

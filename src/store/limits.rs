@@ -22,7 +22,8 @@ pub const REVISION_BYTES: usize = 200;
 pub const ID_BYTES: usize = 60;
 /// Memory of a keyed entry without its names and its data, in bytes.
 pub const KEYED_BYTES: usize = 220;
-/// Memory of a membership or of an entry of a user's index, in bytes: 80, and a tenth for empty places.
+/// Memory of a membership or of an entry of a user's index, in bytes: 80, and a tenth more for
+/// unused capacity.
 pub const MEMBER_BYTES: usize = 88;
 /// Memory of a room with memberships, or of a user's index, without these entries, in bytes.
 pub const GROUP_BYTES: usize = 220;
@@ -32,7 +33,8 @@ pub const UNSETTLED_BYTES: usize = 120;
 pub const INLINE_NAME_BYTES: usize = 23;
 /// Memory of a longer name without its text, in bytes.
 pub const NAME_BYTES: usize = 24;
-/// Memory of an event of the feed without its texts, in bytes: 200, and its part of a tree's node, which is 190 if it is alone in its stream.
+/// Memory of an event of the feed without its texts, in bytes: 200 for the event, and the rest for
+/// its share of a B-tree node. That share is up to 190 bytes, if the event is alone in its stream.
 pub const EVENT_BYTES: usize = 320;
 /// Memory of the floor of an empty inbox or room, in bytes.
 pub const FLOOR_BYTES: usize = 28;
@@ -65,6 +67,7 @@ impl Author {
         Self(if is_anonymous {
             hash | Self::ANONYMOUS
         } else {
+            // 0 and 1 are `BACKEND` and `UNKNOWN`.
             hash.max(2)
         })
     }
@@ -79,7 +82,7 @@ impl Author {
         self > Self::UNKNOWN
     }
 
-    /// Spreads authors evenly over `count` places.
+    /// Returns a number below `count`, which spreads authors evenly.
     pub(super) fn index(self, count: usize) -> usize {
         self.0 as usize % count
     }
@@ -166,7 +169,9 @@ impl StreamLimits {
         }
     }
 
-    /// Checks whether a message fits. The error is that of a room.
+    /// Checks whether a message of `bytes` fits into a stream that has the unread messages `there`
+    /// and `ids` recent ids. The errors are those for a room; the caller converts them for an
+    /// inbox.
     pub(super) fn take(&self, there: Amount, ids: usize, bytes: usize) -> Result<(), Outcome> {
         if ids >= self.ids_max {
             // This limit may last as long as repeats are recognised, which is too long for a sender to wait.

@@ -54,7 +54,8 @@ fn refund_mark(budget: &Budget, stream: &StreamKey, key: &Key) {
     }
 }
 
-/// An accepted message. Packed, so that a place in the table takes 28 bytes instead of 32.
+/// The offset and the author of a message whose id is remembered. Packed, so that an entry of the
+/// table takes 28 bytes instead of 32.
 #[repr(C, packed(4))]
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Accepted {
@@ -77,7 +78,7 @@ pub struct PartitionLog {
     pub(super) changing: BTreeSet<StreamKey>,
     /// Floors of empty streams, by the hash of the stream's name.
     pub(super) floors: HashMap<StreamHash, Offset>,
-    /// Floor of all streams that are neither in `streams` nor in `floors`.
+    /// The *common floor:* the floor of all streams that are neither in `streams` nor in `floors`.
     pub(super) horizon: Offset,
     /// Offsets and authors of accepted messages. Nobody can choose many keys that collide, because the hash function is
     /// random and the keys are digests.
@@ -136,8 +137,10 @@ impl PartitionLog {
         self.kept.after(offset)
     }
 
-    /// Returns the stream and the offset of each removal of messages after `committed`. It has taken its messages from this copy
-    /// already, and they come back if it is never committed. So no reader may begin behind them meanwhile.
+    /// Returns the stream and the offset of each removal of messages after `committed`. Such a
+    /// removal has already taken its messages from this copy, but another owner may still have them
+    /// if it is never committed. So until the commit, no new reader may get a position after those
+    /// messages.
     pub fn uncommitted_removals(
         &self,
         committed: Offset,
@@ -197,8 +200,8 @@ impl PartitionLog {
         stream.flat_map(|stream| stream.after(0))
     }
 
-    /// Returns the stream, the sender and the version of all that a removal of its sender would free: messages in streams and
-    /// in the feed, and the marks of deleted ones.
+    /// Returns the stream, the sender and the version of everything that a removal of that sender's
+    /// messages would free: messages in streams and in the feed, and the marks of deleted messages.
     pub fn sent(&self) -> impl Iterator<Item = (&StreamKey, &str, Version)> {
         let stored = self.streams().flat_map(|(key, stream)| {
             (stream.after(0)).map(move |entry| (key, entry.message.from(), entry.version))
@@ -337,13 +340,17 @@ impl PartitionLog {
         self.record_change(|| Change::Head(self.extent.clone()));
     }
 
-    /// Begins an epoch as its owner, unless the copy is in it. `lossy` marks it as *after a loss*. What is in a gap stays lost.
+    /// Begins an epoch as its owner, unless the copy is already in that epoch. `lossy` marks the
+    /// epoch as beginning after a loss. If the copy has a gap, it counts as whole from now on, and
+    /// the data in the gap is lost.
     pub(crate) fn open(&mut self, epoch: EpochId, lossy: bool) {
         let mut extent = self.extent.clone();
         if extent.history.position(0).epoch != epoch {
             extent.history.open(epoch, lossy);
             if extent.has_gap() {
-                // A whole copy with the same end has other data. Now it is behind the loss, and so it is reset.
+                // Another node may have a whole copy with the same end, and so with more data than
+                // this one. Skipping an offset puts that copy behind the loss, so that it is reset
+                // instead of passing for equal.
                 extent.history.skip_offset();
             }
         }
@@ -392,7 +399,8 @@ impl PartitionLog {
         self.commit(later.kept.committed);
     }
 
-    /// Takes the epochs of a history up to the end of this copy, if the next operation is in another one.
+    /// Updates this copy's history from `history`, if the next operation is in another epoch than
+    /// the copy's last one.
     fn enter(&mut self, history: &History) {
         let end = self.end();
         let next = history.0.iter().rfind(|epoch| epoch.first <= end + 1);
@@ -431,7 +439,8 @@ impl PartitionLog {
             self.extent.whole = at;
         } else if let Some(point) = (self.resume_point.as_mut()).filter(|point| point.end == before)
         {
-            // What the chunks have brought stays right for as long as no operation is missed.
+            // The data from earlier chunks stays up to date as long as the copy applies every
+            // operation, so the resume point moves along.
             point.end = at;
         }
         if let Operation::Reported(reported) = operation {
@@ -467,7 +476,8 @@ impl PartitionLog {
                     version: *version,
                     change: change.clone(),
                 };
-                // An id without its change would keep a repeat from being accepted.
+                // Remember the id only if the change was applied. Otherwise this copy would take
+                // the sender's repeat for a duplicate, although it lacks the change.
                 if self.add_step(stream, *target, *after, step)
                     && let Some(key) = key
                 {
@@ -607,6 +617,8 @@ impl PartitionLog {
             return;
         }
         self.remove(&mark.stream, mark.offset, through, is_covered);
+        // Covered messages after `through` stay. They get a version above the mark's, so that it no
+        // longer covers them.
         self.change(&mark.stream, mark.offset, |stream, _| {
             for entry in stream.entries.iter_mut().filter(|it| is_covered(it)) {
                 entry.version = version.next();
@@ -620,7 +632,9 @@ impl PartitionLog {
     pub(super) fn set_keyed(&mut self, entry: KeyedEntry) {
         // Messages that a mark has spared have the version after it.
         self.clock = self.clock.max(entry.state.version.next());
-        // A restore may bring such a mark after the removal. It is left out, so that copies do not depend on that order.
+        // A restore may bring the mark of a delete after a wider mark has removed that message. In
+        // the other order the wider mark would have replaced it, so leave it out, and both orders
+        // give the same copy.
         if let Key::Message(name) = &entry.key
             && (self.keyed).removes_from(&entry.stream, name.sender(), entry.state.version)
         {
@@ -640,7 +654,9 @@ impl PartitionLog {
         if let Some(room) = room {
             self.update_keeps_last(&room);
         }
-        // Here and not in `remove_covered`, so that a copy which gets the removal in a chunk frees the same memory.
+        // A removal replaces the marks of the deleted messages that it covers. This is done here
+        // and not in `remove_covered`, so that it also happens in a copy that gets the removal in a
+        // chunk.
         if let Some((stream, removal, through)) = removal {
             let is_covered = |name: &MessageName, version| {
                 version <= through && removal.is_about_sender(name.sender())
@@ -654,7 +670,8 @@ impl PartitionLog {
         }
     }
 
-    /// Counts the last message of a room anew, if the room has become a conversation or has ceased to be one.
+    /// Updates [`Stream::keeps_last`] and the budget, if a room has become a conversation or has
+    /// ceased to be one.
     fn update_keeps_last(&mut self, room: &StreamKey) {
         if let Some(stream) = self.stream(room)
             && stream.keeps_last != self.is_conversation(room)
@@ -679,6 +696,7 @@ impl PartitionLog {
 
     /// Removes the marks that were set up to an offset.
     fn forget_marks(&mut self, through: Offset) {
+        // Events in the feed may still have text that only these marks hide.
         self.redact_feed();
         for stream in self.keyed.with_marks().cloned().collect::<Vec<_>>() {
             self.remove_marks(&stream, |_, _, offset| offset <= through);
@@ -688,8 +706,9 @@ impl PartitionLog {
         self.forgotten.through = self.forgotten.through.max(through);
     }
 
-    /// Removes the marks of the messages that were deleted up to an offset. A copy that has missed such a delete needs no mark:
-    /// it gets the message again, and the events that have lost their text.
+    /// Removes the marks of the messages that were deleted up to an offset. A copy that has missed
+    /// such a delete does not need the mark: its snapshot brings the deleted message and the
+    /// redacted events.
     fn forget_deletes(&mut self, through: Offset) {
         let streams: Vec<_> = self.keyed.with_deletes(through).cloned().collect();
         if !streams.is_empty() {
@@ -712,6 +731,7 @@ impl PartitionLog {
         result
     }
 
+    /// Removes and returns the floor of an empty stream, which is about to get messages.
     fn take_floor(&mut self, key: &StreamKey) -> Option<Offset> {
         if self.floors.is_empty() {
             return None;
@@ -734,7 +754,9 @@ impl PartitionLog {
         };
         let (before, was_changing) = (stream.usage(key), stream.is_changing());
         stream.last = at;
-        // `change` finds all messages of a room in the history of their authors.
+        // The closure charges every message of a room as history. So count the last message of a
+        // conversation as history for now, and as promised again afterwards, when it may be another
+        // message.
         self.budget.unkeep(stream.kept());
         change(stream, &self.budget);
         self.budget.keep(stream.kept());
@@ -783,6 +805,7 @@ impl PartitionLog {
         self.streams.insert(key, stream);
     }
 
+    /// Removes a stream, and remembers only its floor.
     fn take_out(&mut self, key: &StreamKey) {
         if let Some(stream) = self.streams.remove(key) {
             self.release(key, &stream);
@@ -791,6 +814,7 @@ impl PartitionLog {
         }
     }
 
+    /// Takes a stream and its messages out of the budget.
     fn release(&self, key: &StreamKey, stream: &Stream) {
         self.budget.replace(stream.usage(key), Usage::NONE);
         self.budget.unkeep(stream.kept());
@@ -894,15 +918,17 @@ impl PartitionLog {
         meta
     }
 
-    /// Adds a chunk of another node's copy. `meta` removes streams that the other node does not have. It comes with the
-    /// first chunk, so that both copies treat new streams alike from then on, and again with the last one.
+    /// Adds a chunk of another node's copy. The chunk's `meta` removes the streams that the other
+    /// node does not have. It comes with the first chunk, so that new operations have the same
+    /// effect on both copies from then on, and again with the last chunk.
     pub(crate) fn add(&mut self, now: Millis, chunk: Chunk) {
         self.record_change(|| Change::Add {
             now,
             chunk: chunk.clone(),
         });
         if let Some(last) = chunk.streams.last().filter(|_| !self.is_complete())
-            // A transfer that has resumed first repeats the streams which have changed since.
+            // The resume point only moves forward: a resumed transfer first repeats earlier streams
+            // that have changed since.
             && (self.resume_point.as_ref()).is_none_or(|point| (&point.stream, point.through) <= (&last.key, last.through))
         {
             self.resume_point = Some(ResumePoint {
@@ -965,6 +991,8 @@ impl PartitionLog {
         if self.streams.get(key).is_none() {
             self.insert(key.clone(), Stream::default());
         }
+        // The times are from the sender's clock. Keep the ages, and convert them to this node's
+        // clock.
         for entry in &mut state.entries {
             let age = state.now_ms.saturating_sub(entry.at_ms);
             entry.at_ms = now.saturating_sub(age);

@@ -1,4 +1,4 @@
-//! Finds the messages of a stream by name and by version, without a look at each of them.
+//! Finds the messages of a stream by name and by version, without reading each of them.
 //!
 //! A stream gets its [`Lookup`] with the first search, so plain messages and replicas pay nothing for it.
 
@@ -20,13 +20,15 @@ fn hash(from: &str, id: &str) -> u16 {
     u16::from_le_bytes([low, high])
 }
 
-/// An index of one stream's messages. It follows from them, so it is neither sent nor written.
+/// An index of one stream's messages. It can be computed from them, so it is neither sent to other
+/// nodes nor written to disk.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Lookup {
     /// A hash of the sender and the id of each message, in their order. Those of 10,000 messages take 20 KB, and are
     /// compared in about a microsecond. A hash table would take ten times the memory.
     names: Vec<u16>,
-    /// Versions rise with offsets, except at these. Only restores add any.
+    /// The offsets of the messages whose version is lower than that of the message before them.
+    /// Only a restore causes that.
     descents: Vec<Offset>,
     /// The version of the message that was added last.
     last: Version,
@@ -55,7 +57,8 @@ impl Lookup {
         self.descents.retain(|offset| *offset > first);
     }
 
-    /// Returns the places of the messages that may have this sender and id, the last one first.
+    /// Returns the indexes of the messages that may have this sender and id, the last one first.
+    /// Hashes collide, so the caller has to compare the names.
     pub fn places(&self, from: &str, id: &str) -> impl Iterator<Item = usize> + use<'_> {
         let wanted = hash(from, id);
         let blocks = self.names.chunks(BLOCK).enumerate().rev();

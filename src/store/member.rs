@@ -31,7 +31,7 @@ pub enum SendCondition {
 /// A user's membership of a room, as the room's owner shows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Membership {
-    /// The version of a backend's last call about it.
+    /// The version of the last call by which a backend added or changed the membership.
     pub version: Version,
     pub rights: Rights,
     /// The version at which it began.
@@ -71,7 +71,8 @@ pub struct MembershipRecord {
     pub is_notified: bool,
 }
 
-/// What an addition gives. `None` keeps what a member has, and gives a new one `rw` and all history.
+/// The rights that a backend gives when it adds a member. For a field that is `None`, an existing
+/// member keeps its value, and a new one gets `rw` or all history.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Grant {
     pub rights: Option<Rights>,

@@ -17,9 +17,11 @@ use super::version::Version;
 use crate::id::{RoomName, StreamKey, UserId};
 
 impl Milestone {
-    /// Returns what a stored message shows of those before it. `newest` is at least the version of all of them.
+    /// Returns the milestone for the messages before a stored one. `newest` is at least the version
+    /// of all those messages.
     pub(super) fn before(entry: &Entry, newest: Version) -> Self {
-        // A restore appends old messages after newer ones, and gives the numbers of unstored ones together with the next message.
+        // A restored message proves less about those before it. They may be newer, and if they were
+        // not restored, they got their numbers by this very operation.
         let is_restored = entry.is_restored();
         Self {
             number: entry.number.saturating_sub(1),
@@ -51,7 +53,7 @@ pub(crate) fn membership(state: Option<&Versioned>, erased: Option<Version>) -> 
     record(state, erased).map(|(record, version)| record.shown(version))
 }
 
-/// Like [`membership`], for all that is stored.
+/// Like [`membership`], but returns the stored record and its version.
 pub(crate) fn record(
     state: Option<&Versioned>,
     erased: Option<Version>,
@@ -94,8 +96,9 @@ impl PartitionLog {
         membership(state, self.erased(room))
     }
 
-    /// Returns whether the `sender` of a message meets its condition, also by uncommitted changes. A copy that has neither
-    /// the membership nor a mark may have begun empty, and refuses nothing.
+    /// Returns whether the `sender` of a message meets its condition. Uncommitted changes count. If
+    /// the copy has neither the membership nor a mark of its removal, it may have lost the
+    /// membership, so the message is not refused.
     pub(crate) fn meets(
         &self,
         room: &StreamKey,
@@ -116,7 +119,8 @@ impl PartitionLog {
         record(self.keyed(room, key), self.erased(room))
     }
 
-    /// Returns the last number that a room has given. Without a tally it is forgotten with the room's last message.
+    /// Returns the number of a room's last message. A room without a tally forgets it when its last
+    /// message is dropped.
     pub(super) fn last_number(&self, room: &StreamKey) -> Number {
         let stored = || self.numbered(room).next_back().map_or(0, |it| it.number);
         self.tally(room).map_or_else(stored, |tally| tally.number)
@@ -168,7 +172,8 @@ impl PartitionLog {
     /// Returns the read position of a member with this count. It may be too low if that message is no longer stored.
     pub(super) fn offset_of(&self, room: &StreamKey, count: Number) -> Offset {
         let trail = self.tally(room).map_or(&[][..], |tally| &tally.trail);
-        // A point may have the offset of the message after it.
+        // A milestone may have the same offset as the next message; see `Milestone::before`. The
+        // read position must stay before that message.
         let next = self.numbered(room).next().map(|entry| entry.offset);
         let later = trail.iter().find(|point| point.number > count);
         let is_shared =
@@ -179,8 +184,8 @@ impl PartitionLog {
         stored.or(dropped).unwrap_or(0)
     }
 
-    /// Returns the offset up to which the messages of a stream may give way to age and limits: all but the last committed
-    /// one of a conversation.
+    /// Returns the offset up to which a stream's messages may be dropped for their age or for its
+    /// limits. That is all of them, except that a conversation keeps its last committed message.
     pub(crate) fn droppable(&self, key: &StreamKey, committed: Offset) -> Offset {
         if !self.is_conversation(key) {
             return Offset::MAX;
@@ -228,8 +233,9 @@ impl PartitionLog {
         self.keyed.has_tallies()
     }
 
-    /// Returns the operations that remove the tallies of rooms whose last members are forgotten. One that awaits the members
-    /// of a restore goes only if it has not changed after `abandoned`.
+    /// Returns the operations that remove the tallies of rooms that have neither members nor marks
+    /// of members. A tally that waits for the members of a restore is removed only if it has not
+    /// changed after the offset `abandoned`.
     pub(super) fn forgetting_tallies(
         &self,
         abandoned: Option<Offset>,
@@ -348,7 +354,8 @@ impl PartitionLog {
         let key = Key::Member(user.clone());
         let (before, version) = self.member_record(room, &key)?;
         let read = through.min(self.last_offset(room));
-        // A restore may have counted messages after the last one, which nobody can ever read.
+        // A restore may have counted messages after the last stored one. Nobody can read those, so
+        // a member who has read the last stored message has read all.
         let last = self.numbered(room).next_back();
         let count = if last.is_some_and(|last| last.offset <= read) {
             self.last_number(room)
@@ -371,8 +378,8 @@ impl PartitionLog {
         (self.tally(room)).map_or(0, |tally| self.unread_by(tally, room, count, committed))
     }
 
-    /// Returns the number of messages up to `committed` that a member with this count has not read. `tally` is the room's,
-    /// from any time since then.
+    /// Returns the number of messages up to `committed` that a member with this count has not read.
+    /// `tally` is the room's tally as it was at `committed` or at any later time.
     pub(crate) fn unread_by(
         &self,
         tally: &Tally,
@@ -473,7 +480,8 @@ impl PartitionLog {
         })
     }
 
-    /// Returns the removals that the committed marks "all rooms" still ask for, each with the version of its mark.
+    /// Returns the memberships that still have to be removed because a committed mark "all rooms"
+    /// covers them. Each has the version of that mark.
     pub fn covered(&self, committed: Offset) -> impl Iterator<Item = IndexChange> {
         let inboxes = self.keyed.covering().filter(|it| !it.is_room());
         let covered = inboxes.flat_map(|it| self.keyed.covered(it).map(move |key| (it, key)));
@@ -491,7 +499,9 @@ impl PartitionLog {
         })
     }
 
-    /// Returns the operation that has to follow this one, because it takes messages from a room with a tally.
+    /// Returns the operation that updates a room's tally, if this operation drops, removes or
+    /// deletes messages of the room. Call it before `operation` is applied, and apply the result
+    /// afterwards.
     pub(crate) fn recounting(&self, operation: &Operation) -> Option<Operation> {
         let (room, through) = match operation {
             Operation::Drop { stream, through }
@@ -522,7 +532,8 @@ impl PartitionLog {
         };
         let (mut recount, mut newest) = (Recount::default(), Version::default());
         for entry in self.numbered(room).take_while(|it| it.offset <= through) {
-            // A replica with a gap may lack the points before this one.
+            // Each milestone includes the versions of all earlier ones, because a replica with a
+            // gap may lack those.
             let before = &tally.trail[..tally.trail.partition_point(|it| it.number < entry.number)];
             let dropped = before.last().map(|point| point.newest).unwrap_or_default();
             newest = newest.max(entry.version).max(dropped);
@@ -534,15 +545,18 @@ impl PartitionLog {
                 });
             }
         }
+        // Dropped messages stay unread, but removed ones no longer count.
         if let Operation::Put { key, state, .. } = operation {
             let runs = recount.dropped.iter().map(|point| Run {
                 first: point.number,
                 last: point.number,
             });
             recount.uncounted.extend(runs);
-            // The mark also covers messages that were dropped before, but nobody knows their senders any more.
+            // The mark also covers messages that were dropped earlier. Their senders are not known
+            // any more, so only a mark for all messages can take them out of the count.
             let is_covered = |it: &&Milestone| *key == Key::Messages && it.newest <= state.version;
-            // Some of those may lie between stored ones, so only a message that stays ends their run.
+            // Some dropped messages may lie between stored ones. So their run ends only at the
+            // first message that stays.
             let stays = |entry: &&Entry| entry.offset > through || !goes(entry);
             let first = self.numbered(room).find(stays);
             let first = first.map_or(Number::MAX, |entry| entry.number);
@@ -569,8 +583,10 @@ impl PartitionLog {
     }
 
     fn recount(&self, room: &StreamKey, mut recount: Recount) -> Operation {
-        // Messages also go from the middle of a stream, and their runs would pile up behind an old message that stays. No
-        // more runs than messages can be about stored ones, so the runs before these count as unstored.
+        // Deleted messages also leave the middle of a stream, so their runs could pile up without
+        // bound behind an old message that stays. There cannot be more runs about stored messages
+        // than there are stored messages. So any earlier runs count as unstored, and those are
+        // bounded.
         let stored = self.stream(room).map_or(0, |stream| stream.entries.len());
         let runs = self.tally(room).map_or(&[][..], |tally| &tally.uncounted);
         let surplus = runs.iter().rev().nth(stored).map_or(0, |run| run.last + 1);

@@ -72,8 +72,9 @@ impl Message {
         }
     }
 
-    /// Returns true if this is no message of its own, but changes another one. A change travels like a message, from its
-    /// sender to the owner and from there to readers. It is never an entry of a stream.
+    /// Returns true if this is not a message of its own, but a change of another one. A change
+    /// travels like a message, from its sender to the owner and from there to readers. It is never
+    /// an entry of a stream.
     pub fn is_change(&self) -> bool {
         self.parts.has_change()
     }
@@ -179,8 +180,8 @@ impl Message {
         self.text.len()
     }
 
-    /// Returns the author, and the bytes that the message adds to the author's account. A user may write to many
-    /// inboxes, so one is included.
+    /// Returns the author, and the bytes that the message adds to the author's account. They
+    /// include the overhead of a stream, because a user can create a new inbox with each message.
     pub(crate) fn charge(&self) -> (Author, usize) {
         (self.author, STREAM_BYTES + ENTRY_BYTES + self.size())
     }

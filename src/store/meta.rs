@@ -11,8 +11,8 @@ const NUMBER_DIGITS: usize = 10;
 /// Number of hexadecimal digits before a packed text, which give its length.
 const LENGTH_DIGITS: usize = 4;
 
-/// What a message carries beside its body. Most messages have the default, which takes no memory. It is no part of a
-/// message's key, so a repeat is recognised whatever it carries.
+/// What a message carries beside its body. Most messages have the default, which takes no memory.
+/// It is not part of a message's key, so a repeat is recognised even if its `Meta` differs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Meta<'a> {
     /// The session that sent the message, if its protocol tells sessions apart.
@@ -27,7 +27,7 @@ pub struct Meta<'a> {
     pub is_unsigned: bool,
     /// What has happened to the message. `None` if it is complete, and as its sender wrote it.
     pub state: Option<MessageState>,
-    /// Set if this is no message of its own, but changes another one.
+    /// Set if this is not a message of its own, but a change of another one.
     pub change: Option<MessageChange<'a>>,
 }
 
@@ -72,8 +72,9 @@ pub enum ChangeKind {
     Finish,
     /// Closes an open message as it is.
     Cancel,
-    /// Has the whole message as it is now, except that the id is in [`MessageChange::target`]. Only an owner makes one:
-    /// in a restore, and for readers, who get no other kind but this and [`Self::Append`].
+    /// Carries the whole message as it is now; the message's id is in [`MessageChange::target`].
+    /// Only an owner makes such a change: in a restore, and for readers. Readers get only this kind
+    /// and [`Self::Append`].
     Replace,
 }
 

@@ -1,8 +1,21 @@
 //! The data of one partition: its inboxes and rooms, their limits, and their journal for the disk.
 //!
-//! A [`PartitionLog`] is one node's copy of a partition. It has a [`Stream`] for each inbox and room with [`Message`]s, and
-//! changes only by [`Operation`]s and by snapshots. This module knows nothing of owners and replicas: `partition` decides
-//! which copy gets which operation.
+//! A [`PartitionLog`] is one node's copy of a partition. It has a [`Stream`] of [`Message`]s for
+//! each inbox and room, and changes only by [`Operation`]s and by snapshots. This module knows
+//! nothing of owners and replicas: `partition` decides which copy gets which operation.
+//!
+//! A method whose name ends in `_operation` or `_operations` changes nothing. It returns what the
+//! owner then applies to its own copy and sends to the replicas.
+//!
+//! These terms are used throughout:
+//!
+//! - A *mark* is a tombstone: a keyed entry that records a removal, so that a late write cannot
+//!   bring the data back. A mark *covers* the data whose version is not above its own.
+//! - The *floor* of a stream is the offset of the last message or change that the stream has
+//!   dropped. A client with an earlier position has missed something.
+//! - *Promised* data is data that the node may not evict, such as unread messages. In the memory
+//!   budget, all other data is called *history*.
+//! - A *conversation* is a room that has members.
 //!
 //! | | |
 //! | --- | --- |

@@ -84,11 +84,11 @@ pub enum Operation {
         /// Ages above this one need not be told apart.
         longest_ms: Millis,
     },
-    /// Changes nothing. It carries an event that has no other cause.
+    /// Changes nothing. It lets the owner add an event to the feed without any other change.
     Barrier,
     /// Another operation together with its event for the feed. They share one offset, so no copy has one without the other.
     Reported(Arc<Reported>),
-    /// Removes events from the feed, because their consumer has them or they are given up.
+    /// Removes events from the feed, because their consumer has them or because they are dropped.
     Settle {
         consumer: Consumer,
         stream: StreamKey,
@@ -96,14 +96,15 @@ pub enum Operation {
     },
     /// Records whether the backend is told of the unread messages in an inbox. A [`Self::Read`] ends that, too.
     Notified { inbox: StreamKey, is_notified: bool },
-    /// Stands for a [`Self::Barrier`] at each offset up to this one, and for at least one.
+    /// Changes nothing, and takes all offsets up to this one. It takes at least one offset, like
+    /// any operation.
     SkipTo(Offset),
 }
 
 /// See [`Operation::Reported`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reported {
-    /// Never one with an event of its own. [`Operation::Barrier`] if only the event is added.
+    /// Never a [`Operation::Reported`] itself. [`Operation::Barrier`] if only the event is added.
     pub operation: Operation,
     pub event: Arc<FeedEvent>,
     /// At least one.

@@ -28,14 +28,15 @@ impl Served<'_> {
         self.copy.history().position(offset)
     }
 
-    /// Returns true for a position after the last committed operation, which has all messages before it.
+    /// Returns true for a position in the present epoch that is after the last committed operation.
     pub fn is_ahead(&self, at: Position) -> bool {
         let last = self.position(self.committed);
         let is_of_epoch = at.epoch == last.epoch || at == Position::in_any_epoch(at.offset);
         is_of_epoch && at.offset > last.offset
     }
 
-    /// Returns the earliest offset after which the stream has nothing, and has changed or dropped nothing.
+    /// Returns the offset of the last committed operation that added, changed or dropped a message
+    /// of the stream. For an empty stream it is the last committed offset of the partition.
     pub fn top(&self) -> Offset {
         let last = self.stream.and_then(|stream| {
             let last = stream.after(0).rfind(|it| it.offset <= self.committed)?;
@@ -81,12 +82,14 @@ impl StreamHistory {
     }
 }
 
-/// Returns the next messages and changes for a reader, about `bytes_max` bytes, and the offset up to which it then has
-/// everything. The result is cut short only if it has that many bytes. `taken` gets the entry of each.
+/// Returns about `bytes_max` bytes of the next messages and changes for a reader, and the offset up
+/// to which the reader then has everything. The page ends early only if it has reached `bytes_max`.
+/// `taken` is called with the entry of each item.
 ///
-/// A message comes as it is now, and again at the offset of its last change. So a reader whose page was cut may be ahead
-/// of its position, and an append would give it some text twice. It gets appends only to a text that it has got after
-/// `exact_after`, and since then no page may have been cut.
+/// A reader gets a message with its present text, and again at the offset of its last change. So
+/// after a page that ended early, the reader may have text from beyond its position, and an append
+/// would give it that text twice. Therefore it gets appends only for a text that it got after the
+/// offset `exact_after`. The caller must ensure that no page has ended early since that offset.
 pub(crate) fn next_messages(
     served: &Served<'_>,
     cursor: Offset,

@@ -13,8 +13,9 @@ use super::limits::Millis;
 use super::log::PartitionLog;
 use crate::ring::PartitionId;
 
-/// Numbers that a process leaves out after records were missing. A record that could not be read this time may be
-/// readable the next time, and must not pass for one of this process then.
+/// A process skips this many record numbers if records were missing at its start. A record that
+/// could not be read now may be readable at the next start, and must then not be taken for one that
+/// this process wrote.
 const SKIPPED_NUMBERS: u64 = 1 << 32;
 
 type Copies = BTreeMap<CopyId, PartitionLog>;
@@ -60,7 +61,8 @@ impl Replay {
         }
     }
 
-    /// Repeats a record. A checkpoint comes before the changes that follow it, and these come in their order.
+    /// Applies a record. The caller gives a partition's checkpoint first, and then its later
+    /// changes in their order.
     pub fn repeat(&mut self, changes: Changes) {
         for (copy, _) in &changes.all {
             self.journal.last_copy.fetch_max(*copy, Ordering::Relaxed);
@@ -71,6 +73,8 @@ impl Replay {
             Place::Journal { after } => {
                 let end = after.saturating_add(changes.all.len() as u64);
                 restored.seen = restored.seen.max(end);
+                // Use a record only if it has the next change. After a missing change all later
+                // ones are ignored, and a checkpoint may already include the first ones.
                 if (after..end).contains(&restored.applied) {
                     let numbered = (after..end).zip(changes.all);
                     for (_, change) in numbered.filter(|(at, _)| *at >= restored.applied) {
@@ -97,6 +101,7 @@ impl Replay {
                 for change in changes.all {
                     apply(&mut loading.copies, &self.budget, now, change);
                 }
+                // A checkpoint counts only if all its parts were read.
                 if is_last {
                     (restored.copies, restored.applied) = (loading.copies, after);
                 } else {
@@ -107,7 +112,8 @@ impl Replay {
         }
     }
 
-    /// Notes that records could not be read. The last ones of a partition leave no gap that would show it.
+    /// Notes that some records could not be read. The numbers alone would not show that if they
+    /// were the last records of their partition.
     pub fn mark_damaged(&mut self) {
         self.is_damaged = true;
     }
@@ -117,8 +123,9 @@ impl Replay {
         self.is_damaged || self.partitions.values().any(|it| it.seen > it.applied)
     }
 
-    /// Returns true if a checkpoint includes changes that never reached the journal, which has earlier ones of that
-    /// partition. They may have removed what the journal still has.
+    /// Returns true if a checkpoint includes changes that never reached the journal, while the
+    /// journal has earlier changes of that partition. The missing changes may have removed text
+    /// that is still in the journal.
     pub fn is_ahead_of_journal(&self) -> bool {
         (self.partitions.values()).any(|it| (1..it.applied).contains(&it.seen))
     }
@@ -137,7 +144,8 @@ impl Replay {
                     partition,
                     copy: id,
                 });
-                // A copy without an epoch was written only in part. It ends here, and the journal says so.
+                // A copy without an epoch was written only in part. Dropping it here records its
+                // end in the journal.
                 if !copy.history().0.is_empty() {
                     all.entry(partition).or_default().push(copy);
                 }

@@ -101,8 +101,9 @@ impl PartitionLog {
         }
     }
 
-    /// Returns the operations that have to precede this one, because it drops messages that still grow. Appends have no
-    /// events, so the consumers would never get that text.
+    /// Returns the operations that report open messages as cancelled, if this operation drops them.
+    /// They have to precede it. Appends cause no events, so the consumers would otherwise never get
+    /// the text of these messages.
     pub(crate) fn reporting_unfinished(
         &self,
         operation: &Operation,
@@ -131,7 +132,8 @@ impl PartitionLog {
             };
             Some(Reported::new(Operation::Barrier, event, consumers).into())
         };
-        // Only those that go are looked at. A user may keep thousands of messages open, and cause a drop with each new one.
+        // Look only at the messages that are dropped, not at all open ones. A user may keep
+        // thousands of messages open, and cause a drop with each new one.
         match operation {
             Operation::Drop { through, .. } => there.through(*through).filter_map(report).collect(),
             Operation::Evict { offsets, .. } => {
@@ -235,7 +237,8 @@ impl PartitionLog {
         self.feed.extend(redacted);
     }
 
-    /// Gives the events of the messages that a new mark spares the version that these messages get; see [`Operation::Put`].
+    /// Updates the events of the messages that a new mark spares, so that they have the same new
+    /// version as these messages; see [`Operation::Put`].
     pub(super) fn spare_events(&mut self, mark: &KeyedEntry, through: Offset) {
         let version = mark.state.version;
         for consumer in Consumer::ALL {

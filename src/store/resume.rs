@@ -1,4 +1,4 @@
-//! Finds the place from which a client reads on, and whether it has missed messages.
+//! Finds the offset from which a client reads on, and whether it has missed messages.
 
 use super::history::{EpochId, Offset, Position};
 use super::log::PartitionLog;
@@ -68,8 +68,9 @@ impl PartitionLog {
         self.history().knows(at).then(|| at.offset.min(committed))
     }
 
-    /// Returns the place from which a client reads on. With an unknown position it gets everything. `is_reader` is true if the
-    /// client was subscribed all the time since this position.
+    /// Returns the offset from which a client reads on. A client with an unknown position gets all
+    /// stored messages. `is_reader` is true if the client has been subscribed ever since its
+    /// position.
     pub fn resume(
         &self,
         key: &StreamKey,
@@ -82,13 +83,16 @@ impl PartitionLog {
             Resume::Now => (committed, None),
             Resume::Unread => (stream.map_or(0, |stream| stream.read), None),
             Resume::After(position) if history.knows(position) => {
-                // The common floor says nothing about a new room, nor about a reader that has got all messages so far.
+                // The common floor rises when any stream of the partition is forgotten. It must not
+                // report a gap to a client that asks for a new room from its start, or to one that
+                // has been subscribed all along.
                 let floor = if is_reader || position == Position::START {
                     self.last_dropped(key)
                 } else {
                     self.floor(key)
                 };
-                // The old cluster had this position, too. A backup has neither what was dropped before it, nor what came later.
+                // `Position::START` is valid in every cluster, also in the one that a backup came
+                // from. A restored stream may lack messages from before and after the backup.
                 let is_restored = || self.messages(key).any(Entry::is_restored);
                 let has_gap = floor > position.offset
                     || history.has_loss_after(position)

@@ -17,8 +17,9 @@ const SWEEP_MIN_MS: Millis = 100;
 const AGE_MAX_MS: Millis = 600_000;
 /// Minimum interval at which an owner records that time has passed.
 const AGE_MIN_MS: Millis = 250;
-/// Floors of empty streams may take this fraction of a node's memory, spread evenly over all partitions, once half of the
-/// memory is used. Each evicted stream leaves a floor, so they would otherwise fill the node in place of the history.
+/// Once half of a node's memory is used, floors of empty streams may take 1/8 of it, spread evenly
+/// over all partitions. Each evicted stream leaves a floor, so without a limit the floors would
+/// fill the memory that eviction frees.
 const FLOORS_FRACTION: usize = 8;
 
 /// How long a node remembers what is not a message. The age of messages is a limit of each stream.
@@ -84,9 +85,12 @@ impl Retention {
                 operations.extend(copy.dropping(key, through, committed));
             }
         }
+        // The order must not depend on the hash map: simulations with the same seed have to run
+        // alike.
         operations.sort_unstable_by(|one, next| one.stream().cmp(&next.stream()));
         let ids = self.ids.older_than(policy.ids_ms, now, committed);
-        // The operation also ends a period in which streams count their recent messages.
+        // `ForgetIds` also ends the period in which streams count their recent messages. So a copy
+        // with streams needs it even if it has no ids.
         let ids = ids.filter(|through| {
             !copy.ids.is_empty()
                 || copy.streams().len() > 0
@@ -152,13 +156,16 @@ fn old_epochs(copy: &PartitionLog, policy: &RetentionPolicy) -> Option<Offset> {
     before.chain([through]).min().filter(|it| *it >= oldest)
 }
 
-/// Times of operations at their owner, to find the operations that are older than a short age. Unlike the partition's
-/// [`super::Timeline`] they cost no operations, and begin anew with each owner.
+/// Samples of the time at which the owner had reached an offset, to find the operations that are
+/// older than a short age. Unlike the partition's [`super::Timeline`] they need no operations, and
+/// each owner begins anew.
 #[derive(Debug, Default)]
 struct Times(VecDeque<(Millis, Offset)>);
 
 impl Times {
-    /// Returns the last operation older than `age`. Four times for each age are exact enough.
+    /// Returns the last operation that has reached this age since the previous call. Also records
+    /// that the owner has reached `end`, at most four times in each period of `age`, which is
+    /// precise enough.
     fn older_than(&mut self, age: Millis, now: Millis, end: Offset) -> Option<Offset> {
         let newest = self.0.back();
         if newest.is_none_or(|(at, last)| *at + age / 4 <= now && *last < end) {

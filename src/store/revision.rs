@@ -35,7 +35,8 @@ impl Step {
         }
     }
 
-    /// Returns the id of an edit or a delete, which says everything about its target. Empty for other changes.
+    /// Returns the sender's id for an edit or a delete, and an empty text for other changes. Only
+    /// these two kinds determine the whole new state of their target.
     pub(super) fn sole_id(&self) -> &str {
         match self.kind() {
             Some(ChangeKind::Edit | ChangeKind::Delete) => self.change.id(),
@@ -95,7 +96,8 @@ impl Revision {
     }
 }
 
-/// Finds the changes of a stream's messages. It follows from the entries, so it is neither sent nor written.
+/// An index of the changes of a stream's messages. It can be computed from the entries, so it is
+/// neither sent to other nodes nor written to disk.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ChangeIndex {
     /// The offset of each step and each last folded change, with that of its target.

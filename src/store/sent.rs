@@ -5,8 +5,9 @@
 //! indexes to each other when they meet. An owner that finds a message which the index covers removes it by an ordinary
 //! mark in the message's stream.
 //!
-//! *Invariant:* a mark in the index is applied to all partitions that the node serves, or its search is still open. The
-//! node that leads a search may lose this one at any step, so an open search is taken over.
+//! *Invariant:* each mark in the index has been applied to all partitions that the node serves, or
+//! its search is still open. The node that leads a search may fail or lose contact after any step.
+//! So this node finishes an abandoned search by itself.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Mutex;
@@ -43,11 +44,11 @@ struct Indexed {
 /// One step of a search for a sender's messages in the partitions of a node.
 #[derive(Debug, Clone, Copy)]
 pub struct SearchStep {
-    /// Place of the first partition that was searched.
+    /// Index of the first partition that was searched.
     pub from: u32,
-    /// Place of the partition at which the search has to go on, or `None` after the last one.
+    /// Index of the partition at which the search has to go on, or `None` after the last one.
     pub next: Option<u32>,
-    /// True if some of the messages that it has found are still there.
+    /// True if some of the messages that the step found could not be removed.
     pub has_failed: bool,
 }
 
@@ -55,12 +56,13 @@ pub struct SearchStep {
 #[derive(Debug)]
 struct OpenSearch {
     mark: SentMark,
-    /// The partitions before this place are done.
+    /// The partitions before this index are done.
     reached: u32,
     stepped_ms: Millis,
 }
 
-/// A node's index of [`SentMark`]s. It has at most one for each mark that the budget of some node has paid for.
+/// A node's index of [`SentMark`]s. Its size is bounded, because each of them is also a keyed entry
+/// that counts in the budget of some node.
 #[derive(Debug, Default)]
 pub struct SentMarks {
     by_sender: Mutex<HashMap<UserId, Indexed>>,
@@ -98,6 +100,8 @@ impl SentMarks {
             (search.mark, search.reached) = (mark.clone(), 0);
         }
         search.stepped_ms = now;
+        // A step makes progress only if it succeeded, left no partition out, and was for the newest
+        // mark.
         if step.has_failed || step.from > search.reached || mark.version < search.mark.version {
             return;
         }

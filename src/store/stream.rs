@@ -22,7 +22,7 @@ use crate::config::Shares;
 use crate::error::Outcome;
 use crate::id::StreamKey;
 
-/// A message at its place in a stream.
+/// A message in a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     /// Offset of the operation that appended the message.
@@ -37,7 +37,8 @@ pub struct Entry {
     rare: Option<Box<Rare>>,
 }
 
-/// What few entries have. The others need only one pointer for it.
+/// Fields that few entries need. They are boxed, so that the other entries pay for only one
+/// pointer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Rare {
     is_restored: bool,
@@ -90,8 +91,9 @@ impl Entry {
         rare.revision.get_or_insert_default()
     }
 
-    /// Returns the last operation that has changed the entry without a reader noticing, or 0: it has folded changes into the
-    /// message, or given it another version. Only a copy that catches up cares.
+    /// Returns the offset of the last operation that changed the entry in a way that readers do not
+    /// see, or 0. Such an operation folds changes into the message, or gives it another version. A
+    /// snapshot uses this to find the entries that a replica lacks.
     pub fn rewritten_at(&self) -> Offset {
         self.rare.as_ref().map_or(0, |rare| rare.rewritten_at)
     }
@@ -133,11 +135,12 @@ pub struct Stream {
     bytes: u32,
     read_messages: u32,
     read_bytes: u32,
-    /// `None` while the stream has few messages and has dropped none of them: then all count as recent.
+    /// Counts the recent messages, for the limit on ids. `None` while the stream has few messages
+    /// and has dropped none of them: then all stored messages count as recent.
     pub(super) recent: Option<Box<Recent>>,
     /// `None` while no message is open or has changes.
     pub(super) changes: Option<Box<ChangeIndex>>,
-    /// Empty until the stream is searched. Whoever changes the version of a message empties it.
+    /// Built by the first search. Code that changes the version of a message must clear it.
     pub(super) lookup: OnceCell<Box<Lookup>>,
 }
 
@@ -203,6 +206,8 @@ impl Stream {
         if (self.entries.front()).is_none_or(|first| first.version >= visible_from) {
             return 0;
         }
+        // Versions rise only within a run. Find the first run that ends with a visible message, and
+        // search in it.
         let ends_visible = |end: &Offset| {
             let last = self.through(end - 1).next_back();
             last.is_some_and(|it| it.version >= visible_from)
@@ -239,8 +244,9 @@ impl Stream {
 
     /// Returns the offset up to which the budget counts messages as history.
     ///
-    /// That is all of a room, because only its owner knows which messages are delivered. The others are delivered in a
-    /// moment, and the owner does not evict them before. The exception is the [kept](Self::kept) message.
+    /// In a room all messages count as history, because only the owner knows which ones are
+    /// delivered. The others will be delivered in a moment, and the owner does not evict them
+    /// before that. The exception is the [kept](Self::kept) message.
     pub(super) fn history_end(&self, key: &StreamKey) -> Offset {
         if key.is_room() {
             Offset::MAX
@@ -274,12 +280,14 @@ impl Stream {
         Usage::promised(promised) + Usage::history(self.taken() - promised)
     }
 
-    /// Checks whether a new message fits. The limits hold for the messages of all users together, and separately for
-    /// those of all backends, so neither can crowd out the other. Each user has a share.
+    /// Checks whether a new message fits. The limits hold for the messages of all users together,
+    /// and separately for those of all backends, so that neither group can crowd out the other.
+    /// Each single user is limited to a share.
     ///
-    /// Returns the offsets of the unread messages that have to go first, which are none unless the limits say
-    /// [`WhenFull::DropOldest`]. Then the user's own messages go until the new one fits into the share, and those of
-    /// anybody until it fits into the stream.
+    /// Returns the offsets of the unread messages that have to be dropped first. There are none
+    /// unless the limits say [`WhenFull::DropOldest`]. In that case the user's own messages are
+    /// dropped until the new one fits into the user's share, and then anybody's until it fits into
+    /// the stream.
     pub(crate) fn admit(
         &self,
         message: &Message,
@@ -294,6 +302,8 @@ impl Stream {
             // The whole stream is below the share of one user, so nothing has to be added up.
             return Ok(displaced);
         }
+        // Checks the limits against the unread messages that `counts` selects, and adds the oldest
+        // of them to `displaced` where that is allowed.
         let mut fit = |limits: &StreamLimits, ids, counts: &dyn Fn(&Entry) -> bool| {
             let stays = |it: &&Entry| counts(it) && displaced.binary_search(&it.offset).is_err();
             let mut oldest = self.waits().filter(stays);
@@ -326,13 +336,16 @@ impl Stream {
             let is_alike = |entry: &Entry| entry.message.is_of_backend() == message.is_of_backend();
             fit(limits, ids, &is_alike).map_err(|of_room| refusal(of_room, Outcome::InboxFull))?;
         }
+        // The user's share is reported last, so that a full stream gives all senders the same
+        // error.
         own.map_err(|of_room| refusal(of_room, Outcome::OverInboxShare))?;
         Ok(displaced)
     }
 
-    /// Checks whether a change of `target` fits. Its id counts like that of a message. An unread message of an inbox may
-    /// grow only as far as a new message would fit, and displaces none. One that passes from a backend to a user has to
-    /// fit as a whole.
+    /// Checks whether a change of `target` fits. The id of the change counts like that of a
+    /// message. An unread message of an inbox may grow only as far as a new message would fit, and
+    /// never displaces another one. If the change moves the message from a backend's account to a
+    /// user's, the whole message has to fit into that user's share.
     pub(crate) fn admit_change(
         &self,
         key: &StreamKey,
@@ -355,6 +368,8 @@ impl Stream {
                     .filter(|it| counts(author_of(it)))
                     .map(Entry::size_with_changes)
             };
+            // The cheap upper bound of the size comes first, so that most changes need no pass over
+            // the unread messages.
             ids < limits.ids_max
                 && (!is_new || waits().count() < limits.waiting_max)
                 && (growth == 0
@@ -390,10 +405,12 @@ impl Stream {
         Ok(())
     }
 
+    /// Returns the unread messages, the oldest first.
     fn waits(&self) -> impl Iterator<Item = &Entry> + Clone {
         self.entries.range(self.read_messages as usize..)
     }
 
+    /// Returns the number of recent messages of one author, or of all authors.
     fn recent(&self, author: Option<Author>) -> usize {
         if let Some(recent) = &self.recent {
             return recent.of(author);
@@ -429,6 +446,7 @@ impl Stream {
         }
     }
 
+    /// Creates the counters of recent messages from the stored ones, unless they exist.
     fn count_recent(&mut self) {
         self.recent.get_or_insert_with(|| {
             let mut recent = Box::<Recent>::default();
@@ -466,7 +484,8 @@ impl Stream {
         news.messages
     }
 
-    /// Moves the read position, also backwards. Returns the places of the messages that it has passed.
+    /// Moves the read position, also backwards. Returns the indexes of the messages that it has
+    /// passed.
     pub(super) fn set_read(&mut self, read: Offset) -> Range<usize> {
         let (before, after) = (self.read_messages as usize, self.index_after(read));
         let passed = before.min(after)..before.max(after);
@@ -497,9 +516,10 @@ impl Stream {
     /// Returns the offsets of the read messages that have to go for the others to be within the limits, rising. None is
     /// after `droppable`.
     ///
-    /// First go the oldest messages of users who have more than `user_percent` of the limit that is exceeded, and then the
-    /// oldest of all. To take always from the user who has most would be fairer. But that may be a user with two recent
-    /// messages, and no client can resume from before a message that has gone.
+    /// The oldest messages of users who exceed `user_percent` of a limit are dropped first, and
+    /// then the oldest messages of anybody. It would be fairer to always take from the user who has
+    /// the most. But that user may have only two recent messages, and dropping one would keep all
+    /// clients from resuming at any earlier position.
     pub(crate) fn surplus(
         &self,
         limits: &StreamLimits,
@@ -561,6 +581,8 @@ impl Stream {
     /// Removes and returns those of the messages up to an offset for which `goes` is true.
     pub(super) fn remove(&mut self, through: Offset, goes: impl Fn(&Entry) -> bool) -> Vec<Entry> {
         let end = self.index_after(through);
+        // The stream outlives this removal, so its stored messages no longer show how many were
+        // recent.
         if end < self.entries.len() || !self.entries.iter().all(&goes) {
             self.count_recent();
         }
@@ -615,7 +637,7 @@ impl Stream {
         Self::unindex(&mut self.changes, entry);
     }
 
-    /// Releases unused places, because the budget counts no more than two for each message.
+    /// Releases unused capacity, because the budget counts at most two slots for each message.
     fn shrink(&mut self) {
         if self.entries.len() < self.entries.capacity() / 2 {
             self.entries.shrink_to(self.entries.len() * 3 / 2);
@@ -634,7 +656,8 @@ fn count(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
-/// Streams by their keys. About half of the places are empty. Each takes 9 bytes, and in a `HashMap` it would take 41.
+/// Streams by their keys. About half of a hash table's slots are empty, so the streams are boxed: a
+/// slot takes 9 bytes here, and would take 41 in a `HashMap`.
 #[derive(Debug, Default)]
 pub(super) struct Streams {
     table: HashTable<Box<(StreamKey, Stream)>>,

@@ -1,12 +1,14 @@
-//! The count of a conversation's messages, which outlives them.
+//! Counts the messages of a conversation, including dropped ones, so that each member's number of
+//! unread messages is known.
 //!
-//! Each message of a room has a [`Number`], one more than the message before it. Numbers mean something only in their own
-//! copy and its replicas. A restore keeps them unless the room has given them away meanwhile.
+//! Each message of a room has a [`Number`], which is one more than that of the message before it.
+//! Numbers are valid only within one history of the partition. A restore keeps them, unless the
+//! room has given them to other messages meanwhile.
 
 use super::history::Offset;
 use super::version::Version;
 
-/// The place of a message among all that its room has had, from 1. The messages of inboxes have 0.
+/// The sequence number of a message in its room, from 1. The messages of inboxes have 0.
 pub type Number = u64;
 
 /// Maximum number of [`Tally::trail`] points. Beyond it the older half is thinned out.
@@ -30,7 +32,8 @@ pub struct Run {
     pub last: Number,
 }
 
-/// What is known about the messages up to a number, when they are no longer stored.
+/// Upper bounds for the offsets and versions of all messages up to a number. They remain when the
+/// messages are dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Milestone {
     pub number: Number,
@@ -50,14 +53,16 @@ pub struct Tally {
     pub offset: Offset,
     /// The messages that were deleted or removed. The runs rise, and do not touch.
     pub uncounted: Vec<Run>,
-    /// Dropped messages by rising number: all of the latest 128, and ever fewer of the older ones. So a client can still
-    /// say that it has read up to one of them.
+    /// Milestones of dropped messages, by rising number: one for each of the latest 128, and ever
+    /// fewer for older ones. They let the owner convert a read position to a number after its
+    /// message is gone.
     pub trail: Vec<Milestone>,
     /// A restore has brought messages, and the members are still to come. The room has the limits of a conversation.
     pub awaits_members: bool,
 }
 
-/// A change of a tally because messages go. It does not depend on the stream, which a replica with a gap may lack.
+/// A change of a tally, because messages were dropped or deleted. It can be applied without the
+/// stream, which a replica with a gap may lack.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Recount {
     /// Messages that are no longer stored.
@@ -170,7 +175,8 @@ pub(super) fn join(runs: &mut Vec<Run>) {
     });
 }
 
-/// Sorts a trail, lets each point cover those before it, and thins it out to [`TRAIL_MAX`] points.
+/// Sorts a trail, raises the version of each milestone to the highest before it, and thins the
+/// trail out to [`TRAIL_MAX`] milestones.
 pub(super) fn tidy(trail: &mut Vec<Milestone>) {
     trail.sort();
     trail.dedup_by_key(|point| point.number);

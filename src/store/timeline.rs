@@ -3,7 +3,8 @@
 use super::history::Offset;
 use super::limits::Millis;
 
-/// Neighbouring points are at most this fraction of their age apart, unless the owner has set them further apart.
+/// Neighbouring points are at most 1/4 of their age apart, unless the owner has added them at
+/// longer intervals.
 const PRECISION: Millis = 4;
 
 /// The operations up to `offset` are at least `age_ms` old.
@@ -22,7 +23,8 @@ pub struct Point {
 pub struct Timeline(pub Vec<Point>);
 
 impl Timeline {
-    /// Lets time pass, and adds a point for the operations up to `offset`. Nobody asks for more than `longest_ms`.
+    /// Adds `by_ms` to all ages, and adds a point for the operations up to `offset`. Of the points
+    /// that are older than `longest_ms`, only the youngest is kept.
     pub(super) fn advance(&mut self, by_ms: Millis, longest_ms: Millis, offset: Offset) {
         let points = &mut self.0;
         for point in points.iter_mut() {
@@ -31,6 +33,7 @@ impl Timeline {
         points.push(Point { age_ms: 0, offset });
         let older = points.partition_point(|point| point.age_ms >= longest_ms);
         points.drain(..older.saturating_sub(1));
+        // Remove each point whose neighbours are close enough to each other.
         let mut index = 1;
         while let Some([before, _, after]) = points.get(index - 1..index + 2) {
             if before.age_ms.saturating_sub(after.age_ms) <= after.age_ms / PRECISION {

@@ -1,10 +1,13 @@
 //! Finds the users who have not read a message in time, for the event `unread`.
 //!
-//! An inbox and a membership each have a flag: their user *is notified*. It is set together with the event. Reading clears
-//! it, and so does the loss of the event, unless the receiver has refused it. So any owner can tell from its copy alone which events are due.
+//! An inbox and a membership each have a flag that says that their user *is notified*. The owner
+//! sets it together with the event. The flag is cleared when the user reads, and when the event is
+//! dropped before the webhook has seen it. So any owner can tell from its copy alone which events
+//! are due.
 //!
-//! *Invariant:* a look reads each message and each member once. A sender chooses the number of messages, and how many of them
-//! are deleted, so no work may grow with the product.
+//! *Invariant:* a scan reads each message and each member once. A sender chooses the number of
+//! messages, and how many of them are deleted, so the work must not grow with messages times
+//! members.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,11 +30,12 @@ const MEMBERS_MAX: usize = 1000;
 /// The messages of a stream that should have been read by now.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Overdue {
-    /// The messages up to this offset were looked at before.
+    /// Earlier scans have covered the messages up to this offset.
     pub after: Offset,
-    /// The last stored one that is overdue, or 0.
+    /// The last stored message that is overdue, or 0.
     pub through: Offset,
-    /// The first one has given way to newer ones, which stand for it.
+    /// The first overdue message was dropped to make room for newer ones. These are then reported
+    /// in its place.
     pub is_displaced: bool,
     pub committed: Offset,
     /// The node's wall clock.
@@ -56,7 +60,7 @@ fn unread(stream: &Stream, read: Offset, through: Offset) -> impl Iterator<Item 
     entries.filter(|entry| entry.state_as_of(Offset::MAX) != Some(MessageState::Deleted))
 }
 
-/// The result of a look at a stream.
+/// The result of a scan of a stream for unread messages.
 #[derive(Debug, Default)]
 pub(crate) struct Look {
     /// The events, and then the flags of their users. So no copy has a flag without its event.
@@ -114,7 +118,8 @@ impl PartitionLog {
         let tally = self.tally(room).filter(|_| !candidates.is_empty())?;
         let (count, erased) = (tally.counter(), self.erased(room));
         let last = self.committed_number(tally, room, overdue.committed);
-        // Returns the place of the message that a member is notified of, and the membership afterwards.
+        // If a member is due for a notice, returns the index of the message in `candidates`, and
+        // the updated membership.
         let notice = |member: MembershipRecord| {
             let is_read =
                 |entry: &&Entry| entry.offset <= member.read || entry.number <= member.count;
@@ -125,11 +130,14 @@ impl PartitionLog {
             let has_older = count(member.count, first.number - 1) > 0;
             let is_due =
                 first.offset <= overdue.through || member.read <= overdue.after && has_older;
-            // A member whose unread messages were all deleted has nothing to read, and would never be notified again.
+            // If all messages of an earlier notice were deleted, the member has nothing to read
+            // that would clear its flag. So the flag is ignored then, or the member would never be
+            // notified again.
             let is_notified = member.is_notified && (has_older || first.number == member.count + 1);
             let notified = MembershipRecord {
                 is_notified: true,
-                // So the same deleted messages do not end this notice, too.
+                // Count the deleted messages as read, so that they do not make the next scan ignore
+                // the flag again.
                 count: if has_older {
                     member.count
                 } else {
@@ -235,8 +243,9 @@ impl PartitionLog {
         last_lost.into_iter().filter_map(withdrawing).collect()
     }
 
-    /// Returns the message from which a stream has to be looked at again, because an `unread` is lost: the next one of another
-    /// sender. An event about the same sender's would be lost in the same way.
+    /// Returns the offset from which a stream has to be scanned again after an `unread` was
+    /// dropped. That is the next message of another sender, because an event about the same sender
+    /// would be dropped again.
     pub(crate) fn after_lost_notice(&self, lost: &FeedEvent) -> Option<Offset> {
         let EventKind::Unread { record, .. } = &lost.kind else {
             return None;

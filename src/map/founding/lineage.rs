@@ -6,9 +6,10 @@ use super::messages::Report;
 use crate::id::NodeId;
 use crate::map::MapId;
 
-/// Most ancestors that a generation names.
+/// Maximum number of ancestors that a generation names.
 pub const ANCESTORS_MAX: usize = 32;
-/// For so long a new cluster may turn out to be a mistake of a node that has forgotten. Gossip finds such a node within seconds.
+/// For so long, a new cluster may turn out to have been founded by mistake, by a node that has lost
+/// its disk. Gossip finds such a node within seconds.
 const YOUNG_MS: u64 = 60_000;
 
 /// The origin of one generation of the map.
@@ -17,7 +18,8 @@ pub struct Lineage {
     pub id: MapId,
     /// The last generations before it, the oldest first.
     pub ancestors: Vec<MapId>,
-    /// It has all that the generation before it has committed, or is the first.
+    /// True if it has all records that the generation before it has committed, or if it is the
+    /// first.
     pub is_exact: bool,
     /// The name of the first generation.
     pub cluster: u64,
@@ -52,6 +54,9 @@ impl Lineage {
         }
     }
 
+    /// Returns true if this generation was founded from `other`, directly or through others. A
+    /// generation of the same cluster that is older than all remembered ancestors is assumed to be
+    /// one of them.
     fn descends_from(&self, other: &Self) -> bool {
         let oldest = self.ancestors.first();
         let is_forgotten = oldest.is_some_and(|oldest| oldest.generation > other.id.generation);
@@ -66,7 +71,7 @@ pub enum Succession {
     First,
     /// The other map was founded from its own.
     Descendant,
-    /// Neither descends from the other, and its own gives way.
+    /// Neither map descends from the other, and the other one has the higher rank.
     Rival,
 }
 
@@ -85,8 +90,9 @@ pub(super) fn succession(own: &Report, other: &Report, unix_ms: u64) -> Option<S
     let rank = |report: &Report, rival: &Report| {
         let (map, rival) = (report.map.as_ref()?, rival.map.as_ref()?);
         let lineage = &map.lineage;
-        // A node without seeds and without its disk founds a cluster before its old one can reach it. That new cluster
-        // works, and the old one may not without this node. But the old one has the messages.
+        // A node without seeds that has lost its disk founds a new cluster before its old one can
+        // reach it. The new cluster has a coordinator, and the old one may lack a majority without
+        // this node. The old one must win all the same, because it has the messages.
         let is_mistake = unix_ms < lineage.founded_ms.saturating_add(YOUNG_MS)
             && rival.lineage.founded_ms < lineage.founded_ms
             && rival.head.electorate.nodes().contains(&lineage.founder);
@@ -95,8 +101,9 @@ pub(super) fn succession(own: &Report, other: &Report, unix_ms: u64) -> Option<S
         Some((!is_mistake, works, size, age, lineage.id))
     };
     let (their_rank, our_rank) = (rank(other, own)?, rank(own, other)?);
-    // A node that has just started has no coordinator yet, and does not count as stalled either. Its old cluster must not pass
-    // for one that works.
+    // A node that has just started has no coordinator yet, and does not count as stalled either.
+    // Wait until that is clear, so that a cluster without a majority does not pass for one that
+    // works.
     let is_unclear = |report: &Report| !report.has_coordinator && !report.is_stalled;
     let waits = their_rank.0 == our_rank.0 && (is_unclear(own) || is_unclear(other));
     (their_rank > our_rank && !waits).then_some(Succession::Rival)

@@ -51,13 +51,15 @@ pub struct Proposed {
     pub plan: Arc<Plan>,
 }
 
-/// What a node must never forget while it is this voter. It is on disk before any answer that depends on it.
+/// The persistent state of a voter in the founding. It must be on disk before the node sends an
+/// answer that depends on it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pledge {
     pub voter: Voter,
     /// The generation that the node knows. Its ballots are about the next one.
     pub lineage: Option<Lineage>,
-    /// The highest ballot that it has promised. With any, it has renounced its generation.
+    /// The highest ballot that it has promised. After any promise the node no longer votes in its
+    /// generation.
     pub promised: Option<Ballot>,
     pub accepted: Option<Proposed>,
 }
@@ -74,7 +76,7 @@ pub struct Report {
     pub leads: bool,
     /// A coordinator has lately confirmed to it that it has a majority.
     pub has_coordinator: bool,
-    /// None has for longer than an election or a restart takes.
+    /// No coordinator has confirmed that for longer than an election or a restart takes.
     pub is_stalled: bool,
 }
 
@@ -124,7 +126,7 @@ pub enum Answer {
     Begun(Ballot),
 }
 
-/// A node will accept no lower ballot, and votes no more in its generation.
+/// A node's promise to accept no lower ballot, and to vote no more in its generation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Promise {
     pub ballot: Ballot,

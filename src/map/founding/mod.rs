@@ -1,4 +1,5 @@
-//! How a node comes to a map: it takes that of another node, or founds one by a single decision of Paxos.
+//! How a node gets a map: it takes that of another node, or founds one by a single decision of
+//! Paxos.
 //!
 //! `docs/replication.md` has the rules, and `tests/models` checks them. [`Founding`] is one node's part in them. After each
 //! call of it, its driver does this, in this order:
@@ -31,25 +32,31 @@ use super::MapId;
 use super::voters::Voter;
 use crate::id::{Generation, NodeId};
 
-/// How long a majority waits for the rest before it founds a map. A map without a coordinator for so long does not work.
+/// How long a majority waits for the other nodes before it founds a map. A map that has had no
+/// coordinator for so long counts as stalled.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// Maximum time for the answers in one phase of a ballot. It allows for a busy machine.
 const PHASE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time after which a map is asked for again.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
-/// An older report no longer says that its node is there. It must outlast a greeting on a busy machine.
+/// Time for which a report counts as a sign that its node takes part. It must be longer than a
+/// greeting takes on a busy machine.
 const REPORT_LIFE: Duration = Duration::from_secs(5);
-/// A node lets each one with a lower id begin first, by this time, so that ballots rarely meet.
+/// A node delays its ballot by this time for each node with a lower id, so that two ballots rarely
+/// compete.
 const TURN: Duration = Duration::from_millis(300);
-/// A node begins no ballot for one to two times this after it has taken part in one. That grows with the round, up to
-/// [`PAUSES_MAX`] times, so that a slow ballot can end at last.
+/// After a node has taken part in a ballot, it begins none of its own for one to two times this
+/// pause. The pause grows with the round, up to [`PAUSES_MAX`] times, so that a slow ballot can
+/// eventually finish.
 const BALLOT_PAUSE: Duration = Duration::from_secs(1);
 const PAUSES_MAX: u32 = 4;
-/// A node without a vote leaves the voters this time for an election. Otherwise all nodes would call them at once.
+/// Time that the voters get for an election before the other nodes begin to greet them. Otherwise
+/// all nodes would call them at once.
 const ELECTION: Duration = Duration::from_secs(3);
 /// Number of nodes that a searching node greets beside the seeds or the voters: the next ones by id.
 const NEIGHBOURS: usize = 2;
-/// An operator's word counts for this time. It must not lie in wait for a later failure.
+/// Time for which a forced removal counts. It must expire, or it could take effect in an unrelated
+/// failure much later.
 const FORCE_LIFE: Duration = Duration::from_secs(30);
 
 /// This node's log of its generation. Each method returns `None` if the node knows no map.
@@ -96,7 +103,7 @@ pub enum Output {
     Campaign,
 }
 
-/// A ballot of this node.
+/// A ballot that this node has begun.
 #[derive(Debug)]
 struct Attempt {
     ballot: Ballot,
@@ -114,6 +121,7 @@ enum Phase {
     Begin,
 }
 
+/// The last report of another node, and when it arrived.
 #[derive(Debug)]
 struct Heard {
     report: Report,
@@ -135,11 +143,13 @@ pub struct Founding {
     settled_at: Duration,
     has_had_coordinator: bool,
     promised_at: Duration,
-    /// Since when a majority is there for a ballot that is needed, and since when that may begin.
+    /// Since when a ballot has been needed and a majority has been there for it, and since when it
+    /// has been allowed to begin.
     majority_since: Option<Duration>,
     due_since: Option<Duration>,
     paused_until: Duration,
     attempt: Option<Attempt>,
+    /// The nodes that an operator has declared to be gone; see [`Self::force`].
     forced: BTreeSet<NodeId>,
     forced_until: Duration,
 }
@@ -167,6 +177,7 @@ impl Founding {
         }
     }
 
+    /// Returns the state that the driver has to keep on disk.
     pub fn pledge(&self) -> &Pledge {
         &self.pledge
     }
@@ -183,6 +194,7 @@ impl Founding {
         last.map(|heard| &heard.report.voter.node)
     }
 
+    /// Takes what the driver has to do since the last call.
     pub fn take_outputs(&mut self) -> Vec<Output> {
         std::mem::take(&mut self.outputs)
     }
@@ -199,8 +211,8 @@ impl Founding {
         self.attempt = None;
     }
 
-    /// Takes an operator's word that these nodes are gone for good. It stands for their successors in the next ballot,
-    /// whose map no longer has them as members.
+    /// Records that an operator has declared these nodes to be gone for good. In the next ballot
+    /// they count as if their successors had promised, and its map no longer has them as members.
     pub fn force(&mut self, now: Duration, nodes: BTreeSet<NodeId>) {
         // The operator names one node in each call, and a majority may need several.
         if now >= self.forced_until {
@@ -215,14 +227,16 @@ impl Founding {
         self.pledge.lineage.as_ref().map(|lineage| lineage.id)
     }
 
-    /// Returns the reports of the other nodes that know the same generation as this one, or none like this one.
+    /// Returns the reports of the other nodes that know the same generation as this node. If this
+    /// node knows none, these are the nodes that know none either.
     fn fellows(&self) -> impl Iterator<Item = &Heard> {
         let own = self.map_id();
         (self.heard.values()).filter(move |heard| heard.report.map_id() == own)
     }
 
-    /// Returns true if this node is the coordinator. Raft takes a while to notice that it has lost its majority to voters
-    /// that have renounced or were replaced. Their reports tell at once.
+    /// Returns true if this node is the coordinator and can still have a majority. Raft takes a
+    /// while to notice that voters have promised a ballot or were replaced, but their reports show
+    /// it at once.
     fn leads(&self, around: &Surroundings) -> bool {
         let may_vote = |voter: &Voter| {
             let report = self.heard.get(&voter.node).map(|heard| &heard.report);
@@ -307,6 +321,7 @@ impl Founding {
         Answer::Report(self.report(around))
     }
 
+    /// Keeps this node from beginning a ballot for a random time; see [`BALLOT_PAUSE`].
     fn pause(&mut self, now: Duration) {
         let round = self.pledge.promised.map_or(1, |ballot| ballot.round);
         let pause = BALLOT_PAUSE * u32::try_from(round).unwrap_or(u32::MAX).min(PAUSES_MAX);
@@ -315,6 +330,7 @@ impl Founding {
 
     // ---- following others ------------------------------------------------------------------------
 
+    /// Handles the report of another node, which may have a better map or a higher ballot.
     fn hear(&mut self, around: &Surroundings, report: Report) {
         let (node, now) = (report.voter.node.clone(), around.now);
         // Gossip decides who belongs to the cluster, and has the addresses.
@@ -326,7 +342,9 @@ impl Founding {
             self.fetched_at = Some(now);
             self.ask(node.clone(), Question::Fetch);
         }
-        // Right after the promise, a coordinator may not have noticed yet that this has ended its majority.
+        // A node that has promised returns to its generation as a new voter if that turns out to
+        // work. It waits first, because a coordinator may not have noticed yet that this promise
+        // has ended its majority.
         let is_working = report.leads && now >= self.promised_at + ELECTION;
         if is_working && self.pledge.promised.is_some() && report.map_id() == self.map_id() {
             self.become_new_voter(around.unix_ms);
@@ -348,7 +366,8 @@ impl Founding {
         succession: Succession,
     ) {
         if succession == Succession::Rival {
-            // This node may have been in that generation before, and has dropped its log since.
+            // This node may have been a voter of that generation before. It has dropped that log
+            // since, so it must not vote under its old identity.
             self.become_new_voter(around.unix_ms);
         }
         self.pledge.lineage = Some(lineage);
@@ -430,6 +449,8 @@ impl Founding {
         higher.iter().chain(lower).take(NEIGHBOURS)
     }
 
+    /// Sends this node's report to the nodes that may know a better map, or are needed for a
+    /// ballot. The interval grows the longer the search takes.
     fn greet(&mut self, around: &Surroundings) {
         let searched = around.now.saturating_sub(self.settled_at);
         let mut nodes = around.strangers.to_vec();
@@ -481,6 +502,8 @@ impl Founding {
             process: report.process,
         });
         let participants = Participants::new(all, &self.forced);
+        // No map is known, so this would be the first generation. It must not be founded if any
+        // node within reach has a map.
         let Some(Head { electorate, .. }) = self.best_head(around) else {
             let has_met = around.live.len() + 1 >= self.min_members;
             let has_asked = (self.neighbours(around)).all(|node| self.heard.contains_key(node));
@@ -496,12 +519,13 @@ impl Founding {
         match participants.among_voters(&electorate) {
             // Raft will elect a coordinator.
             _ if electorate.has_majority(still_votes) => Turnout::TooFew,
-            // It has one, among the voters that this node cannot reach.
+            // The generation has a coordinator, which this node cannot reach.
             Turnout::Majority if reports().any(|report| report.has_coordinator) => Turnout::TooFew,
             turnout => turnout,
         }
     }
 
+    /// Begins a ballot if one is needed, enough nodes would take part, and it is this node's turn.
     fn consider_ballot(&mut self, around: &Surroundings) {
         let (now, turnout) = (around.now, self.turnout(around));
         if turnout == Turnout::TooFew {
@@ -576,6 +600,8 @@ impl Founding {
                 attempt.phase = Phase::Accept;
                 Question::Accept(Proposed { ballot, plan })
             }
+            // All who have promised must accept. They are the voters and learners of the new
+            // generation.
             Phase::Accept if is_complete => {
                 attempt.phase = Phase::Begin;
                 Question::Begin(ballot)

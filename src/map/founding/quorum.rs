@@ -71,7 +71,7 @@ impl<'a> Participants<'a> {
     }
 }
 
-/// What the founder brings to a plan.
+/// What the founder knows apart from the promises.
 pub(super) struct Founder<'a> {
     pub node: &'a NodeId,
     /// The generation from which the next one is founded.
@@ -94,7 +94,8 @@ pub(super) fn plan(founder: &Founder, promises: &[Promise]) -> Option<Arc<Plan>>
         let best = logs.max_by_key(|log| &log.head.position)?;
         let electorate = &best.head.electorate;
         (participants.among_voters(electorate) != Turnout::TooFew).then_some(())?;
-        // The others have forgotten how they voted, or are not here to tell.
+        // If the voters that are not survivors could form a majority, they may have committed
+        // records that no promised log has. The new map is then in doubt.
         let may_hide = electorate.has_majority_of_a_set(|voter| !participants.is_survivor(voter));
         let lineage = parent.child(name, !may_hide);
         let mut map = best.map.refounded(lineage.id, lineage.is_exact);
@@ -109,14 +110,16 @@ pub(super) fn plan(founder: &Founder, promises: &[Promise]) -> Option<Arc<Plan>>
         let lineage = Lineage::first(name, founder.node.clone(), founder.unix_ms);
         (lineage, PartitionMap::founded(name))
     };
-    // An accepted plan may have been decided without this founder's knowledge.
+    // As in Paxos: an accepted plan may have been decided without this founder's knowledge, so it
+    // has to be proposed again.
     let accepted = promises
         .iter()
         .filter_map(|promise| promise.accepted.as_ref());
     if let Some(highest) = accepted.max_by_key(|accepted| accepted.ballot) {
         return Some(Arc::clone(&highest.plan));
     }
-    // The founder is a voter, so that it can call the first election. The coordinator sees to the zones later.
+    // The founder is a voter, so that it can call the first election. The coordinator spreads the
+    // voters over the zones later.
     let mut voters: Vec<Voter> = (promises.iter().map(|promise| promise.voter.clone())).collect();
     voters.sort_by_key(|voter| voter.node != *founder.node);
     let learners = voters.split_off(voters.len().min(VOTERS_MAX));

@@ -73,7 +73,8 @@ impl<T> PartitionSet<T> {
                 Err(outcome) => machine.wait(step, waiter(skipped), vec![(0, outcome)]),
             }
         });
-        // A search of all keyed entries for each part would take quadratic time.
+        // Add the restored marks about senders to the node's index. Only the inboxes of this part
+        // are read, because a search of all keyed entries for each part would take quadratic time.
         let (copy, left_ms) = (
             self.of(partition).copy(),
             ctx.config.sent_marks_ms(ctx.rules),

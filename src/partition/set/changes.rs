@@ -23,7 +23,8 @@ pub(super) struct Target {
     pub offset: Offset,
     /// Offset of its last change so far.
     pub after: Offset,
-    /// The change is folded as soon as it is committed: it takes text away, or memory is short.
+    /// The change is folded as soon as it is committed, because it replaces text that must not stay
+    /// readable, or because memory is short.
     pub is_urgent: bool,
     /// The operations that delete older messages with the same id, each with the offset of its message.
     pub namesakes: Vec<(Offset, Operation)>,
@@ -39,7 +40,8 @@ impl Target {
         operation: Operation,
         urgent: &mut Vec<Urgent>,
     ) -> Option<Offset> {
-        // The change with the id is the last one, so its repeat is recognised only when all is done.
+        // The sender's change comes last, because it has the id. So a repeat is recognised only if
+        // the older messages are deleted, too.
         let mut last = None;
         for (target, operation) in self.namesakes.into_iter().chain([(self.offset, operation)]) {
             last = machine.append(step, &operation);
@@ -109,8 +111,9 @@ impl<T> PartitionSet<T> {
     }
 }
 
-/// Checks whether a change fits its target and the limits. `is_next` is false if an earlier message of its sender is
-/// missing, which may be the target.
+/// Checks whether a change fits its target and the limits. `is_next` is false if an earlier message
+/// of its sender has not been accepted yet. That message may be the target, so a refusal is not
+/// final then.
 pub(super) fn check(
     ctx: &Context<'_>,
     copy: &PartitionLog,
@@ -142,8 +145,8 @@ pub(super) fn check(
         Some(ChangeKind::Delete) if entry.message.is_of_backend() => {
             copy.admit_mark(key, &entry.message, change)?;
         }
-        // A message is deleted or cancelled only once, and its sender's share has had space for it. So these need no limit,
-        // and a full node keeps no text readable.
+        // A message is deleted or cancelled only once, and it already counts in its sender's share.
+        // So these changes need no limit, and text can be deleted even in a full node.
         Some(ChangeKind::Delete | ChangeKind::Cancel) => {}
         _ => {
             copy.budget.takes(entry.charge_of(change))?;

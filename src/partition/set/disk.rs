@@ -1,4 +1,4 @@
-//! Steps that wait for the node's disk: acknowledgements, commits and flushes.
+//! Actions that wait for the node's disk: acknowledgements, commits and flushes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,8 @@ impl<T> PartitionSet<T> {
         ack: ReplicaMessage,
         is_just_filled: bool,
     ) {
-        // An owner relies on an acknowledgement, and would be wrong if this node lost its memory now.
+        // Wait for the disk if the journal demands it. Also wait if the copy has just become whole:
+        // the owner may then drop other copies, so this one must survive a crash.
         let needs_disk = self.journal.as_ref().is_some_and(|journal| {
             journal.count() > journal.written() && (is_just_filled || journal.delays_acks())
         });
@@ -30,7 +31,9 @@ impl<T> PartitionSet<T> {
             return self.effects.push_back(Effect::Send(to, partition, ack));
         }
         if self.journal.iter().any(|journal| journal.refuses()) {
-            // A failed disk confirms nothing. But a copy is filled only once, so that must not get lost.
+            // With a failed disk the node acknowledges nothing. But it keeps the acknowledgement of
+            // a copy that has just become whole, because that is given only once. It replaces the
+            // earlier ones that wait.
             if !is_just_filled {
                 return;
             }
@@ -40,13 +43,14 @@ impl<T> PartitionSet<T> {
         if needs_disk {
             self.await_disk(partition, Unwritten::Ack(to, ack));
         } else {
-            // With a write of its own it would hold back the next one in turn, for as long as operations come.
+            // This acknowledgement only keeps its order. If it waited for a write of its own, it
+            // would hold back the next one in turn, and so on for as long as operations come.
             self.unwritten
                 .push_back((0, partition, Unwritten::Ack(to, ack)));
         }
     }
 
-    /// Lets a step wait until all changes so far are on disk.
+    /// Lets an action wait until all changes so far are on disk.
     pub(super) fn await_disk(&mut self, partition: PartitionId, step: Unwritten) {
         if let Some(journal) = &self.journal {
             journal.hurry();

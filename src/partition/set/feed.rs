@@ -11,10 +11,11 @@ use crate::store::{
     Position,
 };
 
-/// Time for which an owner keeps events that it sends to nobody: those for readers, and those of a consumer that it lacks.
-/// That is long enough to change the settings of a cluster node by node.
+/// Time for which an owner keeps events that it sends nowhere: those for readers, and those for a
+/// consumer that this node has no settings for. It is long enough to change the settings of a
+/// cluster node by node.
 const UNSENT_MS: Millis = 3_600_000;
-/// More operations than one partition has in a millisecond, on average over its life.
+/// An upper bound for the average number of operations that one partition has in a millisecond.
 const OFFSETS_PER_MS: u64 = 256;
 
 impl<T> PartitionSet<T> {
@@ -60,7 +61,7 @@ impl<T> PartitionSet<T> {
         event.filter(|_| copy.history().position(at.offset) == at)
     }
 
-    /// Returns true if this node owns a stream, and has done so since it gave out positions in this epoch.
+    /// Returns true if this node owns a stream and is still in this epoch.
     pub fn owns_since(&self, ctx: &Context<'_>, stream: &StreamKey, epoch: EpochId) -> bool {
         let machine = self.of(ctx.partition(stream));
         let copy = machine.copy().filter(|_| machine.is_owner());
@@ -111,9 +112,10 @@ impl<T> PartitionSet<T> {
         self.apply(ctx, ctx.partition(stream), vec![operation]);
     }
 
-    /// Adds a gap for one [part](FeedEvent::part) of an event, which its consumer refuses. The event goes if no other part
-    /// is still to be sent. The user of an `unread` stays notified: a receiver that refuses each of them would hold up the
-    /// stream after every message.
+    /// Adds a gap for one [part](FeedEvent::part) of an event that its consumer has refused.
+    /// `is_last` says that no other part is still to be sent, and removes the event. The user of an
+    /// `unread` stays notified. Otherwise a receiver that refuses every `unread` would get a new
+    /// one after each message, and hold up the stream each time.
     pub fn give_up_part(
         &mut self,
         ctx: &Context<'_>,
@@ -149,7 +151,7 @@ impl<T> PartitionSet<T> {
         self.lose(ctx, consumer, stream, &Loss { events, settled });
     }
 
-    /// Carries out a loss, if this node owns the stream.
+    /// Drops events and adds their gap, if this node owns the stream.
     fn lose(&mut self, ctx: &Context<'_>, consumer: Consumer, stream: &StreamKey, loss: &Loss) {
         let partition = ctx.partition(stream);
         let machine = self.of(partition);
@@ -162,7 +164,7 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Gives up events as a node asks, if this node serves the partition.
+    /// Drops the events that a node with a full feed has chosen, if this node serves the partition.
     pub fn trim_feed(&mut self, ctx: &Context<'_>, trim: &FeedTrim) {
         let served = self.of(trim.partition).served();
         for (stream, offsets) in served.map_or(Vec::new(), |(copy, _)| copy.trimmed_by(trim)) {
@@ -170,7 +172,8 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Gives up the old events that this node sends to nobody. Removals and gaps stay for as long as marks do.
+    /// Drops the old events that this node sends nowhere. Events about removals, and gaps, stay for
+    /// as long as marks do.
     pub(super) fn expire_events(&mut self, ctx: &Context<'_>, partition: PartitionId) {
         let Some((copy, _)) = self.of(partition).served() else {
             return;
@@ -197,13 +200,16 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Lets the offsets of a partition that began empty jump above those of all earlier ones, if there is an archive. Their
-    /// messages are in the same pages, and some clients know a message only by its offset.
+    /// If there is an archive, lets the offsets of a new partition start from the clock. So a
+    /// cluster that has lost its data never reuses an offset that is in the archive. That matters
+    /// because old and new messages appear in the same pages, and some clients know a message only
+    /// by its offset.
     pub fn skip_archived_offsets(&mut self, ctx: &Context<'_>, stream: &StreamKey) {
         let by_clock = ctx.unix_ms() * OFFSETS_PER_MS;
         if ctx.config.feed.filter.serves(Consumer::Archive)
             && let partition = ctx.partition(stream)
             && let Some((copy, _)) = self.of(partition).accepting()
+            // An end far below the clock shows that the partition has not skipped yet.
             && copy.end() < by_clock / 2
         {
             self.apply(ctx, partition, vec![Operation::SkipTo(by_clock)]);

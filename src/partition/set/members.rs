@@ -28,7 +28,8 @@ pub struct MemberUpdate {
     pub remove: Vec<UserId>,
     /// All changes get a higher version than this one.
     pub above: Version,
-    /// A member with a higher version than this one is not removed. It is pending again instead.
+    /// A member with a higher version than this one is not removed. Its membership becomes pending
+    /// instead, so that it is written to the user's index again.
     pub only_up_to: Option<Version>,
 }
 
@@ -75,7 +76,8 @@ impl<'a> UserIndex<'a> {
         (state.map(|it| it.version).max(self.copy.erased(&inbox))).unwrap_or_default()
     }
 
-    /// Returns the removals that the mark "all rooms" still asks for; see [`PartitionSet::covered_rooms`].
+    /// Returns the memberships that still have to be removed because the mark "all rooms" covers
+    /// them; see [`PartitionSet::covered_rooms`].
     pub fn covered(&self) -> impl Iterator<Item = IndexChange> + use<'a> {
         let user = self.user;
         (self.copy.covered(Offset::MAX)).filter(move |change| change.user == *user)
@@ -178,7 +180,8 @@ impl<T> PartitionSet<T> {
                 Some(later) if update.only_up_to.is_some_and(|it| later.version > it) => {
                     copy.adding(&stream, user, Grant::default(), later.version)
                 }
-                // A later addition that is still on its way has to win.
+                // A removal with a bound gets that version instead of a new one, so that a later
+                // addition which is still on its way wins over it.
                 _ => {
                     let known = copy.index_change(room, user).map(|it| it.version);
                     let bound = update.only_up_to.map(|it| it.max(known.unwrap_or(it)));
@@ -265,7 +268,8 @@ impl<T> PartitionSet<T> {
             let copy = own(machine);
             let read = copy.member(&stream, user).unwrap_or(before).read;
             let offset = copy.keyed_offset(&stream, &Key::Member(user.clone()));
-            // A replica that is being filled may lack an old operation, which is committed all the same.
+            // Do not wait for an operation that is committed already. A replica that is being
+            // filled may lack it, and the outcome would then be unknown.
             let offset = if offset > committed { offset } else { 0 };
             let to = waiter(copy.history().position(read));
             machine.wait(step, to, vec![(offset, Outcome::Done)]);
@@ -296,7 +300,8 @@ impl<T> PartitionSet<T> {
         let served = self.of(partition).served().into_iter();
         served.flat_map(move |(copy, committed)| {
             let entries = copy.keyed_entries(after.as_ref());
-            // An entry also changes with each read. Only a pending one may be a membership that is not committed.
+            // Each read also changes the entry, so an uncommitted offset does not mean an
+            // uncommitted membership. Only a pending one can be that.
             let entries = entries.filter(move |entry| {
                 entry.offset <= committed
                     || matches!(entry.state.value, Value::Member(record) if !record.is_pending)

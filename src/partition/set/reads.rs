@@ -1,4 +1,4 @@
-//! Serves readers: the place from which they go on, and pages of history.
+//! Serves readers: finds the offset from which they read on, and builds pages of history.
 
 use super::{PartitionSet, refusal};
 use crate::config::millis;
@@ -11,7 +11,7 @@ use crate::store::{
 };
 
 impl<T> PartitionSet<T> {
-    /// Returns the place from which a reader of this stream starts; see [`PartitionLog::resume`].
+    /// Returns the offset from which a reader of this stream starts; see [`PartitionLog::resume`].
     pub fn subscribe(
         &self,
         ctx: &Context<'_>,
@@ -108,7 +108,8 @@ impl<T> PartitionSet<T> {
         })
     }
 
-    /// Like [`Self::served`], with the outcome of a request that finds no such stream.
+    /// Like [`Self::served`], but returns the outcome for the request if this node does not serve
+    /// the stream.
     pub fn served_past(&self, ctx: &Context<'_>, key: &StreamKey) -> Result<Served<'_>, Outcome> {
         (self.served(ctx, key)).ok_or_else(|| refusal(ctx, ctx.partition(key)))
     }

@@ -13,7 +13,7 @@ use crate::store::{
     size_of_entry,
 };
 
-/// Marks about senders may exceed the node's budget by this fraction of it.
+/// Marks about senders may exceed the node's budget by 1/16.
 const SENT_RESERVE: usize = 16;
 
 /// The messages that a mark of removal covers.
@@ -43,8 +43,8 @@ pub(super) fn is_repeat<T>(machine: &Partition<T>, id: Option<MessageKey>) -> bo
     (machine.copy().zip(id)).is_some_and(|(copy, id)| copy.accepted(&id).is_some())
 }
 
-/// Ends the operations of a removal, and returns the offset for which its answer has to wait. So a removal that has been
-/// answered is recognised by every later owner.
+/// Appends the id of a removal after its marks, and returns the offset for which the answer has to
+/// wait. So every later owner recognises the repeat of a removal that has been answered.
 pub(super) fn conclude<T>(
     machine: &mut Partition<T>,
     step: &mut Step<'_, T>,
@@ -52,7 +52,8 @@ pub(super) fn conclude<T>(
 ) -> Result<Offset, Outcome> {
     let offset = match id {
         None => machine.copy().map(PartitionLog::end),
-        // The first try may not be on enough disks yet. To remember the id again would extend its window.
+        // A repeat needs an operation to wait for, because the first try may not be on enough disks
+        // yet. Remembering the id again would extend its dedupe window.
         Some(_) if is_repeat(machine, id) => machine.append(step, &Operation::Barrier),
         Some(id) => machine.append(step, &Operation::RememberId(id)),
     };
@@ -82,7 +83,8 @@ impl<T> PartitionSet<T> {
                 MarkScope::UpTo(version) => (None, &move |entry| entry.version <= version),
             };
             if is_repeat(machine, id) {
-                // If the mark is a later one, another removal has asked for all that it covers.
+                // Answer with the version of the present mark. If that is from a later removal,
+                // that removal has asked for all that it covers anyway.
                 let version = copy.keyed(stream, &key).map(|mark| mark.version);
                 let offset = conclude(machine, step, id)?;
                 machine.wait_for_disks(step, waiter(0, version.unwrap_or_default()), offset);
@@ -94,7 +96,8 @@ impl<T> PartitionSet<T> {
                 && copy.keyed(stream, &key).is_none()
                 && !copy.replaces_marks(stream, &key);
             let bytes = copy.budget.usage().promised + size_of_entry(stream, &key, &Value::Removed);
-            // A mark about a sender frees nothing by itself, but the search after it may be what a full node needs.
+            // A mark about a sender frees nothing by itself, but the search that follows it may
+            // free much. So a full node still accepts it, from a reserve.
             let bytes_max = ctx.config.node_bytes_max;
             let reserve = if key == Key::Sent {
                 bytes_max / SENT_RESERVE

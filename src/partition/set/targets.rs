@@ -1,7 +1,8 @@
-//! The archived messages that edits and deletes are about.
+//! Looks up the archived messages that edits and deletes are about.
 //!
-//! An owner cannot wait for a database. So it answers such a change with `Busy`, and has the message looked up. The sender's
-//! queue repeats the change, which keeps its place among that sender's messages.
+//! An owner cannot wait for a database. So it answers such a change with `Busy`, and asks for the
+//! message to be looked up. The sender's queue repeats the change until the answer is there, which
+//! also keeps the order of that sender's messages.
 
 use std::collections::BTreeMap;
 
@@ -46,7 +47,9 @@ pub struct ArchivedTargets {
 }
 
 impl ArchivedTargets {
-    /// Starts a lookup, unless its change has one. Only a change that `is_next` in its queue gets the last places of its sender.
+    /// Starts a lookup, unless its change has one. A change that is not next in its sender's queue
+    /// may use only half of the sender's limit, so that later changes cannot block the one that
+    /// they wait for.
     pub(super) fn look_up(&mut self, now: Millis, lookup: Lookup, is_next: bool) {
         if self.by_change.len() >= LOOKUPS_MAX || self.by_change.contains_key(&lookup.change) {
             return;

@@ -1,15 +1,15 @@
-//! The times at which an owner looks for unread messages.
+//! The times at which an owner scans streams for unread messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::id::StreamKey;
 use crate::store::{Millis, Offset};
 
-/// The next look at one stream.
+/// The next scan of one stream.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Timer {
     pub due_ms: Millis,
-    /// The first message that was not looked at. `None` for all messages.
+    /// The first message that no scan has covered. `None` for all messages.
     pub first: Option<Offset>,
 }
 

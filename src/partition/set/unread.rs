@@ -10,14 +10,17 @@ use crate::partition::context::Context;
 use crate::ring::PartitionId;
 use crate::store::{FeedEvent, Millis, Offset, Overdue, WhenFull};
 
-/// Minimum time between two looks at a stream, each of which reads all its members.
+/// Minimum time between two scans of a stream, each of which reads all its members.
 const LOOK_MS: Millis = 250;
-/// Time between two looks for each unit of the first one's work. A sender who deletes what was not read can have all members
-/// notified again and again. This allows 500 a second in one room.
+/// Pause after a scan, for each unit of work that it took. A sender can have all members notified
+/// again and again, by deleting what they have not read. This bounds that to 500 notices a second
+/// in one room.
 const WORK_MS: Millis = 2;
-/// Number of members whose reading is one unit of work. So is a look, and each of its operations.
+/// Reading so many members is one unit of work. A scan itself and each of its operations are one
+/// unit, too.
 const MEMBERS_PER_WORK: usize = 32;
-/// Time that a new owner leaves to readers, whose acknowledgements had nowhere to go.
+/// Time for which a new owner waits before its first scan, because readers could not acknowledge
+/// while the partition had no owner.
 const NEW_OWNER_MS: Millis = 2000;
 /// Work after which a shard leaves the rest to its next tick.
 const WORK_MAX: usize = 256;
@@ -49,7 +52,8 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Sets the timer for the messages that the `unread` among these lost events of one stream has stood for.
+    /// Sets the timer for another scan, if an `unread` is among these dropped events of one stream.
+    /// That event also stood for later messages, which need a new one.
     pub(super) fn await_reads_again(
         &mut self,
         ctx: &Context<'_>,
@@ -73,7 +77,7 @@ impl<T> PartitionSet<T> {
         self.unread.is_due(now)
     }
 
-    /// Looks at the streams whose timers are due.
+    /// Scans the streams whose timers are due.
     pub(super) fn report_unread(&mut self, ctx: &Context<'_>) {
         let mut work = 0;
         while work < WORK_MAX
@@ -93,6 +97,8 @@ impl<T> PartitionSet<T> {
         let (now, partition) = (millis(ctx.now), ctx.partition(key));
         let (machine, soon) = (&self.all[self.place(partition)], now + LOOK_MS);
         let Some((copy, committed)) = machine.accepting().and(machine.served()) else {
+            // An owner that is stalled or hands over tries again soon. Any other node drops the
+            // timer, because a new owner sets its own.
             if machine.is_owner() {
                 self.unread.set(
                     key,

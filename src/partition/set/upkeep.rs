@@ -26,7 +26,8 @@ struct Silence {
     since_ms: Millis,
 }
 
-/// What the owner of a partition remembers about its messages that change. A new owner begins without it.
+/// An owner's schedule for the messages of one partition that are open or have unfolded changes. A
+/// new owner begins with an empty one.
 #[derive(Debug, Default)]
 pub(super) struct Upkeep {
     /// Time of the next visit.
@@ -48,6 +49,7 @@ impl Upkeep {
         committed: Offset,
     ) -> Vec<Operation> {
         self.due_ms = now + VISIT_MS;
+        // Fold only what was committed at the previous visit; see `VISIT_MS`.
         let through = std::mem::replace(&mut self.committed, committed).min(committed);
         let (known, mut operations) = (std::mem::take(&mut self.open), Vec::new());
         for (key, stream) in copy.changing_streams() {

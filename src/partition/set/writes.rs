@@ -100,7 +100,9 @@ impl<T> PartitionSet<T> {
                         };
                         appended(target.apply(machine, step, stream, operation, &mut urgent))
                     }
-                    // The sender does not repeat these, so later messages need not wait. But a shorter append must.
+                    // The sender does not repeat a message after a final refusal, so later messages
+                    // may pass it. The exception is an append that is too large: a shorter one
+                    // after it would leave a hole in the text.
                     Err(outcome)
                         if outcome.is_lasting_refusal()
                             && !(outcome == Outcome::TooLarge && message.is_append()) =>
@@ -199,8 +201,9 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Removes history as a node asks, if this node owns the partition. `is_empty` is true for a room that has no members
-    /// on any node. A new owner has not seen the deliveries of such a room, and there will be none.
+    /// Evicts the history that a node has chosen, if this node serves the partition. `is_empty` is
+    /// true for a room that has no listeners on any node. All committed messages of such a room
+    /// count as delivered: a new owner has seen no deliveries, and there will be none.
     pub fn evict(
         &mut self,
         ctx: &Context<'_>,
@@ -278,7 +281,8 @@ fn check<T>(
             user: (!message.is_of_backend()).then(|| message.sender()),
             change: key,
         };
-        // Also out of order, so that the lookups of a burst run side by side.
+        // Start the lookup even if the change is out of order, so that the lookups of a burst run
+        // in parallel.
         targets.look_up(millis(ctx.now), lookup, is_next);
         if !is_next {
             return Err(Outcome::OutOfOrder);
@@ -302,7 +306,8 @@ fn check<T>(
         }
         let committed = machine.served().map(|(_, committed)| committed);
         if displaced.last().copied() > committed {
-            // Not even a connected reader has had the chance to get that message.
+            // The message that would be displaced is not committed, so not even a connected reader
+            // has had the chance to get it.
             return Err(Outcome::Busy);
         }
         Admission::New { version, displaced }

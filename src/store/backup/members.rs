@@ -1,10 +1,13 @@
 //! Saves and restores tallies and memberships.
 //!
-//! A restored message keeps its number, so counts need no translation, and read positions are found again by them. Indexes
-//! are not saved: restored memberships are pending, which builds them anew.
+//! A restored message keeps its number. So the counts of members stay valid, and a restore computes
+//! their read positions from the counts. The indexes of users are not saved: restored memberships
+//! are pending, so the owner writes them to the indexes again.
 //!
-//! The members of a room come after its messages. Until then [`Tally::awaits_members`] gives it the limits of a conversation.
-//! The backup ends that wait by an empty tally behind the room's last entry, because the members may be gone by their turn.
+//! A backup has the members of a room after its messages. Until they are restored,
+//! [`Tally::awaits_members`] gives the room the limits of a conversation. The members may be
+//! removed before the backup reaches them, so the backup ends each room with an empty tally, which
+//! clears that flag in any case.
 
 use std::sync::Arc;
 
@@ -23,8 +26,9 @@ fn state_of(version: Version, tally: Tally) -> Versioned {
     Versioned { version, value }
 }
 
-/// Returns the state of a membership after a restore: the one with the higher version. A saved one is pending, and has read
-/// nothing yet, because its offsets mean nothing here.
+/// Returns the state of a membership after a restore: of the copy's own state and the saved one,
+/// that with the higher version. A saved membership becomes pending and loses its read position,
+/// because offsets from another cluster mean nothing here.
 fn restored(own: Option<&Versioned>, saved: &Versioned) -> Versioned {
     if let Some(own) = own.filter(|own| own.version >= saved.version) {
         return own.clone();
@@ -58,8 +62,9 @@ impl PartitionLog {
         Some(entry)
     }
 
-    /// Returns the state that goes with the messages of a conversation: an empty tally. The members come later, and without it
-    /// a restore would apply the limits of other rooms.
+    /// Returns the empty tally that a backup saves with the messages of a conversation, to announce
+    /// that members follow. Without it a restore would trim the messages to the limits of a room
+    /// without members.
     pub(super) fn announcing(&self, room: &StreamKey) -> Option<Versioned> {
         let state = self.keyed(room, &Key::Tally);
         let version = state.filter(|_| self.is_conversation(room))?.version;
@@ -70,14 +75,17 @@ impl PartitionLog {
         Some(state_of(version, tally))
     }
 
-    /// Returns the state that follows the last entry of a room with a tally. It says that no more members follow.
+    /// Returns the empty tally that a backup saves after the last entry of a room. It says that no
+    /// more members follow.
     pub(super) fn concluding(&self, room: &StreamKey) -> Option<Versioned> {
         let (_, state) = self.tally(room).zip(self.keyed(room, &Key::Tally))?;
         Some(state_of(state.version, Tally::default()))
     }
 
-    /// Returns true if a backup has to wait for a commit before it saves this entry. In a busy room the tally is never
-    /// committed, nor is the read position of a sender. So they may count a message that is lost afterwards.
+    /// Returns true if a backup has to wait for a commit before it saves this entry. It does not
+    /// wait for a tally or for the read position of a sender: each message changes these, so in a
+    /// busy room they are never committed. The price is that they may count a message that is lost
+    /// afterwards.
     pub(super) fn must_wait_for(&self, entry: &KeyedEntry, committed: Offset) -> bool {
         entry.offset > committed
             && match entry.key {
