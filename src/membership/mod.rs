@@ -129,7 +129,13 @@ impl foca::Identity for Identity {
 
     /// All nodes must choose the same winner, or they would gossip about both for ever.
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
-        let order = |it: &Self| (it.generation, Arc::clone(&it.peer), it.revision);
+        let order = |identity: &Self| {
+            (
+                identity.generation,
+                Arc::clone(&identity.peer),
+                identity.revision,
+            )
+        };
         order(self) > order(adversary)
     }
 }
@@ -642,7 +648,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
     fn is_refuted(&self, timer: &Timer<Identity>) -> bool {
         let mut all = self.foca.iter_membership_state();
         matches!(timer, Timer::ChangeSuspectToDown { member_id, incarnation, .. }
-            if !all.any(|it| it.id() == member_id && it.incarnation() == *incarnation))
+            if !all.any(|record| record.id() == member_id && record.incarnation() == *incarnation))
     }
 
     /// Records another node's opinion about this one. After the first bad opinion this node asks
@@ -754,7 +760,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         let has_changed = std::mem::replace(&mut self.exchanged, digest) != digest;
         // Compares texts. So a seed counts as missing if it is a name for several nodes, or not the advertised address.
         let is_member = |seed: &String| {
-            (members.iter()).any(|it| *it.peer == **seed && it.state == MemberState::Alive)
+            (members.iter())
+                .any(|member| *member.peer == **seed && member.state == MemberState::Alive)
         };
         let is_forming = has_changed || !self.seeds.iter().all(is_member);
         if alone || (is_forming && self.effects.now < YOUNG) {

@@ -374,7 +374,10 @@ fn senders_with_invalid_records_are_ignored() {
     hear_from(&mut membership, stranger, members.to_vec());
     assert_eq!(membership.view().members.len(), 1);
     assert!(!membership.view().accepted);
-    assert_eq!(membership.take_refused().map(|it| it.count), Some(3));
+    assert_eq!(
+        membership.take_refused().map(|refused| refused.count),
+        Some(3)
+    );
 }
 
 #[test]
@@ -538,14 +541,17 @@ fn valid_records_are_accepted() {
         "[::ffff:10.0.0.1]:1",
         "n1.svc:7101",
     ] {
-        assert_eq!(check(|it| it.peer = peer.into()), Ok(()), "{peer}");
+        assert_eq!(check(|member| member.peer = peer.into()), Ok(()), "{peer}");
     }
-    assert_eq!(check(|it| it.url = "wss://n1.example/ring".into()), Ok(()));
+    assert_eq!(
+        check(|member| member.url = "wss://n1.example/ring".into()),
+        Ok(())
+    );
 }
 
 #[test]
 fn a_generation_may_be_a_day_ahead() {
-    let of = |generation| check(|it| it.generation = Generation(generation));
+    let of = |generation| check(|member| member.generation = Generation(generation));
     assert_eq!(of(1), Ok(()));
     assert_eq!(of(CLOCK + DAY_MS), Ok(()));
     assert!(
@@ -595,7 +601,9 @@ fn addresses_must_be_valid_and_in_the_peer_networks() {
         ("[fe80::1]:7101", "--peer-networks"),
         ("[::ffff:11.0.0.1]:7101", "--peer-networks"),
     ] {
-        let refused = check(|it| it.peer = peer.into()).unwrap_err().to_string();
+        let refused = check(|member| member.peer = peer.into())
+            .unwrap_err()
+            .to_string();
         assert!(refused.contains(reason), "{peer}: {refused}");
     }
     for url in [
@@ -606,11 +614,13 @@ fn addresses_must_be_valid_and_in_the_peer_networks() {
         "ws://u@n1",
         "ws://n1\r\nx",
     ] {
-        let refused = check(|it| it.url = url.into()).unwrap_err().to_string();
+        let refused = check(|member| member.url = url.into())
+            .unwrap_err()
+            .to_string();
         assert!(refused.contains("URL is invalid"), "{url}: {refused}");
     }
     let anywhere = Watch::new(node("me", 1));
-    let node = node("n1", 1).revised(|it| it.peer = "192.168.0.1:1".into());
+    let node = node("n1", 1).revised(|member| member.peer = "192.168.0.1:1".into());
     assert_eq!(anywhere.check(&node), Ok(()));
 }
 

@@ -60,13 +60,13 @@ impl Listings {
     /// Removes and returns the listing for a cursor, or an empty one. Backups do not share
     /// listings, because an older listing would lack the streams that were created since.
     fn take(&mut self, cursor: &Cursor) -> Listing {
-        let fits = |it: &Kept| (it.backup, it.partition) == (cursor.backup, cursor.partition);
+        let fits = |kept: &Kept| (kept.backup, kept.partition) == (cursor.backup, cursor.partition);
         let kept = self
             .0
             .iter()
             .position(fits)
             .and_then(|at| self.0.remove(at));
-        kept.map(|it| it.listing).unwrap_or_default()
+        kept.map(|kept| kept.listing).unwrap_or_default()
     }
 
     /// Keeps a listing for the next part.
@@ -84,6 +84,6 @@ impl Listings {
 
     /// Forgets the listings of backups that have ended.
     pub fn expire(&mut self, now: Millis) {
-        self.0.retain(|it| now < it.used + IDLE_MS);
+        self.0.retain(|kept| now < kept.used + IDLE_MS);
     }
 }

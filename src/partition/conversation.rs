@@ -43,7 +43,7 @@ impl Conversation<'_> {
     /// Returns the version of the last stored message up to an offset, or 0.
     pub fn version_at(&self, offset: Offset) -> Version {
         let last = self.copy.last_message(&self.room, offset);
-        last.map_or_else(Version::default, |it| it.version)
+        last.map_or_else(Version::default, |entry| entry.version)
     }
 
     /// Returns the number of members.
@@ -67,11 +67,14 @@ impl Conversation<'_> {
     /// Returns the position before the first message whose version is after this one, or the last position.
     pub fn start_after(&self, version: Version) -> Position {
         let entries = self.copy.stream(&self.room).into_iter();
-        let newest_first = entries.flat_map(|it| it.through(self.committed)).rev();
+        let newest_first = entries
+            .flat_map(|stream| stream.through(self.committed))
+            .rev();
         // Versions rise with offsets, except for the messages that a restore has brought.
-        let recent = newest_first.take_while(|it| it.version > version || it.is_restored());
-        let first = recent.filter(|it| it.version > version).last();
-        self.position(first.map_or(self.committed, |it| it.offset - 1))
+        let recent =
+            newest_first.take_while(|entry| entry.version > version || entry.is_restored());
+        let first = recent.filter(|entry| entry.version > version).last();
+        self.position(first.map_or(self.committed, |entry| entry.offset - 1))
     }
 
     /// Returns true if the room may have dropped messages with a version after this one. The
@@ -122,7 +125,8 @@ impl Conversation<'_> {
         let (record, _) = record(state, self.erased())?;
         let visible_from = membership(state, None)?.visible_from();
         let stream = self.copy.stream(&self.room);
-        let last = stream.and_then(|it| it.visible(visible_from, self.committed).next_back());
+        let last =
+            stream.and_then(|stream| stream.visible(visible_from, self.committed).next_back());
         let served = Served {
             copy: self.copy,
             stream,

@@ -59,7 +59,7 @@ impl<T> Flushes<T> {
 
     /// Handles [`ReplicaMessage::Flushed`]. `from` is `None` for the owner itself.
     pub fn flushed(&mut self, from: Option<Process>, attempt: Attempt, offset: Offset) {
-        for waiting in self.0.iter_mut().filter(|it| it.offset == offset) {
+        for waiting in self.0.iter_mut().filter(|waiting| waiting.offset == offset) {
             if waiting.asked.contains(&(from, attempt)) && !waiting.flushed.contains(&from) {
                 waiting.flushed.push(from);
             }

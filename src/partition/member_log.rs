@@ -119,7 +119,9 @@ impl MemberLog {
                 (stream, key.clone())
             }
             Operation::Recount { stream, recount } if !recount.uncounted.is_empty() => {
-                let runs = copy.tally(stream).map(|it| it.counting(&recount.uncounted));
+                let runs = copy
+                    .tally(stream)
+                    .map(|tally| tally.counting(&recount.uncounted));
                 let room = stream.clone();
                 (self.uncounted).extend(runs.map(|runs| Uncounted { offset, room, runs }));
                 return;
@@ -173,8 +175,8 @@ impl MemberLog {
         // The mark "all members" ends each membership that it covers.
         let Key::Member(user) = key else {
             for (key, before, _) in copy.keyed_of(room, Some(&Key::Members)) {
-                let ends =
-                    membership(Some(before), erased).filter(|it| it.version <= state.version);
+                let ends = membership(Some(before), erased)
+                    .filter(|member| member.version <= state.version);
                 if let (Key::Member(user), Some(_)) = (key, ends) {
                     add(user, removed);
                 }
@@ -199,12 +201,16 @@ impl MemberLog {
 
     /// Forgets the states that operations up to this offset have replaced.
     pub fn commit(&mut self, committed: Offset) {
-        let done = self.replaced.partition_point(|it| it.offset <= committed);
+        let done = self
+            .replaced
+            .partition_point(|replaced| replaced.offset <= committed);
         self.replaced.drain(..done);
         if self.replaced.is_empty() {
             self.replaced = VecDeque::new();
         }
-        let done = self.uncounted.partition_point(|it| it.offset <= committed);
+        let done = self
+            .uncounted
+            .partition_point(|uncounted| uncounted.offset <= committed);
         self.uncounted.drain(..done);
         if self.uncounted.is_empty() {
             self.uncounted = VecDeque::new();
@@ -214,7 +220,8 @@ impl MemberLog {
     /// Forgets old changes.
     pub fn expire(&mut self, now: Millis) {
         self.forget(self.changes.partition_point(|(at, ..)| at + KEPT_MS <= now));
-        self.rooms.retain(|_, it| now < it.last_ms + KEPT_MS);
+        self.rooms
+            .retain(|_, active| now < active.last_ms + KEPT_MS);
         if self.changes.len() < self.changes.capacity() / 4 || self.changes.is_empty() {
             self.changes.shrink_to_fit();
         }
@@ -233,20 +240,23 @@ impl MemberLog {
     /// Returns the committed state of an entry that an uncommitted operation has changed.
     pub fn committed(&self, room: &StreamKey, key: &Key) -> Option<&Versioned> {
         let mut replaced = self.replaced.iter();
-        let first = replaced.find(|it| it.key == *key && it.room == *room);
+        let first = replaced.find(|replaced| replaced.key == *key && replaced.room == *room);
         first?.state.as_ref()
     }
 
     /// Returns the messages of a room that have stopped counting by uncommitted operations.
     pub fn uncounted(&self, room: &StreamKey) -> Vec<Run> {
-        let own = self.uncounted.iter().filter(|it| it.room == *room);
-        own.flat_map(|it| &it.runs).copied().collect()
+        let own = self
+            .uncounted
+            .iter()
+            .filter(|uncounted| uncounted.room == *room);
+        own.flat_map(|uncounted| &uncounted.runs).copied().collect()
     }
 
     /// Returns the committed number of a room's members, if an uncommitted operation may have changed it.
     pub fn committed_members(&self, room: &StreamKey) -> Option<usize> {
-        let first = self.replaced.iter().find(|it| it.room == *room);
-        first.map(|it| it.members)
+        let first = self.replaced.iter().find(|replaced| replaced.room == *room);
+        first.map(|replaced| replaced.members)
     }
 
     /// Returns the changes of a room after one offset and up to another, or `None` if some may be forgotten.
@@ -256,12 +266,14 @@ impl MemberLog {
         after: Offset,
         through: Offset,
     ) -> Option<Vec<MemberChange>> {
-        let first = self.changes.partition_point(|(.., it)| it.offset <= after);
+        let first = self
+            .changes
+            .partition_point(|(.., change)| change.offset <= after);
         let later = self.changes.range(first..);
-        let within = later.take_while(|(.., it)| it.offset <= through);
+        let within = later.take_while(|(.., change)| change.offset <= through);
         let own = within.filter(|(_, of, _)| of == room);
-        let from = self.rooms.get(room).map_or(self.from, |it| it.from);
-        (after >= from.min(self.from)).then(|| own.map(|(.., it)| it.clone()).collect())
+        let from = self.rooms.get(room).map_or(self.from, |active| active.from);
+        (after >= from.min(self.from)).then(|| own.map(|(.., change)| change.clone()).collect())
     }
 }
 

@@ -404,8 +404,11 @@ impl<T> PartitionSet<T> {
             // silent, or gets a refusal for the next operation. Either way it sends a new `Follow`.
             messages.retain(|message| !matches!(message, Append { .. }));
         }
-        let is_answer = |it: &ReplicaMessage| {
-            matches!(it, Report(_) | Snapshot(_) | Refused { .. } | Acked { .. })
+        let is_answer = |message: &ReplicaMessage| {
+            matches!(
+                message,
+                Report(_) | Snapshot(_) | Refused { .. } | Acked { .. }
+            )
         };
         let is_answer = messages.iter().any(is_answer);
         let probe = self.probes.get(&from);
@@ -544,7 +547,10 @@ impl<T> PartitionSet<T> {
         self.visit_changing(ctx);
         self.report_unread(ctx);
         self.targets.expire(now);
-        let due = self.retention.iter().filter(|(_, it)| it.is_due(now));
+        let due = self
+            .retention
+            .iter()
+            .filter(|(_, retention)| retention.is_due(now));
         for partition in due.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.sweep(ctx, partition);
             self.expire_events(ctx, partition);

@@ -344,10 +344,10 @@ fn points(seed: Seed, nodes: &[RingNode]) -> Vec<Point> {
     let count = nodes.iter().map(points_of).sum();
     assert!(count < 1 << 31, "a ring has at most 2^31 points");
     let mut points = Vec::with_capacity(count);
-    for (node, it) in (0..=u16::MAX).zip(nodes) {
-        let mut name = it.id.as_str().as_bytes().to_vec();
-        for number in (0_u32..).take(points_of(it)) {
-            name.truncate(it.id.as_str().len());
+    for (node, ring_node) in (0..=u16::MAX).zip(nodes) {
+        let mut name = ring_node.id.as_str().as_bytes().to_vec();
+        for number in (0_u32..).take(points_of(ring_node)) {
+            name.truncate(ring_node.id.as_str().len());
             name.extend_from_slice(&number.to_le_bytes());
             let hash = seed.hash(&name);
             points.push(Point { hash, node });

@@ -76,7 +76,7 @@ mod tests {
                 weight: *weight,
                 zone: ZoneName::new(zone).ok(),
             });
-            UnevenZones::among(&nodes.collect::<Vec<_>>()).map(|it| it.to_string())
+            UnevenZones::among(&nodes.collect::<Vec<_>>()).map(|uneven| uneven.to_string())
         };
         assert_eq!(uneven(&[("", 1), ("", 5)]), None);
         assert_eq!(uneven(&[("a", 1), ("a", 5)]), None);

@@ -227,10 +227,12 @@ impl Disk {
         if journal.is_strict && written.is_some() {
             self.mark_complete()?;
         }
-        let request = self.request.filter(|it| it.after_count <= taken.count);
+        let request = self
+            .request
+            .filter(|request| request.after_count <= taken.count);
         if self.compaction.is_none() && (request.is_some() || self.is_compaction_due(source)) {
             self.check_files()?;
-            self.begin_compaction(source, request.map(|it| it.number))?;
+            self.begin_compaction(source, request.map(|request| request.number))?;
             self.request.take_if(|_| request.is_some());
         }
         // Removed text must leave the disk within `--compact-interval`. A damaged file may have
@@ -305,10 +307,14 @@ impl Disk {
             self.compact(source)?;
         }
         let count = self.settings.journal.count();
-        let is_short = |it: Commit| it.has_more && it.written.is_some_and(|end| end < count);
+        let is_short =
+            |commit: Commit| commit.has_more && commit.written.is_some_and(|end| end < count);
         while is_short(self.commit(source)?) {}
         // A compaction ends by deleting all journals but the last, so it must have begun with that one.
-        let request = self.compaction.as_ref().and_then(|it| it.request);
+        let request = self
+            .compaction
+            .as_ref()
+            .and_then(|compaction| compaction.request);
         self.abandon_compaction();
         self.begin_compaction(source, request)
     }
@@ -389,12 +395,15 @@ impl Disk {
     // ---- compaction ------------------------------------------------------------------------------
 
     fn last_request_begun(&self) -> u64 {
-        let begun = self.compaction.as_ref().and_then(|it| it.request);
+        let begun = self
+            .compaction
+            .as_ref()
+            .and_then(|compaction| compaction.request);
         begun.unwrap_or_else(|| self.settings.requests.done.load(Ordering::Acquire))
     }
 
     fn is_compaction_due(&self, source: &impl Source) -> bool {
-        let growing = self.current.as_ref().map_or(0, |it| it.writer.bytes());
+        let growing = self.current.as_ref().map_or(0, |file| file.writer.bytes());
         let (mut journals, mut checkpoints) = (growing, 0);
         for (name, bytes) in &self.files {
             match (name, bytes) {
@@ -492,7 +501,11 @@ impl Disk {
     }
 
     fn abandon_compaction(&mut self) {
-        if let Some(checkpoint) = self.compaction.take().and_then(|it| it.checkpoint) {
+        if let Some(checkpoint) = self
+            .compaction
+            .take()
+            .and_then(|compaction| compaction.checkpoint)
+        {
             // No manifest has named it, and a full disk needs the space for the next one.
             let name = checkpoint.file.name;
             drop(checkpoint);

@@ -90,9 +90,15 @@ pub(super) fn read(
             present.iter().map(|name| (*name, None)).collect()
         }
     };
-    let numbers = present.iter().chain(listed.keys()).map(|it| it.number());
+    let numbers = present
+        .iter()
+        .chain(listed.keys())
+        .map(|name| name.number());
     found.last_number = numbers.max().unwrap_or(0);
-    found.leftovers = (present.into_iter().filter(|it| !listed.contains_key(it))).collect();
+    found.leftovers = (present
+        .into_iter()
+        .filter(|name| !listed.contains_key(name)))
+    .collect();
     for (name, bytes) in listed {
         let damage = match open(directory, &name.to_string(), name.number())? {
             Ok(reader) => found.read_file(reader, name, bytes, own, replay)?,
@@ -131,18 +137,21 @@ impl Recovered {
         let header = header.filter(|_| name.group().is_none());
         // If neither the manifest nor the header says how far the file was synced, assume that all
         // of it was.
-        let synced = bytes.or(header.as_ref().and_then(|it| it.synced_bytes));
+        let synced = bytes.or(header.as_ref().and_then(|header| header.synced_bytes));
         let synced = synced.unwrap_or(reader.length());
-        let written = header.and_then(|it| it.written_bytes).unwrap_or(0);
+        let written = header.and_then(|header| header.written_bytes).unwrap_or(0);
         let mut end = reader.length();
         loop {
             let at = reader.position();
-            match reader.next_record().map(|it| it.map(Changes::decode)) {
+            match reader
+                .next_record()
+                .map(|content| content.map(Changes::decode))
+            {
                 None => break,
                 Some(Ok(Ok(changes))) => {
                     if name.group().is_none() {
                         self.changed.insert(group_of(changes.partition));
-                        self.has_erased |= changes.all.iter().any(|(_, it)| it.may_erase());
+                        self.has_erased |= changes.all.iter().any(|(_, change)| change.may_erase());
                     }
                     replay.repeat(changes);
                 }
@@ -197,7 +206,8 @@ fn read_manifest(directory: &Path, own: &FileHeader) -> Result<Result<Listing, D
     let at = reader.position();
     let manifest = reader.next_record().and_then(Result::ok);
     let manifest = manifest.and_then(|content| Manifest::decode(content).ok());
-    let Some((files, manifest)) = manifest.and_then(|it| Some((manifest::files_of(&it)?, it)))
+    let Some((files, manifest)) =
+        manifest.and_then(|decoded| Some((manifest::files_of(&decoded)?, decoded)))
     else {
         return Ok(Err(Damage::Record(at)));
     };

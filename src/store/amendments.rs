@@ -33,7 +33,8 @@ impl PartitionLog {
     /// have that message. The caller then has to look for it in the archive.
     pub(crate) fn absent_target(&self, key: &StreamKey, change: &Message) -> Option<MessageName> {
         let (kind, from, id) = change.target()?;
-        let is_here = || (self.stream(key)).is_some_and(|it| it.named(from, id).next().is_some());
+        let is_here =
+            || (self.stream(key)).is_some_and(|stream| stream.named(from, id).next().is_some());
         (matches!(kind, ChangeKind::Edit | ChangeKind::Delete) && !is_here())
             .then(|| MessageName::new(from, id))
     }
@@ -150,7 +151,7 @@ impl PartitionLog {
     pub(crate) fn limiting_amendments(&self, key: &StreamKey) -> Option<Operation> {
         let lane = self
             .amendments(key)
-            .filter(|it| it.len() >= AMENDMENTS_MAX)?;
+            .filter(|lane| lane.len() >= AMENDMENTS_MAX)?;
         Some(Operation::Settle {
             consumer: Consumer::Readers,
             stream: key.clone(),
@@ -177,7 +178,7 @@ impl PartitionLog {
         let mut named = self
             .stream(key)?
             .named(record.message.from(), record.message.id());
-        let offset = named.find(|it| it.version <= record.revision)?.offset;
+        let offset = named.find(|entry| entry.version <= record.revision)?.offset;
         self.stream(key)?.entry(offset)
     }
 
@@ -190,7 +191,7 @@ impl PartitionLog {
         through: Offset,
     ) -> Vec<(Offset, Entry)> {
         let Some((lane, (_, first))) =
-            amendments.and_then(|it| Some((it, it.range(after + 1..).next()?)))
+            amendments.and_then(|lane| Some((lane, lane.range(after + 1..).next()?)))
         else {
             return Vec::new();
         };
@@ -198,21 +199,21 @@ impl PartitionLog {
         // A reader gets a restored message from its stream, and a removed one not at all.
         let all = last_states(lane, through)
             .into_iter()
-            .filter(|(offset, it)| {
+            .filter(|(offset, record)| {
                 *offset > after
-                    && self.stored(key, it).is_none()
-                    && !self.keyed.removes(key, &it.message, it.version)
+                    && self.stored(key, record).is_none()
+                    && !self.keyed.removes(key, &record.message, record.version)
             });
-        let entry = |(offset, it): (_, MessageRecord)| {
-            let is_deleted = self.erased_at(key, &it).is_some_and(|at| at <= through);
+        let entry = |(offset, record): (_, MessageRecord)| {
+            let is_deleted = self.erased_at(key, &record).is_some_and(|at| at <= through);
             let message = if is_deleted {
-                it.message.deleted()
+                record.message.deleted()
             } else {
-                it.message
+                record.message
             };
             (
                 offset,
-                Entry::new(it.position.offset, 0, message, it.version, false),
+                Entry::new(record.position.offset, 0, message, record.version, false),
             )
         };
         all.map(entry).collect()
@@ -225,7 +226,7 @@ fn last_states(lane: &Lane, through: Offset) -> Vec<(Offset, MessageRecord)> {
     for (offset, record) in lane
         .range(..=through)
         .rev()
-        .filter_map(|(at, it)| Some((*at, it.record()?)))
+        .filter_map(|(at, event)| Some((*at, event.record()?)))
     {
         let state = states.entry((record.message.from(), record.message.id()));
         state

@@ -115,22 +115,22 @@ impl ArchivePage {
         };
         self.is_known = history.knows(at);
         if self.is_known {
-            let mut later =
-                (copy.stream(key).into_iter()).flat_map(|it| it.after(at.offset.saturating_sub(1)));
+            let mut later = (copy.stream(key).into_iter())
+                .flat_map(|stream| stream.after(at.offset.saturating_sub(1)));
             // A message that a restore has appended may be older than some before the position.
-            let next = later.find(|it| it.offset == at.offset || !it.is_restored());
+            let next = later.find(|entry| entry.offset == at.offset || !entry.is_restored());
             self.end = next.map(|entry| copy.record_of(entry, 0));
             // An offset before all that the stream has may be one of an earlier cluster, whatever its epoch says.
             let is_inside =
                 at.offset > copy.floor(key) && copy.last_message(key, at.offset).is_some();
-            if is_inside || next.is_some_and(|it| it.offset == at.offset) {
+            if is_inside || next.is_some_and(|entry| entry.offset == at.offset) {
                 return;
             }
             search.epochs = history.0.iter().map(|epoch| epoch.id).collect();
             search.others_through = history
                 .operation(at.offset)
                 .map_or(Offset::MAX, |_| at.offset);
-            search.best = next.map(|it| (it.offset, false, Reverse(it.version)));
+            search.best = next.map(|entry| (entry.offset, false, Reverse(entry.version)));
         }
         self.search = Some(search);
     }
@@ -155,7 +155,11 @@ impl ArchivePage {
 
     /// Offers a message, which has or had the position `at`, as the end of the page.
     pub fn offer(&mut self, at: Position, record: &MessageRecord) {
-        let Some(search) = self.search.as_mut().filter(|it| at.offset >= it.offset) else {
+        let Some(search) = self
+            .search
+            .as_mut()
+            .filter(|search| at.offset >= search.offset)
+        else {
             return;
         };
         let is_foreign = !search.epochs.contains(&at.epoch);
@@ -180,7 +184,7 @@ impl ArchivePage {
     fn insert(&mut self, record: MessageRecord) {
         let entry = self.records.entry(record.sort_key());
         entry
-            .and_modify(|it| _ = it.update(&record))
+            .and_modify(|known| _ = known.update(&record))
             .or_insert(record);
         if self.records.len() > self.query.count + 1 {
             self.records.pop_first();
@@ -198,17 +202,19 @@ impl ArchivePage {
         // A *recent* message is newer than all messages that the stream has dropped, so a page that
         // begins with one has no hole. A restored message may be older than its offset suggests.
         let whole_after = whole_after(served.copy, &self.query.stream, stream);
-        let is_recent = |it: &Entry| it.offset > whole_after && !it.is_restored();
+        let is_recent = |entry: &Entry| entry.offset > whole_after && !entry.is_restored();
         // After a loss or a restore, the archive may have messages that the stream never had. A
         // message is *sure* if it came after the last such event, so that none of those follows it.
         let history = served.copy.history();
         let after_loss = history
             .0
             .iter()
-            .rfind(|it| it.lossy)
-            .map_or(0, |it| it.first);
+            .rfind(|epoch| epoch.lossy)
+            .map_or(0, |epoch| epoch.first);
         let began = Version(history.root().unwrap_or_default().began_us);
-        let is_sure = |it: &Entry| is_recent(it) && it.offset >= after_loss && it.version >= began;
+        let is_sure = |entry: &Entry| {
+            is_recent(entry) && entry.offset >= after_loss && entry.version >= began
+        };
         let mut is_rest_hidden = false;
         for entry in stream.through(served.committed).rev() {
             let (version, offset) = (entry.version, entry.offset);
@@ -223,7 +229,7 @@ impl ArchivePage {
         let (shown, more) = self.messages();
         let first = shown
             .first()
-            .and_then(|it| stream.entry(it.position.offset));
+            .and_then(|record| stream.entry(record.position.offset));
         let has_no_hole = first.is_some_and(is_recent);
         // Without the end of the page, the selected messages may be the wrong ones.
         if self.search.is_some() {
@@ -279,16 +285,16 @@ impl ArchivePage {
         let (key, dedupe_ms) = (&self.query.stream, self.query.dedupe_ms);
         let (message, version) = (&record.message, record.version);
         let mut namesakes =
-            (served.stream.iter()).flat_map(|it| it.named(message.from(), message.id()));
+            (served.stream.iter()).flat_map(|stream| stream.named(message.from(), message.id()));
         // If the stream has this message, the page has it already, unless it arrived after the
         // stream was read. The record may still have the later text, because a restore can bring
         // back an old one.
         if let Some(&Entry {
             version, offset, ..
-        }) = namesakes.find(|it| it.version.is_within(dedupe_ms, version))
+        }) = namesakes.find(|entry| entry.version.is_within(dedupe_ms, version))
         {
             (self.records.entry(SortKey { version, offset }))
-                .and_modify(|it| _ = it.update(record));
+                .and_modify(|known| _ = known.update(record));
             return;
         }
         if (self.end.iter()).any(|end| end.is_same(record, dedupe_ms))
@@ -325,7 +331,7 @@ impl ArchivePage {
 /// it also rises when a change is dropped. In a conversation, consecutive message numbers may prove
 /// an earlier one.
 fn whole_after(copy: &PartitionLog, key: &StreamKey, stream: &Stream) -> Offset {
-    let numbers = (1..=copy.tally(key).map_or(0, |it| it.number)).rev();
+    let numbers = (1..=copy.tally(key).map_or(0, |tally| tally.number)).rev();
     let run = stream.after(0).rev().zip(numbers);
     let first = run
         .take_while(|(entry, number)| entry.number == *number)

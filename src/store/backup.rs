@@ -77,12 +77,12 @@ impl SavedStream {
         let messages = self
             .messages
             .iter()
-            .map(|it| ITEM_BYTES + it.message.size());
+            .map(|saved| ITEM_BYTES + saved.message.size());
         ITEM_BYTES + self.stream.as_str().len() + messages.sum::<usize>() + self.keyed_bytes()
     }
 
     fn keyed_bytes(&self) -> usize {
-        let size = |it: &SavedEntry| size_of_entry(&self.stream, &it.key, &it.state.value);
+        let size = |entry: &SavedEntry| size_of_entry(&self.stream, &entry.key, &entry.state.value);
         self.keyed.iter().map(size).sum()
     }
 }
@@ -206,7 +206,10 @@ impl PartitionLog {
             bytes += ITEM_BYTES + key.as_str().len();
             let mut messages = Vec::new();
             if let Some(stream) = self.stream(&key) {
-                for entry in stream.after(after).take_while(|it| it.offset <= committed) {
+                for entry in stream
+                    .after(after)
+                    .take_while(|entry| entry.offset <= committed)
+                {
                     let age_ms = now.own_ms.saturating_sub(entry.at_ms);
                     messages.push(SavedMessage {
                         message: entry.as_of(committed),
@@ -252,7 +255,7 @@ impl PartitionLog {
             Some(SavedStream::of_entry(room, Key::Tally, state))
         };
         let entries = self.keyed_entries(last_entry.as_ref());
-        for entry in entries.filter_map(|it| self.saved(it)) {
+        for entry in entries.filter_map(|entry| self.saved(entry)) {
             // The copy no longer has the state before an uncommitted change, so the backup has to
             // wait for the commit.
             if bytes >= SAVED_BYTES || self.must_wait_for(&entry, committed) {
@@ -297,22 +300,25 @@ impl PartitionLog {
             messages,
             keyed,
         } = saved;
-        let keys: Vec<_> = messages.iter().map(|it| it.message.key(&stream)).collect();
+        let keys: Vec<_> = messages
+            .iter()
+            .map(|saved| saved.message.key(&stream))
+            .collect();
         let offsets = self.find(&stream, &messages, &keys);
         let there = self.stream(&stream);
-        let other = there.map_or(OtherUnread::Acked, |it| {
-            other_unread(it, &messages, &offsets)
+        let other = there.map_or(OtherUnread::Acked, |stream| {
+            other_unread(stream, &messages, &offsets)
         });
         // If the stream has a later message of this part, the part was restored before. The earlier
         // messages that it lacks were evicted since, and must not be appended again.
         let last_there = offsets.iter().rposition(Option::is_some);
-        let read = there.map_or(0, |it| it.read);
+        let read = there.map_or(0, |stream| stream.read);
         let (mut skipped, mut acked) = (Skipped::default(), read);
         let (tally, keyed): (Vec<_>, Vec<_>) =
-            keyed.into_iter().partition(|it| it.key == Key::Tally);
+            keyed.into_iter().partition(|entry| entry.key == Key::Tally);
         let tally = tally
             .first()
-            .and_then(|it| self.restoring_tally(&stream, &it.state));
+            .and_then(|entry| self.restoring_tally(&stream, &entry.state));
         let mut operations: Vec<Operation> = tally.into_iter().collect();
         let (first, mut number) = (operations.len(), self.last_number(&stream));
         // A conversation keeps its last message however old that is. This part's last message may
@@ -326,7 +332,7 @@ impl PartitionLog {
             let is_history = saved.is_acked || stream.is_room();
             let is_evicted = || {
                 Some(index) < last_there
-                    || there.is_some_and(|it| self.has_evicted(it, &key, version))
+                    || there.is_some_and(|stream| self.has_evicted(stream, &key, version))
             };
             if offset.is_some() || (is_history && is_evicted()) {
                 // The message was restored before. Its acknowledgement may still be missing; see
@@ -401,8 +407,8 @@ impl PartitionLog {
         let (first, last) = (stream.entries.front(), stream.entries.back());
         let is_known = || self.accepted(key).is_some();
         stream.has_dropped
-            && (first.is_some_and(|it| version < it.version)
-                || (last.is_some_and(|it| version < it.version) && is_known()))
+            && (first.is_some_and(|first| version < first.version)
+                || (last.is_some_and(|last| version < last.version) && is_known()))
     }
 
     /// Returns the offset that each of these messages has in the stream, if it is there. `keys` are
@@ -422,16 +428,28 @@ impl PartitionLog {
         // stream's first message, it remembers all, and unknown ids prove that the part is new.
         // This saves a scan of a long stream for each of its parts.
         let has_all_ids = (stream.entries.front())
-            .is_some_and(|it| self.accepted(&it.message.key(key)) == Some(it.offset));
-        if has_all_ids && keys.iter().all(|it| self.accepted(it).is_none()) {
+            .is_some_and(|first| self.accepted(&first.message.key(key)) == Some(first.offset));
+        if has_all_ids
+            && keys
+                .iter()
+                .all(|message_key| self.accepted(message_key).is_none())
+        {
             return offsets;
         }
         let indexes: HashMap<_, _> = (messages.iter().enumerate())
-            .map(|(index, it)| ((it.version, it.message.from(), it.message.id()), index))
+            .map(|(index, saved)| {
+                (
+                    (saved.version, saved.message.from(), saved.message.id()),
+                    index,
+                )
+            })
             .collect();
-        let oldest = messages.iter().map(|it| it.version).min();
+        let oldest = messages.iter().map(|saved| saved.version).min();
         // Nearly all entries are from earlier parts, and need no lookup.
-        for entry in stream.after(0).filter(|it| Some(it.version) >= oldest) {
+        for entry in stream
+            .after(0)
+            .filter(|entry| Some(entry.version) >= oldest)
+        {
             let name = (entry.version, entry.message.from(), entry.message.id());
             if let Some(index) = indexes.get(&name) {
                 offsets[*index] = Some(entry.offset);
@@ -447,16 +465,18 @@ fn other_unread(
     messages: &[SavedMessage],
     offsets: &[Option<Offset>],
 ) -> OtherUnread {
-    let acked = messages.iter().filter(|it| it.is_acked);
-    let Some(newest) = acked.map(|it| it.version).max() else {
+    let acked = messages.iter().filter(|saved| saved.is_acked);
+    let Some(newest) = acked.map(|saved| saved.version).max() else {
         return OtherUnread::Acked;
     };
     let own: HashSet<Offset> = offsets.iter().flatten().copied().collect();
     // Start with the newest message, which usually decides the result.
     let unread = stream.after(stream.read).rev();
-    let mut others = unread.filter(|it| !own.contains(&it.offset)).peekable();
+    let mut others = unread
+        .filter(|entry| !own.contains(&entry.offset))
+        .peekable();
     let is_unsure = stream.has_dropped && others.peek().is_some();
-    if others.any(|it| it.version >= newest) {
+    if others.any(|entry| entry.version >= newest) {
         OtherUnread::Newer
     } else if is_unsure {
         OtherUnread::Unsure

@@ -359,7 +359,7 @@ impl Budget {
             let difference = new.promised.wrapping_sub(old.promised);
             self.anonymous.fetch_add(difference, Ordering::Relaxed);
         }
-        match [old, new].map(|it| it.is_short_share(self.user_bytes_max)) {
+        match [old, new].map(|usage| usage.is_short_share(self.user_bytes_max)) {
             [false, true] => _ = users.short.insert(author),
             [true, false] => _ = users.short.remove(&author),
             _ => {}

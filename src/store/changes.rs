@@ -36,7 +36,7 @@ fn text_of(body: &str) -> Option<&str> {
 
 /// Returns the size in bytes that a body of `before` bytes has after a change.
 fn body_len_after(before: usize, change: &Message) -> usize {
-    match change.change().map(|it| it.kind) {
+    match change.change().map(|change| change.kind) {
         Some(ChangeKind::Edit | ChangeKind::Replace) => change.body_len(),
         Some(ChangeKind::Delete) => NO_BODY.len(),
         Some(ChangeKind::Append | ChangeKind::Finish) => {
@@ -63,12 +63,13 @@ impl Message {
 
     /// Returns true for a change that adds text to its target.
     pub(crate) fn is_append(&self) -> bool {
-        (self.change()).is_some_and(|it| matches!(it.kind, ChangeKind::Append | ChangeKind::Finish))
+        (self.change())
+            .is_some_and(|change| matches!(change.kind, ChangeKind::Append | ChangeKind::Finish))
     }
 
     /// Returns true for a change that leaves its target deleted.
     pub(super) fn deletes(&self) -> bool {
-        (self.change()).is_some_and(|it| it.kind == ChangeKind::Delete || self.is_deleted())
+        (self.change()).is_some_and(|change| change.kind == ChangeKind::Delete || self.is_deleted())
     }
 
     /// Returns true for a deleted message, and for a change that replaces its target by a deleted
@@ -89,7 +90,7 @@ impl Entry {
     }
 
     fn folded_offset(&self) -> Offset {
-        self.revision().map_or(0, |it| it.folded.offset)
+        self.revision().map_or(0, |revision| revision.folded.offset)
     }
 
     /// Returns the offset of the last change up to `through`, or that of the message if there is none. Folded changes
@@ -117,7 +118,7 @@ impl Entry {
 
     /// Like [`Self::change_version`], for the changes up to an offset.
     pub(super) fn version_as_of(&self, through: Offset) -> Version {
-        let folded = self.revision().map(|it| it.folded.version);
+        let folded = self.revision().map(|revision| revision.folded.version);
         let last = self.steps_through(through).last().map(|step| step.version);
         last.or(folded).unwrap_or_default()
     }
@@ -144,8 +145,10 @@ impl Entry {
 
     /// Returns the size of the body after all changes, in bytes.
     fn body_len(&self) -> usize {
-        let revision = self.revision().filter(|it| !it.steps.is_empty());
-        revision.map_or_else(|| self.message.body_len(), |it| it.body_len)
+        let revision = self
+            .revision()
+            .filter(|revision| !revision.steps.is_empty());
+        revision.map_or_else(|| self.message.body_len(), |revision| revision.body_len)
     }
 
     /// Returns the size that the message has after all its changes, in bytes.
@@ -369,7 +372,7 @@ impl Stream {
         if let Some(revision) = entry.revision() {
             revision
                 .offsets()
-                .for_each(|it| _ = index.targets.remove(&it));
+                .for_each(|offset| _ = index.targets.remove(&offset));
             index.bytes -= revision.size();
             index.step_bytes -= revision.step_bytes;
         }
@@ -377,7 +380,10 @@ impl Stream {
     }
 
     fn place_of(&self, offset: Offset) -> Option<usize> {
-        (self.entries.binary_search_by_key(&offset, |it| it.offset)).ok()
+        (self
+            .entries
+            .binary_search_by_key(&offset, |entry| entry.offset))
+        .ok()
     }
 
     /// Returns the message that has this offset.
@@ -411,9 +417,12 @@ impl Stream {
     /// Returns the messages and changes after an offset, in their order. Each item has the offset
     /// of the operation, and the entry that it created or changed.
     pub(super) fn events_after(&self, offset: Offset) -> impl Iterator<Item = (Offset, &Entry)> {
-        let mut messages = self.after(offset).map(|it| (it.offset, it)).peekable();
+        let mut messages = self
+            .after(offset)
+            .map(|entry| (entry.offset, entry))
+            .peekable();
         let index = self.changes.iter();
-        let changes = index.flat_map(move |it| it.targets.range(offset.saturating_add(1)..));
+        let changes = index.flat_map(move |index| index.targets.range(offset.saturating_add(1)..));
         let changes = changes.filter_map(|(offset, target)| Some((*offset, self.entry(*target)?)));
         let mut changes = changes.peekable();
         std::iter::from_fn(move || match changes.peek() {
@@ -432,7 +441,7 @@ impl Stream {
     pub(crate) fn target_of(&self, change: &Message, bytes_max: usize) -> Result<&Entry, Outcome> {
         let (kind, author, id) = change.target().ok_or(Outcome::NotFound)?;
         let mut named = self.named(author, id);
-        let entry = named.find(|it| kind != ChangeKind::Delete || !it.is_deleted());
+        let entry = named.find(|entry| kind != ChangeKind::Delete || !entry.is_deleted());
         let entry = entry.ok_or(Outcome::NotFound)?;
         let needs_open = !matches!(kind, ChangeKind::Edit | ChangeKind::Delete);
         if needs_open && !entry.is_open() {
@@ -453,7 +462,7 @@ impl Stream {
     /// deletes them, too.
     pub(crate) fn namesakes<'a>(&'a self, target: &'a Entry) -> impl Iterator<Item = &'a Entry> {
         let named = self.named(target.message.from(), target.message.id());
-        named.filter(|it| it.offset < target.offset && !it.is_deleted())
+        named.filter(|entry| entry.offset < target.offset && !entry.is_deleted())
     }
 
     /// Adds a step to the message at this index of `entries`.
@@ -604,7 +613,7 @@ impl PartitionLog {
             return Vec::new();
         };
         let named = there.named(name.sender(), name.id());
-        let covered = named.filter(|it| it.version <= mark && !it.is_deleted());
-        covered.map(|it| it.deleting(stream, mark)).collect()
+        let covered = named.filter(|entry| entry.version <= mark && !entry.is_deleted());
+        covered.map(|entry| entry.deleting(stream, mark)).collect()
     }
 }

@@ -64,7 +64,10 @@ impl Eviction {
             let is_asked = is_old && stream.keeps_last == self.of_conversations;
             let end = is_asked.then(|| history_end(key, stream))?;
             let end = end.min(self.through.offset);
-            let old = stream.entries.iter().take_while(|it| it.offset <= end);
+            let old = stream
+                .entries
+                .iter()
+                .take_while(|entry| entry.offset <= end);
             let offsets: Vec<Offset> = old.filter(is_meant).map(|entry| entry.offset).collect();
             let stream = key.clone();
             (!offsets.is_empty()).then_some(Operation::Evict { stream, offsets })
@@ -146,7 +149,7 @@ impl Survey {
                     is_of_conversation,
                     at_ms: entry.at_ms,
                 };
-                let youngest = self.oldest.peek().map(|it| it.rank);
+                let youngest = self.oldest.peek().map(|victim| victim.rank);
                 // The survey has enough older victims, and the rest of this stream is younger
                 // still.
                 if self.bytes >= self.shortage.bytes && Some(rank) > youngest {
@@ -250,11 +253,14 @@ impl Evictor {
         // Keep the pause of an account even if its shortage has ended, because the next message may
         // bring the shortage back.
         self.0.retain(|account, state| {
-            now < state.next_ms || shortages.iter().any(|it| it.account == *account)
+            now < state.next_ms
+                || shortages
+                    .iter()
+                    .any(|shortage| shortage.account == *account)
         });
         let survey = |shortage: &Shortage| {
             let state = self.0.entry(shortage.account).or_default();
-            if let Some(late) = state.awaited.take_if(|it| it.due_ms <= now) {
+            if let Some(late) = state.awaited.take_if(|awaited| awaited.due_ms <= now) {
                 state.overdue.include_all(late.youngest);
             }
             (now >= state.next_ms).then(|| Survey {

@@ -117,15 +117,20 @@ impl Feed {
         after: Option<&FeedEntry>,
     ) -> impl Iterator<Item = FeedEntry> + use<'_> {
         let lanes = Consumer::ALL.map(|consumer| {
-            let own = after.filter(|it| it.consumer == consumer);
-            let start = own.map_or(Bound::Unbounded, |it| Bound::Included(&it.event.stream));
+            let own = after.filter(|entry| entry.consumer == consumer);
+            let start = own.map_or(Bound::Unbounded, |entry| {
+                Bound::Included(&entry.event.stream)
+            });
             let lanes = self.lanes[consumer as usize].range((start, Bound::Unbounded));
             lanes.map(move |(stream, lane)| (consumer, stream, lane))
         });
-        let (first, after) = (after.map_or(0, |it| it.consumer as usize), after.cloned());
+        let (first, after) = (
+            after.map_or(0, |entry| entry.consumer as usize),
+            after.cloned(),
+        );
         (lanes.into_iter().skip(first).flatten()).flat_map(move |(consumer, stream, lane)| {
-            let done =
-                (after.as_ref()).filter(|it| (it.consumer, &it.event.stream) == (consumer, stream));
+            let done = (after.as_ref())
+                .filter(|entry| (entry.consumer, &entry.event.stream) == (consumer, stream));
             let done = done.map_or(0, |entry| entry.offset);
             lane.range(done + 1..)
                 .map(move |(offset, event)| FeedEntry {
@@ -167,7 +172,10 @@ impl Feed {
         let Some(lane) = lanes.get_mut(stream) else {
             return;
         };
-        for (offset, event) in offsets.iter().filter_map(|it| lane.remove_entry(it)) {
+        for (offset, event) in offsets
+            .iter()
+            .filter_map(|offset| lane.remove_entry(offset))
+        {
             replace(&self.budget, consumer, Some(&event), None);
             if let EventKind::Gap(_) = event.kind {
                 self.gaps.remove(&(consumer, stream.clone(), offset));
@@ -190,13 +198,13 @@ impl Feed {
 
     /// Removes all events but these.
     pub(super) fn retain(&mut self, kept: &FeedOffsets) {
-        let goes = |it: &FeedEntry| {
-            kept[it.consumer as usize]
-                .binary_search(&it.offset)
+        let goes = |entry: &FeedEntry| {
+            kept[entry.consumer as usize]
+                .binary_search(&entry.offset)
                 .is_err()
         };
-        for it in self.entries(None).filter(goes).collect::<Vec<_>>() {
-            self.remove(it.consumer, &it.event.stream, &[it.offset]);
+        for entry in self.entries(None).filter(goes).collect::<Vec<_>>() {
+            self.remove(entry.consumer, &entry.event.stream, &[entry.offset]);
         }
     }
 }

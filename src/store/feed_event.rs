@@ -37,7 +37,9 @@ pub struct FeedFilter {
 impl FeedFilter {
     /// Selects these events for the webhook, and those that an archive needs.
     pub fn new(webhook: &[WebhookEvent], has_archive: bool) -> Self {
-        let webhook = webhook.iter().fold(0, |bits, it| bits | 1 << *it as u16);
+        let webhook = webhook
+            .iter()
+            .fold(0, |bits, event| bits | 1 << *event as u16);
         Self {
             webhook,
             has_archive,
@@ -115,7 +117,7 @@ impl MessageRecord {
     /// Takes the text of another record of the same message, if that record has a later state.
     /// Returns true if it did. A deleted message stays deleted.
     pub fn update(&mut self, other: &Self) -> bool {
-        let state = |it: &Self| (it.message.is_deleted(), it.revision);
+        let state = |record: &Self| (record.message.is_deleted(), record.revision);
         let is_later = state(other) > state(self);
         if is_later {
             (self.message, self.revision) = (other.message.clone(), other.revision);

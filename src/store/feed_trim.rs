@@ -276,11 +276,11 @@ fn gap_for(events: &[&Arc<FeedEvent>]) -> FeedEvent {
         count: 0,
         until: at,
         has_other_streams: false,
-        message: only.map(|it| MessageName::new(it.message.from(), it.message.id())),
+        message: only.map(|record| MessageName::new(record.message.from(), record.message.id())),
     };
     for event in events {
         let (count, until, has_other_streams) = match &event.kind {
-            EventKind::Gap(it) => (it.count, it.until, it.has_other_streams),
+            EventKind::Gap(gap) => (gap.count, gap.until, gap.has_other_streams),
             _ => (event.parts() as u64, event.at, false),
         };
         gap.count += count;

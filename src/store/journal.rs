@@ -367,8 +367,10 @@ impl Journal {
     pub fn take_changed(&self) -> Vec<PartitionId> {
         let mut waiting = locked(&self.waiting);
         let all = (0..=u16::MAX).zip(&mut waiting.partitions);
-        all.filter_map(|(id, it)| std::mem::take(&mut it.has_changed).then_some(PartitionId(id)))
-            .collect()
+        all.filter_map(|(id, progress)| {
+            std::mem::take(&mut progress.has_changed).then_some(PartitionId(id))
+        })
+        .collect()
     }
 
     /// Raises [`Self::written`].

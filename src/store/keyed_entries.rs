@@ -153,7 +153,9 @@ impl KeyedEntries {
 
     /// Returns an offset after which no membership of a room was set.
     pub fn members_changed(&self, room: &StreamKey) -> Offset {
-        self.groups.get(room).map_or(0, |it| it.members_changed)
+        self.groups
+            .get(room)
+            .map_or(0, |group| group.members_changed)
     }
 
     /// Returns the memberships whose own state is pending. A mark "all members" may cover them, too.
@@ -177,7 +179,8 @@ impl KeyedEntries {
                 .into_iter()
                 .chain(later.map(|(key, slot)| (key, slot)))
         });
-        let covered = entries.filter(move |(_, (it, _))| is_covered(it, erased) && !is_pending(it));
+        let covered =
+            entries.filter(move |(_, (state, _))| is_covered(state, erased) && !is_pending(state));
         covered.map(|(key, _)| key)
     }
 
@@ -197,7 +200,10 @@ impl KeyedEntries {
         stream: &StreamKey,
         after: Option<&Key>,
     ) -> impl Iterator<Item = (&Key, &Versioned, Offset)> + use<'_> {
-        let entries = self.groups.get(stream).map(|it| it.entries.after(after));
+        let entries = self
+            .groups
+            .get(stream)
+            .map(|group| group.entries.after(after));
         (entries.into_iter().flatten()).map(|(key, (state, offset))| (key, state, *offset))
     }
 
@@ -296,7 +302,9 @@ impl KeyedEntries {
     fn recount(&mut self, stream: &StreamKey) {
         if let Some(group) = self.groups.get_mut(stream) {
             let (erased, entries) = (group.erased(stream), group.entries.after(None));
-            group.live = entries.filter(|(_, (it, _))| is_live(it, erased)).count();
+            group.live = entries
+                .filter(|(_, (state, _))| is_live(state, erased))
+                .count();
         }
         self.find_covered(stream, None);
     }
@@ -313,7 +321,7 @@ impl KeyedEntries {
     /// Changes a room's tally by the operation `at`, if it has one.
     pub fn change_tally(&mut self, room: &StreamKey, at: Offset, change: impl FnOnce(&mut Tally)) {
         let group = self.groups.get_mut(room);
-        if let Some((state, offset)) = group.and_then(|it| it.entries.get_mut(&Key::Tally))
+        if let Some((state, offset)) = group.and_then(|group| group.entries.get_mut(&Key::Tally))
             && let Value::Tally(tally) = &mut state.value
         {
             self.bytes -= tally.size();
@@ -326,7 +334,8 @@ impl KeyedEntries {
     /// Moves a member's read position to its own message, which the operation `at` appends with this number.
     pub fn mark_read(&mut self, room: &StreamKey, user: UserId, at: Offset, number: Number) {
         let group = self.groups.get_mut(room);
-        if let Some((state, offset)) = group.and_then(|it| it.entries.get_mut(&Key::Member(user)))
+        if let Some((state, offset)) =
+            group.and_then(|group| group.entries.get_mut(&Key::Member(user)))
             && let Value::Member(record) = &mut state.value
         {
             (record.read, record.count, record.has_read) = (at, number, true);

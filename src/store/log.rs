@@ -190,7 +190,10 @@ impl PartitionLog {
 
     /// Returns the streams that have messages or keyed entries, such as members or marks.
     pub fn streams_with_data(&self) -> impl Iterator<Item = &StreamKey> {
-        let others = self.keyed.streams().filter(|it| self.stream(it).is_none());
+        let others = self
+            .keyed
+            .streams()
+            .filter(|key| self.stream(key).is_none());
         self.streams().map(|(key, _)| key).chain(others)
     }
 
@@ -509,11 +512,13 @@ impl PartitionLog {
             }
             Operation::Evict { stream, offsets } => {
                 let through = offsets.last().copied().unwrap_or_default();
-                let goes = |it: &Entry| offsets.binary_search(&it.offset).is_ok();
+                let goes = |entry: &Entry| offsets.binary_search(&entry.offset).is_ok();
                 self.remove(stream, at, through, goes);
             }
             Operation::Recount { stream, recount } => {
-                self.change_keyed(|keyed| keyed.change_tally(stream, at, |it| it.recount(recount)));
+                self.change_keyed(|keyed| {
+                    keyed.change_tally(stream, at, |tally| tally.recount(recount))
+                });
             }
             Operation::RememberId(id) => self.remember(*id, at, Author::BACKEND),
             Operation::ForgetIds(through) => {
@@ -606,7 +611,8 @@ impl PartitionLog {
     /// Removes the messages that a new mark covers; see [`Operation::Put`].
     fn remove_covered(&mut self, mark: &KeyedEntry, through: Offset) {
         let Versioned { version, value } = &mark.state;
-        let is_covered = |it: &Entry| mark.key.is_about(&it.message) && it.version <= *version;
+        let is_covered =
+            |entry: &Entry| mark.key.is_about(&entry.message) && entry.version <= *version;
         let is_about_messages = matches!(mark.key, Key::Messages | Key::MessagesFrom(_));
         if !is_about_messages || !value.is_mark() {
             return;
@@ -620,7 +626,7 @@ impl PartitionLog {
         // Covered messages after `through` stay. They get a version above the mark's, so that it no
         // longer covers them.
         self.change(&mark.stream, mark.offset, |stream, _| {
-            for entry in stream.entries.iter_mut().filter(|it| is_covered(it)) {
+            for entry in stream.entries.iter_mut().filter(|entry| is_covered(entry)) {
                 entry.version = version.next();
                 entry.set_rewritten_at(mark.offset);
             }
@@ -1034,7 +1040,8 @@ impl PartitionLog {
 impl Drop for PartitionLog {
     /// Releases the memory, also in the accounts of authors, and the space on disk.
     fn drop(&mut self) {
-        self.streams().for_each(|(key, it)| self.release(key, it));
+        self.streams()
+            .for_each(|(key, stream)| self.release(key, stream));
         self.budget.replace(floors(self.floors.len()), Usage::NONE);
         self.forget_ids(Offset::MAX);
         for stream in self.keyed.streams() {

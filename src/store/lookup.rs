@@ -66,7 +66,7 @@ impl Lookup {
         blocks.flat_map(move |(number, block)| {
             let places = (0..block.len())
                 .rev()
-                .filter(move |it| block[*it] == wanted);
+                .filter(move |index| block[*index] == wanted);
             places.map(move |place| number * BLOCK + place)
         })
     }

@@ -76,7 +76,7 @@ impl PartitionLog {
 
     /// Returns true for a room that has the limits of a conversation.
     pub fn is_conversation(&self, key: &StreamKey) -> bool {
-        let awaits_members = || self.tally(key).is_some_and(|it| it.awaits_members);
+        let awaits_members = || self.tally(key).is_some_and(|tally| tally.awaits_members);
         key.is_room() && (self.keyed.live(key) > 0 || awaits_members())
     }
 
@@ -122,7 +122,11 @@ impl PartitionLog {
     /// Returns the number of a room's last message. A room without a tally forgets it when its last
     /// message is dropped.
     pub(super) fn last_number(&self, room: &StreamKey) -> Number {
-        let stored = || self.numbered(room).next_back().map_or(0, |it| it.number);
+        let stored = || {
+            self.numbered(room)
+                .next_back()
+                .map_or(0, |entry| entry.number)
+        };
         self.tally(room).map_or_else(stored, |tally| tally.number)
     }
 
@@ -131,7 +135,10 @@ impl PartitionLog {
         &self,
         room: &StreamKey,
     ) -> impl DoubleEndedIterator<Item = &Entry> + use<'_> {
-        let entries = self.stream(room).into_iter().flat_map(|it| it.after(0));
+        let entries = self
+            .stream(room)
+            .into_iter()
+            .flat_map(|stream| stream.after(0));
         entries.filter(|entry| entry.number > 0)
     }
 
@@ -149,8 +156,9 @@ impl PartitionLog {
         let trail = tally.map_or(&[][..], |tally| &tally.trail);
         let dropped = trail.iter().rfind(|point| point.offset <= offset);
         let stream = self.stream(room);
-        let stored = stream.and_then(|it| it.through(offset).rfind(|entry| entry.number > 0));
-        (dropped.map_or(0, |it| it.number)).max(stored.map_or(0, |it| it.number))
+        let stored =
+            stream.and_then(|stream| stream.through(offset).rfind(|entry| entry.number > 0));
+        (dropped.map_or(0, |point| point.number)).max(stored.map_or(0, |entry| entry.number))
     }
 
     /// Returns the number of a room's first stored message, or the next number.
@@ -164,7 +172,7 @@ impl PartitionLog {
         let entries = &self.stream(room)?.entries;
         entries.get(
             entries
-                .partition_point(|it| it.number <= number)
+                .partition_point(|entry| entry.number <= number)
                 .checked_sub(1)?,
         )
     }
@@ -177,9 +185,10 @@ impl PartitionLog {
         let next = self.numbered(room).next().map(|entry| entry.offset);
         let later = trail.iter().find(|point| point.number > count);
         let is_shared =
-            |offset| Some(offset) == next || later.is_some_and(|it| it.offset == offset);
+            |offset| Some(offset) == next || later.is_some_and(|point| point.offset == offset);
         let dropped = trail.iter().rfind(|point| point.number <= count);
-        let dropped = dropped.map(|it| it.offset.saturating_sub(is_shared(it.offset).into()));
+        let dropped =
+            dropped.map(|point| point.offset.saturating_sub(is_shared(point.offset).into()));
         let stored = self.last_up_to(room, count).map(|entry| entry.offset);
         stored.or(dropped).unwrap_or(0)
     }
@@ -249,7 +258,7 @@ impl PartitionLog {
 
     /// Returns the offset after which a room has had no message.
     fn last_offset(&self, room: &StreamKey) -> Offset {
-        let stored = self.stream(room).and_then(|it| it.entries.back());
+        let stored = self.stream(room).and_then(|stream| stream.entries.back());
         let counted = self.tally(room).map_or(0, |tally| tally.offset);
         stored.map_or(0, |entry| entry.offset).max(counted)
     }
@@ -334,7 +343,9 @@ impl PartitionLog {
             is_pending: true,
             is_notified: false,
         };
-        let before = self.member_record(room, &key).map_or_else(new, |it| it.0);
+        let before = self
+            .member_record(room, &key)
+            .map_or_else(new, |(record, _)| record);
         let record = MembershipRecord {
             rights: grant.rights.unwrap_or(before.rights),
             hides_history: grant.hides_history.unwrap_or(before.hides_history),
@@ -427,7 +438,7 @@ impl PartitionLog {
         let is_committed =
             move |room: &StreamKey, key: &Key| self.keyed.offset(room, key) <= committed;
         let erased = self.keyed.covering();
-        let erased = erased.filter(move |it| it.is_room() && is_committed(it, &Key::Members));
+        let erased = erased.filter(move |room| room.is_room() && is_committed(room, &Key::Members));
         let covered = erased.flat_map(|room| self.keyed.covered(room).map(move |key| (room, key)));
         let pending = self.keyed.pending().map(|(room, key)| (room, key));
         pending.chain(covered).filter_map(move |place| {
@@ -483,8 +494,9 @@ impl PartitionLog {
     /// Returns the memberships that still have to be removed because a committed mark "all rooms"
     /// covers them. Each has the version of that mark.
     pub fn covered(&self, committed: Offset) -> impl Iterator<Item = IndexChange> {
-        let inboxes = self.keyed.covering().filter(|it| !it.is_room());
-        let covered = inboxes.flat_map(|it| self.keyed.covered(it).map(move |key| (it, key)));
+        let inboxes = self.keyed.covering().filter(|inbox| !inbox.is_room());
+        let covered =
+            inboxes.flat_map(|inbox| self.keyed.covered(inbox).map(move |key| (inbox, key)));
         covered.filter_map(move |place| {
             let (inbox @ StreamKey::Inbox(user), Key::Room(room)) = place else {
                 return None;
@@ -531,10 +543,15 @@ impl PartitionLog {
             _ => true,
         };
         let (mut recount, mut newest) = (Recount::default(), Version::default());
-        for entry in self.numbered(room).take_while(|it| it.offset <= through) {
+        for entry in self
+            .numbered(room)
+            .take_while(|entry| entry.offset <= through)
+        {
             // Each milestone includes the versions of all earlier ones, because a replica with a
             // gap may lack those.
-            let before = &tally.trail[..tally.trail.partition_point(|it| it.number < entry.number)];
+            let before = &tally.trail[..tally
+                .trail
+                .partition_point(|point| point.number < entry.number)];
             let dropped = before.last().map(|point| point.newest).unwrap_or_default();
             newest = newest.max(entry.version).max(dropped);
             if goes(entry) {
@@ -554,7 +571,8 @@ impl PartitionLog {
             recount.uncounted.extend(runs);
             // The mark also covers messages that were dropped earlier. Their senders are not known
             // any more, so only a mark for all messages can take them out of the count.
-            let is_covered = |it: &&Milestone| *key == Key::Messages && it.newest <= state.version;
+            let is_covered =
+                |point: &&Milestone| *key == Key::Messages && point.newest <= state.version;
             // Some dropped messages may lie between stored ones. So their run ends only at the
             // first message that stays.
             let stays = |entry: &&Entry| entry.offset > through || !goes(entry);
@@ -562,8 +580,10 @@ impl PartitionLog {
             let first = first.map_or(Number::MAX, |entry| entry.number);
             let last = tally.trail.iter().take_while(is_covered).last();
             let last = last.map(|point| point.number.min(first - 1));
-            (recount.uncounted)
-                .extend(last.filter(|it| *it > 0).map(|last| Run { first: 1, last }));
+            (recount.uncounted).extend(
+                last.filter(|offset| *offset > 0)
+                    .map(|last| Run { first: 1, last }),
+            );
             tally::join(&mut recount.uncounted);
         }
         tally::tidy(&mut recount.dropped);

@@ -139,7 +139,7 @@ impl Operation {
     /// Returns the operation without its event.
     pub fn plain(&self) -> &Self {
         match self {
-            Self::Reported(it) => &it.operation,
+            Self::Reported(reported) => &reported.operation,
             _ => self,
         }
     }
@@ -174,7 +174,7 @@ impl Operation {
             | Self::Put { stream, .. }
             | Self::Recount { stream, .. }
             | Self::Evict { stream, .. } => Some(stream),
-            Self::Reported(it) => Some(&it.event.stream),
+            Self::Reported(reported) => Some(&reported.event.stream),
             _ => None,
         }
     }
@@ -191,7 +191,7 @@ impl Operation {
                 change: message,
                 ..
             } => stream.as_str().len() + message.size(),
-            Self::Reported(it) => it.operation.size().max(it.event.size()),
+            Self::Reported(reported) => reported.operation.size().max(reported.event.size()),
             Self::Evict { stream, offsets }
             | Self::Settle {
                 stream, offsets, ..

@@ -39,9 +39,12 @@ impl Served<'_> {
     /// of the stream. For an empty stream it is the last committed offset of the partition.
     pub fn top(&self) -> Offset {
         let last = self.stream.and_then(|stream| {
-            let last = stream.after(0).rfind(|it| it.offset <= self.committed)?;
+            let last = stream
+                .after(0)
+                .rfind(|entry| entry.offset <= self.committed)?;
             let changed = stream.last_change(self.committed);
-            let amended = (self.amendments).and_then(|it| it.range(..=self.committed).next_back());
+            let amended =
+                (self.amendments).and_then(|lane| lane.range(..=self.committed).next_back());
             let changed = amended.map_or(changed, |(offset, _)| changed.max(*offset));
             Some(last.offset.max(changed).max(stream.floor))
         });
@@ -100,7 +103,7 @@ pub(crate) fn next_messages(
     let (mut messages, mut bytes) = (Vec::new(), 0);
     let stream = served.stream.into_iter();
     let start = |stream: &Stream| cursor.max(stream.hidden_through(served.visible_from));
-    let mut stored = (stream.flat_map(|it| it.events_after(start(it)))).peekable();
+    let mut stored = (stream.flat_map(|stream| stream.events_after(start(stream)))).peekable();
     let mut amended = served
         .copy
         .amended(served.amendments, cursor, served.committed)

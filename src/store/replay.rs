@@ -94,7 +94,8 @@ impl Replay {
                     copies: Copies::new(),
                 });
                 let loading = first.or(restored.loading.take());
-                let is_next = |it: &Loading| (it.after, it.next_part) == (after, part);
+                let is_next =
+                    |loading: &Loading| (loading.after, loading.next_part) == (after, part);
                 let Some(mut loading) = loading.filter(is_next) else {
                     return;
                 };
@@ -120,21 +121,25 @@ impl Replay {
 
     /// Returns true if records are missing. Then no new change counts until its partition has a new checkpoint.
     pub fn needs_checkpoints(&self) -> bool {
-        self.is_damaged || self.partitions.values().any(|it| it.seen > it.applied)
+        self.is_damaged
+            || self
+                .partitions
+                .values()
+                .any(|restored| restored.seen > restored.applied)
     }
 
     /// Returns true if a checkpoint includes changes that never reached the journal, while the
     /// journal has earlier changes of that partition. The missing changes may have removed text
     /// that is still in the journal.
     pub fn is_ahead_of_journal(&self) -> bool {
-        (self.partitions.values()).any(|it| (1..it.applied).contains(&it.seen))
+        (self.partitions.values()).any(|restored| (1..restored.applied).contains(&restored.seen))
     }
 
     /// Returns all copies that have not ended, the oldest first. Their next changes are recorded.
     pub fn end(self) -> BTreeMap<PartitionId, Vec<PartitionLog>> {
         let skipped = u64::from(self.needs_checkpoints()) * SKIPPED_NUMBERS;
         let numbers = self.partitions.iter();
-        let numbers = numbers.map(|(id, it)| (*id, it.applied.max(it.seen)));
+        let numbers = numbers.map(|(id, restored)| (*id, restored.applied.max(restored.seen)));
         self.journal.continue_after(numbers, skipped);
         let mut all: BTreeMap<PartitionId, Vec<PartitionLog>> = BTreeMap::new();
         for (partition, restored) in self.partitions {

@@ -179,7 +179,7 @@ impl PartitionLog {
         ];
         (keys
             .iter()
-            .filter_map(|it| self.mark_on(stream, it, record)))
+            .filter_map(|key| self.mark_on(stream, key, record)))
         .min()
     }
 
@@ -187,7 +187,7 @@ impl PartitionLog {
     pub(super) fn redacted(&self, event: &Arc<FeedEvent>) -> Arc<FeedEvent> {
         match event
             .record()
-            .and_then(|it| self.erased_at(&event.stream, it))
+            .and_then(|record| self.erased_at(&event.stream, record))
         {
             Some(_) => without_text(event),
             None => Arc::clone(event),
@@ -203,10 +203,11 @@ impl PartitionLog {
     ) -> Option<Arc<FeedEvent>> {
         let event = self.feed.event(consumer, stream, offset)?;
         let record = event.record();
-        let erased = record.and_then(|it| self.erased_at(stream, it));
+        let erased = record.and_then(|record| self.erased_at(stream, record));
         if Some(offset).max(erased) > Some(committed) {
             None
-        } else if erased.is_some() || record.is_some_and(|it| sent.covers(&it.message, it.version))
+        } else if erased.is_some()
+            || record.is_some_and(|record| sent.covers(&record.message, record.version))
         {
             Some(without_text(event))
         } else {
@@ -252,7 +253,7 @@ impl PartitionLog {
                 (is_covered && is_new(record.position)).then(|| FeedEntry {
                     consumer,
                     offset,
-                    event: Arc::new(event.with_record(|it| it.version = version.next())),
+                    event: Arc::new(event.with_record(|record| record.version = version.next())),
                 })
             };
             let later = lane.flat_map(|lane| lane.range(through + 1..));
@@ -263,5 +264,5 @@ impl PartitionLog {
 }
 
 fn without_text(event: &FeedEvent) -> Arc<FeedEvent> {
-    Arc::new(event.with_record(|it| it.message = it.message.deleted()))
+    Arc::new(event.with_record(|record| record.message = record.message.deleted()))
 }

@@ -153,7 +153,10 @@ fn old_epochs(copy: &PartitionLog, policy: &RetentionPolicy) -> Option<Offset> {
         let is_kept = stream.entries.len() == 1 && first <= through && copy.is_conversation(key);
         (!is_kept).then(|| stream.floor.min(first).saturating_sub(1))
     });
-    before.chain([through]).min().filter(|it| *it >= oldest)
+    before
+        .chain([through])
+        .min()
+        .filter(|offset| *offset >= oldest)
 }
 
 /// Samples of the time at which the owner had reached an offset, to find the operations that are

@@ -101,7 +101,7 @@ impl Chunk {
         meta + Self::ID_BYTES * self.ids.len()
             + streams
                 .chain(self.keyed.iter().map(KeyedEntry::size))
-                .chain(self.feed.iter().map(|it| it.event.size()))
+                .chain(self.feed.iter().map(|entry| entry.event.size()))
                 .sum::<usize>()
     }
 }

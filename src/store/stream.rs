@@ -162,7 +162,7 @@ impl Stream {
     /// Returns the number of messages from a time on, in milliseconds since the Unix epoch. It is an estimate if the clocks
     /// of the senders' nodes differ.
     pub(crate) fn count_since(&self, unix_ms: u64) -> usize {
-        self.entries.len() - (self.entries).partition_point(|it| it.message.ts_ms < unix_ms)
+        self.entries.len() - (self.entries).partition_point(|entry| entry.message.ts_ms < unix_ms)
     }
 
     /// Returns the messages up to an offset, the oldest first.
@@ -180,7 +180,7 @@ impl Stream {
             self.index_after(self.hidden_through(visible_from)),
             self.index_after(through),
         );
-        (self.entries.range(start.min(end)..end)).filter(move |it| it.version >= visible_from)
+        (self.entries.range(start.min(end)..end)).filter(move |entry| entry.version >= visible_from)
     }
 
     fn lookup(&self) -> &Lookup {
@@ -196,8 +196,11 @@ impl Stream {
     /// Returns the messages with this sender and id, the last one first. There are several if the sender has used the id
     /// again after the dedupe window.
     pub(crate) fn named(&self, from: &str, id: &str) -> impl Iterator<Item = &Entry> {
-        let entries = self.lookup().places(from, id).map(|it| &self.entries[it]);
-        entries.filter(move |it| it.message.id() == id && it.message.from() == from)
+        let entries = self
+            .lookup()
+            .places(from, id)
+            .map(|index| &self.entries[index]);
+        entries.filter(move |entry| entry.message.id() == id && entry.message.from() == from)
     }
 
     /// Returns the offset up to which all messages have a version before `visible_from`. A restore may have put more such
@@ -210,12 +213,12 @@ impl Stream {
         // search in it.
         let ends_visible = |end: &Offset| {
             let last = self.through(end - 1).next_back();
-            last.is_some_and(|it| it.version >= visible_from)
+            last.is_some_and(|entry| entry.version >= visible_from)
         };
         let Some(end) = self.lookup().run_ends().find(ends_visible) else {
             return Offset::MAX;
         };
-        let is_hidden = |it: &Entry| it.offset < end && it.version < visible_from;
+        let is_hidden = |entry: &Entry| entry.offset < end && entry.version < visible_from;
         self.entries[self.entries.partition_point(is_hidden)].offset - 1
     }
 
@@ -305,7 +308,8 @@ impl Stream {
         // Checks the limits against the unread messages that `counts` selects, and adds the oldest
         // of them to `displaced` where that is allowed.
         let mut fit = |limits: &StreamLimits, ids, counts: &dyn Fn(&Entry) -> bool| {
-            let stays = |it: &&Entry| counts(it) && displaced.binary_search(&it.offset).is_err();
+            let stays =
+                |entry: &&Entry| counts(entry) && displaced.binary_search(&entry.offset).is_err();
             let mut oldest = self.waits().filter(stays);
             let (mut there, mut more) = (amount(oldest.clone()), Vec::new());
             while limits.when_full == WhenFull::DropOldest
@@ -365,7 +369,7 @@ impl Stream {
         let fits = |limits: &StreamLimits, ids, counts: &dyn Fn(Author) -> bool| {
             let waits = || {
                 self.waits()
-                    .filter(|it| counts(author_of(it)))
+                    .filter(|entry| counts(author_of(entry)))
                     .map(Entry::size_with_changes)
             };
             // The cheap upper bound of the size comes first, so that most changes need no pass over
@@ -392,14 +396,16 @@ impl Stream {
             self.recent(None) - backend_ids
         };
         let stays_backends = is_of_backend && author_of(target) == Author::BACKEND;
-        if !fits(limits, ids, &|it| (it == Author::BACKEND) == stays_backends) {
+        if !fits(limits, ids, &|author| {
+            (author == Author::BACKEND) == stays_backends
+        }) {
             return Err(refusal(Outcome::InboxFull));
         }
         let (of_user, ids) = (
             limits.of_one_user(shares.user_of_inbox),
             self.recent(Some(change.author)),
         );
-        if !is_of_backend && !fits(&of_user, ids, &|it| it == change.author) {
+        if !is_of_backend && !fits(&of_user, ids, &|author| author == change.author) {
             return Err(refusal(Outcome::OverInboxShare));
         }
         Ok(())
@@ -415,7 +421,7 @@ impl Stream {
         if let Some(recent) = &self.recent {
             return recent.of(author);
         }
-        let is_theirs = |it: &&Entry| author.is_none_or(|author| it.message.author == author);
+        let is_theirs = |entry: &&Entry| author.is_none_or(|author| entry.message.author == author);
         self.entries.iter().filter(is_theirs).count()
     }
 
@@ -587,7 +593,7 @@ impl Stream {
             self.count_recent();
         }
         if let Some(lookup) = self.lookup.get_mut() {
-            let first = self.entries.front().map_or(0, |it| it.offset);
+            let first = self.entries.front().map_or(0, |entry| entry.offset);
             lookup.remove(self.entries.range(..end).map(&goes), first);
         }
         let (removed, left): (Vec<_>, Vec<_>) = self.entries.drain(..end).partition(goes);

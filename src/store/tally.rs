@@ -148,8 +148,8 @@ impl Tally {
 fn subtract(runs: &[Run], others: &[Run]) -> Vec<Run> {
     let mut rest = Vec::with_capacity(runs.len());
     for &Run { mut first, last } in runs {
-        let later = &others[others.partition_point(|it| it.last < first)..];
-        for other in later.iter().take_while(|it| it.first <= last) {
+        let later = &others[others.partition_point(|other| other.last < first)..];
+        for other in later.iter().take_while(|other| other.first <= last) {
             if first < other.first {
                 let last = other.first - 1;
                 rest.push(Run { first, last });

@@ -47,7 +47,8 @@ impl<T> PartitionSet<T> {
         streams: Vec<SavedStream>,
         waiter: impl FnOnce(Skipped) -> T,
     ) {
-        let has_sent = |saved: &&SavedStream| saved.keyed.iter().any(|it| it.key == Key::Sent);
+        let has_sent =
+            |saved: &&SavedStream| saved.keyed.iter().any(|entry| entry.key == Key::Sent);
         let senders = streams.iter().filter(has_sent);
         let senders: Vec<StreamKey> = senders.map(|saved| saved.stream.clone()).collect();
         self.change(ctx, partition, |machine, step| {
@@ -91,7 +92,7 @@ impl<T> PartitionSet<T> {
             }
         });
         let new: Vec<_> = marks
-            .filter(|it| ctx.sent.add(millis(ctx.now), it))
+            .filter(|mark| ctx.sent.add(millis(ctx.now), mark))
             .collect();
         if !new.is_empty() {
             self.effects.push_back(Effect::SentMarks(new));

@@ -59,7 +59,10 @@ impl<T> PartitionSet<T> {
     /// Folds old changes and cancels silent messages, in the partitions in which that is due.
     pub(super) fn visit_changing(&mut self, ctx: &Context<'_>) {
         let now = millis(ctx.now);
-        let due = self.changing.iter().filter(|(_, it)| it.due_ms <= now);
+        let due = self
+            .changing
+            .iter()
+            .filter(|(_, upkeep)| upkeep.due_ms <= now);
         for partition in due.map(|(id, _)| *id).collect::<Vec<_>>() {
             let served = self.all[self.place(partition)].served();
             let served = served.filter(|(copy, _)| copy.is_changing());
@@ -69,7 +72,7 @@ impl<T> PartitionSet<T> {
                 continue;
             };
             let operations = upkeep.visit(now, copy, committed);
-            let is_cancel = |it: &&Operation| matches!(it, Operation::Change { .. });
+            let is_cancel = |operation: &&Operation| matches!(operation, Operation::Change { .. });
             if let count @ 1.. = operations.iter().filter(is_cancel).count() {
                 self.effects.push_back(Effect::Cancelled(count));
             }
@@ -86,9 +89,11 @@ impl<T> PartitionSet<T> {
         let Some((copy, through)) = self.all[place].served() else {
             return;
         };
-        let count = upkeep.urgent.partition_point(|it| it.offset <= through);
+        let count = upkeep
+            .urgent
+            .partition_point(|urgent| urgent.offset <= through);
         let due = upkeep.urgent.drain(..count);
-        let due: BTreeMap<_, _> = due.map(|it| (it.target, it.stream)).collect();
+        let due: BTreeMap<_, _> = due.map(|urgent| (urgent.target, urgent.stream)).collect();
         let folds = due.into_iter().filter_map(|(target, stream)| {
             let can_fold = copy.stream(&stream)?.entry(target)?.can_fold(through);
             can_fold.then_some(Operation::Fold {
@@ -132,11 +137,11 @@ pub(super) fn check(
         Outcome::NotFound | Outcome::TooLarge if !is_next => Outcome::OutOfOrder,
         outcome => outcome,
     })?;
-    let kind = change.change().map(|it| it.kind);
+    let kind = change.change().map(|change| change.kind);
     let mut namesakes = Vec::new();
     if kind == Some(ChangeKind::Delete) {
         let older = stream.namesakes(entry);
-        namesakes.extend(older.map(|it| (it.offset, it.deleting(key, version))));
+        namesakes.extend(older.map(|namesake| (namesake.offset, namesake.deleting(key, version))));
     }
     if stream.step_bytes() >= STEP_BYTES_MAX {
         return Err(Outcome::Busy);

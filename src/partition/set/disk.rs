@@ -68,12 +68,15 @@ impl<T> PartitionSet<T> {
             match waiting {
                 Unwritten::Ack(to, ack) => self.effects.push_back(Effect::Send(to, partition, ack)),
                 Unwritten::Own(position) => _ = owned.insert(partition, position),
-                Unwritten::Flushed(..) if self.journal.iter().any(|it| it.has_failed()) => {}
+                Unwritten::Flushed(..)
+                    if self.journal.iter().any(|journal| journal.has_failed()) => {}
                 Unwritten::Flushed(to, message) => self.confirm_flush(ctx, partition, to, message),
             }
         }
         for (partition, through) in owned {
-            self.change(ctx, partition, |it, step| it.written(step, through));
+            self.change(ctx, partition, |machine, step| {
+                machine.written(step, through)
+            });
         }
     }
 

@@ -42,8 +42,11 @@ impl<T> PartitionSet<T> {
         let lane = copy.feed.lane(consumer, stream)?;
         let gaps = copy.feed.gaps(consumer).filter(|(of, _)| *of == stream);
         let gaps: Vec<Offset> = gaps.map(|(_, offset)| offset).collect();
-        let first = (gaps.clone().into_iter()).filter_map(|it| lane.get_key_value(&it));
-        let all = first.chain(lane.iter().filter(move |(it, _)| !gaps.contains(it)));
+        let first = (gaps.clone().into_iter()).filter_map(|offset| lane.get_key_value(&offset));
+        let all = first.chain(
+            lane.iter()
+                .filter(move |(offset, _)| !gaps.contains(offset)),
+        );
         let committed = all.take_while(move |(offset, _)| **offset <= committed);
         Some(committed.map(|(offset, event)| (copy.history().position(*offset), event)))
     }
@@ -65,7 +68,7 @@ impl<T> PartitionSet<T> {
     pub fn owns_since(&self, ctx: &Context<'_>, stream: &StreamKey, epoch: EpochId) -> bool {
         let machine = self.of(ctx.partition(stream));
         let copy = machine.copy().filter(|_| machine.is_owner());
-        copy.is_some_and(|it| it.history().position(0).epoch == epoch)
+        copy.is_some_and(|copy| copy.history().position(0).epoch == epoch)
     }
 
     /// Returns true if an event to which this node has given a position is still in its feed.
@@ -178,19 +181,19 @@ impl<T> PartitionSet<T> {
         let Some((copy, _)) = self.of(partition).served() else {
             return;
         };
-        let is_unserved = |it: &Consumer| !ctx.config.feed.filter.serves(*it);
-        let age_ms = |it: &FeedEvent| ctx.unix_ms().saturating_sub(it.at.unix_ms());
+        let is_unserved = |consumer: &Consumer| !ctx.config.feed.filter.serves(*consumer);
+        let age_ms = |event: &FeedEvent| ctx.unix_ms().saturating_sub(event.at.unix_ms());
         let mut expired = Vec::new();
         for consumer in Consumer::ALL.into_iter().filter(is_unserved) {
-            let goes = |it: &FeedEvent| {
+            let goes = |event: &FeedEvent| {
                 consumer == Consumer::Readers
-                    || it.is_expendable()
-                    || age_ms(it) >= ctx.config.absence_ms
+                    || event.is_expendable()
+                    || age_ms(event) >= ctx.config.absence_ms
             };
             for (stream, lane) in copy.feed.lanes(consumer) {
                 let old = lane
                     .iter()
-                    .filter(|(_, it)| age_ms(it) >= UNSENT_MS && goes(it));
+                    .filter(|(_, event)| age_ms(event) >= UNSENT_MS && goes(event));
                 let offsets: Vec<Offset> = old.map(|(offset, _)| *offset).collect();
                 expired.extend((!offsets.is_empty()).then(|| (consumer, stream.clone(), offsets)));
             }

@@ -66,14 +66,19 @@ impl<'a> UserIndex<'a> {
     pub fn has(&self, room: &RoomName) -> bool {
         let inbox = StreamKey::from(self.user);
         let state = self.copy.keyed(&inbox, &Key::Room(room.clone()));
-        state.is_some_and(|it| !it.value.is_mark() && Some(it.version) > self.copy.erased(&inbox))
+        state.is_some_and(|state| {
+            !state.value.is_mark() && Some(state.version) > self.copy.erased(&inbox)
+        })
     }
 
     /// Returns the highest version that the index has for a room, or in its mark "all rooms".
     pub fn version(&self, room: &RoomName) -> Version {
         let inbox = StreamKey::from(self.user);
         let state = self.copy.keyed(&inbox, &Key::Room(room.clone()));
-        (state.map(|it| it.version).max(self.copy.erased(&inbox))).unwrap_or_default()
+        (state
+            .map(|state| state.version)
+            .max(self.copy.erased(&inbox)))
+        .unwrap_or_default()
     }
 
     /// Returns the memberships that still have to be removed because the mark "all rooms" covers
@@ -102,7 +107,7 @@ fn admit(
     members_max: usize,
 ) -> Result<(), Outcome> {
     let is_member = |user: &&UserId| copy.member(room, user).is_some();
-    let new: BTreeSet<_> = update.add.iter().filter(|it| !is_member(it)).collect();
+    let new: BTreeSet<_> = update.add.iter().filter(|user| !is_member(user)).collect();
     let gone: BTreeSet<_> = update.remove.iter().filter(is_member).collect();
     if new.len() > gone.len() && copy.count_live(room) + new.len() - gone.len() > members_max {
         return Err(Outcome::TooMany);
@@ -177,14 +182,16 @@ impl<T> PartitionSet<T> {
             admit(copy, &stream, update, ctx.config.room_members_max)?;
             let version = copy.next_version(step.clock.max(update.above.next()));
             let removal = |user| match copy.member(&stream, user) {
-                Some(later) if update.only_up_to.is_some_and(|it| later.version > it) => {
+                Some(later) if update.only_up_to.is_some_and(|bound| later.version > bound) => {
                     copy.adding(&stream, user, Grant::default(), later.version)
                 }
                 // A removal with a bound gets that version instead of a new one, so that a later
                 // addition which is still on its way wins over it.
                 _ => {
-                    let known = copy.index_change(room, user).map(|it| it.version);
-                    let bound = update.only_up_to.map(|it| it.max(known.unwrap_or(it)));
+                    let known = copy.index_change(room, user).map(|change| change.version);
+                    let bound = update
+                        .only_up_to
+                        .map(|bound| bound.max(known.unwrap_or(bound)));
                     PartitionLog::removing(&stream, user, bound.unwrap_or(version))
                 }
             };
@@ -231,7 +238,9 @@ impl<T> PartitionSet<T> {
                 return Ok(());
             }
             let entries = copy.messages(&stream);
-            let messages = entries.take_while(|it| it.offset <= committed).count();
+            let messages = entries
+                .take_while(|entry| entry.offset <= committed)
+                .count();
             let members = copy.count_live(&stream);
             if messages + members == 0 && copy.erased(&stream).is_none() {
                 copy.takes(2 * size_of_member(room.as_str()))?;
@@ -307,9 +316,9 @@ impl<T> PartitionSet<T> {
                     || matches!(entry.state.value, Value::Member(record) if !record.is_pending)
             });
             entries.filter_map(|entry| match (&entry.stream, &entry.key) {
-                (StreamKey::Room(room), Key::Member(user)) => {
-                    copy.index_change(room, user).filter(|it| it.is_member)
-                }
+                (StreamKey::Room(room), Key::Member(user)) => copy
+                    .index_change(room, user)
+                    .filter(|change| change.is_member),
                 _ => None,
             })
         })
@@ -322,7 +331,7 @@ impl<T> PartitionSet<T> {
             let partition = ctx.view.partition(changes[0].room.as_str());
             let machine = self.of(partition);
             if let Some((copy, _)) = machine.served().and(machine.accepting()) {
-                let operations = changes.iter().filter_map(|it| copy.settling(it));
+                let operations = changes.iter().filter_map(|change| copy.settling(change));
                 self.apply(ctx, partition, operations.collect());
             }
         }
@@ -351,7 +360,8 @@ impl<T> PartitionSet<T> {
     ) -> Result<(), Outcome> {
         self.change(ctx, partition, |machine, step| {
             let (_, committed) = writable(ctx, partition, machine)?;
-            if (changes.iter()).any(|it| ctx.view.partition(it.user.as_str()) != partition) {
+            if (changes.iter()).any(|change| ctx.view.partition(change.user.as_str()) != partition)
+            {
                 return Err(Outcome::NotOwner);
             }
             for change in changes {

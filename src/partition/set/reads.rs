@@ -87,7 +87,9 @@ impl<T> PartitionSet<T> {
         let end = before.map_or(served.committed, |at| at.offset.saturating_sub(1));
         let end = end.min(served.committed);
         let stream = served.stream.into_iter();
-        let mut older = stream.flat_map(|it| it.visible(visible_from, end)).rev();
+        let mut older = stream
+            .flat_map(|stream| stream.visible(visible_from, end))
+            .rev();
         let (mut messages, mut bytes) = (Vec::new(), 0);
         let next = older.find(|entry| {
             let is_full = messages.len() >= count || bytes >= bytes_max;

@@ -93,7 +93,8 @@ impl ArchivedTargets {
 
     /// Forgets old lookups.
     pub(super) fn expire(&mut self, now: Millis) {
-        self.by_change.retain(|_, it| now < it.at_ms + KEPT_MS);
+        self.by_change
+            .retain(|_, started| now < started.at_ms + KEPT_MS);
     }
 }
 

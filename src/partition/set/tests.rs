@@ -214,7 +214,7 @@ fn a_refused_message_stops_the_new_ones_behind_it() {
         );
         let answers = effects(&mut partitions)
             .into_iter()
-            .filter_map(|it| match it {
+            .filter_map(|effect| match effect {
                 Effect::Settled { outcomes, .. } => Some(outcomes),
                 _ => None,
             });
@@ -299,7 +299,10 @@ fn a_mark_about_a_sender_removes_earlier_messages_but_no_later_ones_whatever_the
     );
     partitions.remove_sent(&ctx);
     let copy = partitions.of(ctx.partition(&inbox)).copy().unwrap();
-    let ids: Vec<&str> = copy.messages(&inbox).map(|it| it.message.id()).collect();
+    let ids: Vec<&str> = copy
+        .messages(&inbox)
+        .map(|entry| entry.message.id())
+        .collect();
     assert_eq!(ids, ["later"]);
 }
 
@@ -311,7 +314,7 @@ fn save(partitions: &mut PartitionSet<()>, world: &World) -> Result<bool, Outcom
         place: Bookmark::Start,
     };
     let part = partitions.save(&world.context(), &cursor);
-    part.map(|it| it.may_lack)
+    part.map(|part| part.may_lack)
 }
 
 #[test]
@@ -333,7 +336,7 @@ fn a_restored_mark_about_a_sender_is_passed_on_once() {
     for expected in [1, 0] {
         partitions.restore(&ctx, partition, vec![mark.clone()], |_| ());
         let effects = effects(&mut partitions).into_iter();
-        let passed = effects.filter(|it| matches!(it, Effect::SentMarks(_)));
+        let passed = effects.filter(|effect| matches!(effect, Effect::SentMarks(_)));
         assert_eq!(
             (passed.count(), world.sent.newest()),
             (expected, Version(5))
@@ -424,10 +427,12 @@ fn a_replica_whose_disk_is_behind_holds_back_its_acks_and_then_takes_no_operatio
         partitions.receive(&ctx, owner, partition, vec![append]);
     }
     let acked = |partitions: &mut PartitionSet<()>| -> Vec<Offset> {
-        let offsets = effects(partitions).into_iter().filter_map(|it| match it {
-            Effect::Send(_, _, ReplicaMessage::Acked { offset, .. }) => Some(offset),
-            _ => None,
-        });
+        let offsets = effects(partitions)
+            .into_iter()
+            .filter_map(|effect| match effect {
+                Effect::Send(_, _, ReplicaMessage::Acked { offset, .. }) => Some(offset),
+                _ => None,
+            });
         offsets.collect()
     };
     assert_eq!(acked(&mut partitions), (0..24).collect::<Vec<_>>());

@@ -31,7 +31,7 @@ impl<T> PartitionSet<T> {
         let feed = ctx.config.feed;
         let copy = || self.of(ctx.partition(stream)).copy();
         if feed.filter.posts(WebhookEvent::Unread)
-            && copy().is_some_and(|it| it.reports_unread(stream))
+            && copy().is_some_and(|copy| copy.reports_unread(stream))
         {
             let (due_ms, first) = (millis(ctx.now) + feed.unread_after_ms, Some(offset));
             self.unread.start(stream, Timer { due_ms, first });
@@ -114,7 +114,7 @@ impl<T> PartitionSet<T> {
             return 0;
         };
         let (after, wait_ms) = (
-            first.map_or(0, |it| it - 1),
+            first.map_or(0, |offset| offset - 1),
             ctx.config.feed.unread_after_ms,
         );
         let (mut through, mut next) = (0, None);
@@ -129,7 +129,7 @@ impl<T> PartitionSet<T> {
         let overdue = Overdue {
             after,
             through,
-            is_displaced: first.is_some_and(|it| stream.entry(it).is_none() && displaces()),
+            is_displaced: first.is_some_and(|offset| stream.entry(offset).is_none() && displaces()),
             committed,
             clock: ctx.clock(),
         };

@@ -65,8 +65,10 @@ impl Upkeep {
                     continue;
                 }
                 let after = entry.last_change();
-                let known = known.get(&entry.offset).filter(|it| it.after == after);
-                let since_ms = known.map_or(now, |it| it.since_ms);
+                let known = known
+                    .get(&entry.offset)
+                    .filter(|silence| silence.after == after);
+                let since_ms = known.map_or(now, |silence| silence.since_ms);
                 if now < since_ms + OPEN_MS {
                     self.open.insert(entry.offset, Silence { after, since_ms });
                 } else {

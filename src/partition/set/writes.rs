@@ -26,7 +26,9 @@ impl<T> PartitionSet<T> {
         let Some((copy, _)) = self.of(ctx.partition(stream)).accepting() else {
             return Some(first);
         };
-        keys.iter().copied().find(|it| copy.accepted(it).is_none())
+        keys.iter()
+            .copied()
+            .find(|key| copy.accepted(key).is_none())
     }
 
     /// Appends messages and changes of one sender, in order. `sender` gets their outcomes when those that are accepted are committed.
@@ -70,7 +72,7 @@ impl<T> PartitionSet<T> {
                             let stream = stream.clone();
                             machine.append(step, &Operation::Evict { stream, offsets });
                         }
-                        let count = machine.copy().map(|it| it.counting(stream, &message));
+                        let count = machine.copy().map(|copy| copy.counting(stream, &message));
                         let operation = Operation::Append {
                             count: count.unwrap_or_default(),
                             stream: stream.clone(),
@@ -84,10 +86,12 @@ impl<T> PartitionSet<T> {
                         first_new = first_new.or(offset);
                         appended(offset)
                     }
-                    Ok(Admission::Amendment(it)) => {
-                        let limiting = machine.copy().and_then(|it| it.limiting_amendments(stream));
+                    Ok(Admission::Amendment(amendment)) => {
+                        let limiting = machine
+                            .copy()
+                            .and_then(|copy| copy.limiting_amendments(stream));
                         machine.append_all(step, limiting.as_slice());
-                        appended(machine.append(step, &it))
+                        appended(machine.append(step, &amendment))
                     }
                     Ok(Admission::Change { version, target }) => {
                         let operation = Operation::Change {

@@ -101,12 +101,12 @@ proptest! {
             harm.apply(&directory, names[file]);
         }
         let after = directory.contents();
-        let harmed: Vec<_> = names.into_iter().filter(|it| before.get(*it) != after.get(*it)).collect();
+        let harmed: Vec<_> = names.into_iter().filter(|name| before.get(*name) != after.get(*name)).collect();
 
         let mut node = Node::start(&directory);
         for name in &harmed {
             // Without a manifest, nothing says what the other files should be.
-            let is_reported = |name: &str| node.damaged.iter().any(|it| it == name);
+            let is_reported = |name: &str| node.damaged.iter().any(|damaged| damaged == name);
             prop_assert!(is_reported(name) || is_reported("manifest"), "{name}");
         }
         prop_assert!(node.damaged.iter().all(|name| harmed.contains(&name)));

@@ -46,9 +46,9 @@ impl Scratch {
     /// Returns all files by their names.
     pub fn contents(&self) -> BTreeMap<String, Vec<u8>> {
         let entries = fs::read_dir(&self.0).unwrap().map(Result::unwrap);
-        let read = |it: fs::DirEntry| {
-            let name = it.file_name().into_string().unwrap();
-            (name, fs::read(it.path()).unwrap())
+        let read = |entry: fs::DirEntry| {
+            let name = entry.file_name().into_string().unwrap();
+            (name, fs::read(entry.path()).unwrap())
         };
         entries.map(read).collect()
     }
@@ -65,7 +65,7 @@ impl Scratch {
 
     pub fn bytes(&self) -> u64 {
         let entries = fs::read_dir(&self.0).unwrap().map(Result::unwrap);
-        entries.map(|it| it.metadata().unwrap().len()).sum()
+        entries.map(|entry| entry.metadata().unwrap().len()).sum()
     }
 
     /// Returns a copy, as `cp -r` makes it.
@@ -153,7 +153,7 @@ impl Node {
         let (loss, has_gaps) = (found.loss, replay.needs_checkpoints());
         let damaged = found.damaged.iter().map(|(name, _)| name.clone()).collect();
         let all = replay.end().into_iter();
-        let all: BTreeMap<_, _> = all.map(|(id, mut it)| (id, it.remove(0))).collect();
+        let all: BTreeMap<_, _> = all.map(|(id, mut copies)| (id, copies.remove(0))).collect();
         let requests = Arc::<Compactions>::default();
         let settings = Settings {
             directory: directory.0.clone(),
@@ -218,7 +218,10 @@ impl Node {
     pub fn bodies(&self) -> BTreeMap<u16, Vec<String>> {
         let of = |(id, copy): (&PartitionId, &PartitionLog)| {
             let entries = copy.stream(&inbox())?.after(0);
-            Some((id.0, entries.map(|it| it.message.body().into()).collect()))
+            Some((
+                id.0,
+                entries.map(|entry| entry.message.body().into()).collect(),
+            ))
         };
         self.copies.all.iter().filter_map(of).collect()
     }

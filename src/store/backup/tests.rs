@@ -87,10 +87,10 @@ fn restore(copy: &mut PartitionLog, streams: &[SavedStream]) -> Result<Skipped, 
 
 /// Returns the ids in a stream, each with `+` if it is acknowledged.
 fn ids(copy: &PartitionLog, key: &StreamKey) -> String {
-    let read = copy.stream(key).map_or(0, |it| it.read);
-    let ids = copy.messages(key).map(|it| {
-        let sign = if it.offset <= read { "+" } else { "" };
-        format!("{}{sign}", it.message.id())
+    let read = copy.stream(key).map_or(0, |stream| stream.read);
+    let ids = copy.messages(key).map(|entry| {
+        let sign = if entry.offset <= read { "+" } else { "" };
+        format!("{}{sign}", entry.message.id())
     });
     ids.collect::<Vec<_>>().join(" ")
 }
@@ -143,7 +143,9 @@ fn a_restored_copy_has_the_same_messages_ages_acks_and_marks_also_after_a_repeat
     }
     let keyed = |copy: &PartitionLog| -> Vec<_> {
         let entries = copy.keyed_entries(None);
-        entries.map(|it| (it.stream, it.key, it.state)).collect()
+        entries
+            .map(|entry| (entry.stream, entry.key, entry.state))
+            .collect()
     };
     assert_eq!(keyed(&restored), keyed(&copy));
 }
@@ -223,7 +225,7 @@ fn three_parts(stream: &StreamKey) -> Vec<SavedStream> {
 
 /// Drops the first messages of a stream.
 fn evict(copy: &mut PartitionLog, stream: &StreamKey, count: usize) {
-    let offsets = copy.messages(stream).take(count).map(|it| it.offset);
+    let offsets = copy.messages(stream).take(count).map(|entry| entry.offset);
     let (stream, offsets) = (stream.clone(), offsets.collect());
     copy.apply(0, &Operation::Evict { stream, offsets });
 }
@@ -231,7 +233,7 @@ fn evict(copy: &mut PartitionLog, stream: &StreamKey, count: usize) {
 #[test]
 fn a_repeat_does_not_append_evicted_history_behind_later_messages() {
     for stream in [inbox("bob"), StreamKey::Room(RoomName::new("r").unwrap())] {
-        for (evicted, forgets_ids) in (0..6).flat_map(|it| [(it, false), (it, true)]) {
+        for (evicted, forgets_ids) in (0..6).flat_map(|count| [(count, false), (count, true)]) {
             let (parts, mut restored) = (three_parts(&stream), open(1, Budget::default()));
             restore(&mut restored, &parts).unwrap();
             evict(&mut restored, &stream, evicted);

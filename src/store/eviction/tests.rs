@@ -99,7 +99,9 @@ impl Node {
         let streams = self.copies.iter().flat_map(PartitionLog::streams);
         let entries = streams.flat_map(|(_, stream)| stream.after(0));
         let messages = entries.map(|entry| &entry.message);
-        let mut numbers: Vec<usize> = messages.map(|it| it.id().parse().unwrap()).collect();
+        let mut numbers: Vec<usize> = messages
+            .map(|message| message.id().parse().unwrap())
+            .collect();
         numbers.sort_unstable();
         numbers
     }
@@ -245,9 +247,9 @@ fn a_request_about_another_history_removes_nothing() {
         through: copy.history().position(copy.end()),
         user: None,
     };
-    assert_eq!(eviction.operations(copy, |_, it| it.read).len(), 1);
+    assert_eq!(eviction.operations(copy, |_, stream| stream.read).len(), 1);
     eviction.through.epoch.number += 1;
-    assert_eq!(eviction.operations(copy, |_, it| it.read), []);
+    assert_eq!(eviction.operations(copy, |_, stream| stream.read), []);
 }
 
 proptest! {

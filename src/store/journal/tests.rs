@@ -55,7 +55,10 @@ fn state(copy: &PartitionLog) -> State {
     let keys = copy.changed_after(0);
     State {
         extent: copy.extent.clone(),
-        streams: keys.iter().filter_map(|it| copy.state_of(0, it)).collect(),
+        streams: keys
+            .iter()
+            .filter_map(|key| copy.state_of(0, key))
+            .collect(),
         keyed: copy.keyed_entries(None).collect(),
         ids: copy.first_ids(usize::MAX, |_| true),
         meta: copy.snapshot_meta(),
@@ -64,7 +67,7 @@ fn state(copy: &PartitionLog) -> State {
 
 fn restore(records: impl IntoIterator<Item = Changes>) -> Option<PartitionLog> {
     let mut replay = Replay::new(&Arc::default(), &Arc::default(), 0);
-    records.into_iter().for_each(|it| replay.repeat(it));
+    records.into_iter().for_each(|record| replay.repeat(record));
     replay.end().remove(&PARTITION)?.pop()
 }
 

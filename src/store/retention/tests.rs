@@ -77,7 +77,7 @@ impl Aging {
                 may_forget_marks,
                 limits,
             );
-            (sweep.operations.iter()).for_each(|it| _ = copy.apply(self.now, it));
+            (sweep.operations.iter()).for_each(|operation| _ = copy.apply(self.now, operation));
         }
     }
 
@@ -117,7 +117,7 @@ fn the_history_does_not_grow_and_has_the_epochs_of_all_stored_messages() {
         let history = aging.copy.history();
         assert!(history.0.len() <= 6, "{history:?}");
         let mut messages = aging.copy.messages(&inbox());
-        assert!(messages.all(|it| history.operation(it.offset).is_some()));
+        assert!(messages.all(|entry| history.operation(entry.offset).is_some()));
     }
 }
 

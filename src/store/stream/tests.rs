@@ -151,11 +151,11 @@ fn entry_of(offset: Offset, id: &str, version: u64) -> Entry {
 #[test]
 fn a_search_in_a_long_stream_looks_at_few_messages() {
     let mut stream = Stream::default();
-    (1..=10_000).for_each(|it| stream.push(entry_of(it, &it.to_string(), it)));
+    (1..=10_000).for_each(|number| stream.push(entry_of(number, &number.to_string(), number)));
     for id in ["unknown", "1"] {
         assert!(stream.lookup().places("ann", id).count() < 10);
     }
-    let hidden = [9_000, 10_001].map(|it| stream.hidden_through(Version(it)));
+    let hidden = [9_000, 10_001].map(|version| stream.hidden_through(Version(version)));
     assert_eq!(hidden, [8_999, Offset::MAX]);
 }
 
@@ -169,14 +169,14 @@ proptest::proptest! {
             let (id, version) = (number.to_string(), Version(offset / 2 + number));
             let all = || stream.after(0);
             match kind {
-                0 => _ = stream.remove(offset / 2, |it| it.offset % 12 <= number),
-                1 => assert!(stream.named("ann", &id).eq(all().rev().filter(|it| it.message.id() == id))),
+                0 => _ = stream.remove(offset / 2, |entry| entry.offset % 12 <= number),
+                1 => assert!(stream.named("ann", &id).eq(all().rev().filter(|entry| entry.message.id() == id))),
                 2 => {
-                    let visible = || all().filter(|it| it.version >= version);
+                    let visible = || all().filter(|entry| entry.version >= version);
                     assert!(stream.visible(version, Offset::MAX).eq(visible()));
-                    let first = visible().next().map(|it| it.offset);
+                    let first = visible().next().map(|entry| entry.offset);
                     let after = stream.after(stream.hidden_through(version)).next();
-                    assert_eq!(after.map(|it| it.offset), first);
+                    assert_eq!(after.map(|entry| entry.offset), first);
                 }
                 _ => stream.push(entry_of(offset, &id, version.0)),
             }

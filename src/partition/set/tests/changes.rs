@@ -66,7 +66,7 @@ impl Node {
         );
         let answers = effects(&mut self.partitions)
             .into_iter()
-            .filter_map(|it| match it {
+            .filter_map(|effect| match effect {
                 Effect::Settled { outcomes, .. } => Some(outcomes),
                 _ => None,
             });
@@ -321,7 +321,7 @@ fn a_delete_and_its_mark_take_all_messages_with_a_reused_id() {
     for operation in &operations {
         other.apply(1, operation);
     }
-    assert!((other.messages(&room())).all(|it| it.as_of(Offset::MAX).is_deleted()));
+    assert!((other.messages(&room())).all(|entry| entry.as_of(Offset::MAX).is_deleted()));
 }
 
 #[test]

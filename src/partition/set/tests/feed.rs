@@ -113,7 +113,7 @@ impl Node {
                 let all = self.copy(&room()).unarchived(&room(), Offset::MAX);
                 let found = all
                     .chain(self.rows.values())
-                    .find(|it| it.message.id() == target)
+                    .find(|record| record.message.id() == target)
                     .cloned();
                 self.set
                     .targets
@@ -150,15 +150,23 @@ impl Node {
 
     /// Takes all events of the webhook, each as a short text.
     fn told(&mut self, key: &StreamKey) -> Vec<String> {
-        let text = |it: Arc<FeedEvent>| match (&it.kind, it.record().map(|it| &it.message)) {
+        let text = |event: Arc<FeedEvent>| match (
+            &event.kind,
+            event.record().map(|record| &record.message),
+        ) {
             (EventKind::Unread { users, .. }, Some(message)) => {
                 format!("{} {} {}", users[0].user, message.id(), users[0].count)
             }
             (EventKind::Gap(gap), _) => format!("gap {}", gap.count),
             (_, Some(message)) => {
-                format!("{} {} {}", it.name().as_str(), message.id(), message.body())
+                format!(
+                    "{} {} {}",
+                    event.name().as_str(),
+                    message.id(),
+                    message.body()
+                )
             }
-            _ => it.name().as_str().to_owned(),
+            _ => event.name().as_str().to_owned(),
         };
         self.take(Webhook, key, usize::MAX)
             .into_iter()
@@ -170,7 +178,7 @@ impl Node {
         for record in self
             .take(Archive, &room(), count)
             .iter()
-            .filter_map(|it| it.record())
+            .filter_map(|event| event.record())
         {
             self.rows
                 .entry(record.sort_key())
@@ -212,14 +220,15 @@ impl Node {
         page.search_feed(&served);
         self.rows
             .values()
-            .for_each(|it| page.offer(it.position, it));
+            .for_each(|record| page.offer(record.position, record));
         page.read_stream(&served);
         page.read_feed(&served, &self.world.sent);
         self.archive(meanwhile);
         let served = self.set.served(&self.world.context(), &room()).unwrap();
         loop {
-            let is_before =
-                |it: &&MessageRecord| page.rows_before().is_none_or(|end| it.sort_key() < end);
+            let is_before = |record: &&MessageRecord| {
+                page.rows_before().is_none_or(|end| record.sort_key() < end)
+            };
             let rows: Vec<_> = self
                 .rows
                 .values()
@@ -249,12 +258,13 @@ fn waiting_events_lose_a_deleted_text_also_in_snapshots_and_after_its_mark_is_fo
     node.send(&room(), "b");
     node.change(Edit, "a", "2");
     node.change(Delete, "a", "null");
-    let has_text = |it: &MessageRecord| it.message.id() == "a" && it.message.body() != "null";
+    let has_text =
+        |record: &MessageRecord| record.message.id() == "a" && record.message.body() != "null";
     assert!(
         !node
             .copy(&room())
             .feed_entries(0, None)
-            .any(|it| it.event.record().is_some_and(has_text))
+            .any(|entry| entry.event.record().is_some_and(has_text))
     );
     node.pass(20);
     assert_eq!(node.copy(&room()).marks(), 0);
@@ -334,19 +344,21 @@ fn trims_leave_one_gap_before_the_later_events_and_spare_removals() {
 #[test]
 fn many_streams_share_a_gap_that_counts_all_their_events() {
     let mut node = Node::new(&OF_MESSAGES);
-    let all = (0..).map(|it| StreamKey::Inbox(user(&format!("u{it}"))));
+    let all = (0..).map(|number| StreamKey::Inbox(user(&format!("u{number}"))));
     let ctx = node.world.context();
     let inboxes: Vec<_> = all
-        .filter(|it| ctx.partition(it) == ctx.partition(&room()))
+        .filter(|inbox| ctx.partition(inbox) == ctx.partition(&room()))
         .take(20)
         .collect();
     for inbox in &inboxes {
         node.send(inbox, "m");
     }
     node.trim();
-    let gaps = inboxes.iter().flat_map(|it| node.take(Webhook, it, 9));
-    let gaps = gaps.map(|it| match &it.kind {
-        EventKind::Gap(gap) => (gap.count, it.only_stream().is_some()),
+    let gaps = inboxes
+        .iter()
+        .flat_map(|inbox| node.take(Webhook, inbox, 9));
+    let gaps = gaps.map(|event| match &event.kind {
+        EventKind::Gap(gap) => (gap.count, event.only_stream().is_some()),
         other => panic!("{other:?}"),
     });
     let mut gaps: Vec<_> = gaps.collect();
@@ -363,7 +375,7 @@ fn an_id_that_is_used_again_after_the_dedupe_window_gives_another_event_id() {
     let ids: Vec<_> = node
         .take(Webhook, &room(), 9)
         .iter()
-        .map(|it| event_id(it, 40_000))
+        .map(|event| event_id(event, 40_000))
         .collect();
     assert_ne!(ids[0], ids[1]);
 }
@@ -429,7 +441,7 @@ fn only_rooms_of_up_to_1000_members_report_unread_messages() {
     for (members, events) in [(1000, 1000), (1001, 0)] {
         let mut node = Node::new(&[WebhookEvent::Unread]);
         node.world.config.room_members_max = members;
-        node.add_members((0..members).map(|it| user(&it.to_string())));
+        node.add_members((0..members).map(|number| user(&number.to_string())));
         node.send(&room(), "a");
         node.pass(10);
         assert_eq!(node.told(&room()).len(), events);
@@ -448,7 +460,7 @@ fn readers_get_the_change_of_an_archived_message_for_an_hour_and_then_a_gap() {
             .set
             .history(&ctx, &room(), from, 1000, Version::default())
             .unwrap();
-        let bodies = page.messages.iter().map(|(_, it)| it.body());
+        let bodies = page.messages.iter().map(|(_, message)| message.body());
         (page.recovered, bodies.collect::<String>())
     };
     assert_eq!(read(&node), (true, "2".into()));
@@ -465,7 +477,7 @@ proptest! {
         let mut node = Node::new(&[]);
         let mut bodies = BTreeMap::new();
         for (number, (kind, other)) in writes.into_iter().enumerate() {
-            let body = bodies.get_mut(&other).filter(|it| *it != "null");
+            let body = bodies.get_mut(&other).filter(|body| *body != "null");
             match (kind, body) {
                 (0, _) => node.archive(other),
                 (1 | 2, Some(body)) => {
@@ -485,12 +497,12 @@ proptest! {
         for (turn, (count, meanwhile, new)) in reads.into_iter().enumerate() {
             let page = node.page(before, count, meanwhile);
             let (records, more) = page.messages();
-            found.extend(records.iter().rev().map(|it| (it.message.id().parse().unwrap(), it.message.body().to_owned())));
+            found.extend(records.iter().rev().map(|record| (record.message.id().parse().unwrap(), record.message.body().to_owned())));
             if !more {
                 break;
             }
             before = Some(records[0].position);
-            (0..new).for_each(|it| _ = node.send(&room(), &format!("new {turn} {it}")));
+            (0..new).for_each(|number| _ = node.send(&room(), &format!("new {turn} {number}")));
         }
         prop_assert_eq!(found, bodies.into_iter().rev().collect::<Vec<(usize, _)>>());
     }

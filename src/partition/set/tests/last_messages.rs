@@ -104,17 +104,21 @@ impl Node {
             .append(&ctx, &to, vec![message], None, SendCondition::Always, ());
         let (_, committed) = self.set.of(ctx.partition(&to)).served().unwrap();
         self.set.delivered(&ctx, &to, committed);
-        let outcome = effects(&mut self.set).into_iter().find_map(|it| match it {
-            Effect::Settled { outcomes, .. } => Some(outcomes[0]),
-            _ => None,
-        });
+        let outcome = effects(&mut self.set)
+            .into_iter()
+            .find_map(|effect| match effect {
+                Effect::Settled { outcomes, .. } => Some(outcomes[0]),
+                _ => None,
+            });
         outcome.unwrap()
     }
 
     /// Sends a first message to each conversation from `first` on. Returns the one that refuses it, and the reason.
     fn fill(&mut self, from: &str, first: usize) -> (usize, Outcome) {
         let mut outcomes = (first..60).map(|number| (number, self.send(from, number, 8000)));
-        outcomes.find(|(_, it)| *it != Outcome::Done).unwrap()
+        outcomes
+            .find(|(_, outcome)| *outcome != Outcome::Done)
+            .unwrap()
     }
 
     /// Evicts as a tick does.
@@ -207,7 +211,7 @@ fn changes_let_last_messages_grow_only_within_the_share_whoever_has_sent_them() 
             let change = node.change(kind, "m", 8000);
             let outcome = node.deliver(number, change);
             node.fold();
-            Some(outcome).filter(|it| *it != Outcome::Done)
+            Some(outcome).filter(|outcome| *outcome != Outcome::Done)
         });
         let (case, budget) = ((kind, is_of_backend), &node.world.budget);
         assert_eq!(refusal, Some(Outcome::OverNodeShare), "{case:?}");

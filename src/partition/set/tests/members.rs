@@ -207,7 +207,7 @@ fn readers_get_the_changes_of_members_until_they_are_forgotten() {
     let changes = |node: &Node| {
         let conversation = node.set.conversation(&node.world.context(), &room());
         let changes = conversation.unwrap().changes(0, Offset::MAX)?;
-        Some(changes.iter().map(|it| it.kind).collect::<Vec<_>>())
+        Some(changes.iter().map(|change| change.kind).collect::<Vec<_>>())
     };
     assert!(matches!(
         changes(&node).unwrap()[..],
@@ -283,8 +283,15 @@ fn a_restore_brings_the_counts_and_old_messages_and_makes_the_members_pending() 
         (new.set).restore(&new.world.context(), partition, vec![saved.clone()], |_| ());
         new.wait(2);
     }
-    assert_eq!(["ann", "bob", "carl"].map(|it| new.unread(it)), [5, 0, 30]);
-    let offsets: Vec<Offset> = new.copy().messages(&stream()).map(|it| it.offset).collect();
+    assert_eq!(
+        ["ann", "bob", "carl"].map(|name| new.unread(name)),
+        [5, 0, 30]
+    );
+    let offsets: Vec<Offset> = new
+        .copy()
+        .messages(&stream())
+        .map(|entry| entry.offset)
+        .collect();
     assert_eq!((offsets.len(), new.pending().len()), (10, 3));
     assert_eq!(new.summary("ann").unwrap().read.offset, offsets[4]);
 }
@@ -292,11 +299,11 @@ fn a_restore_brings_the_counts_and_old_messages_and_makes_the_members_pending() 
 #[test]
 fn a_membership_and_its_index_entry_take_at_most_250_bytes() {
     let mut node = Node::new();
-    let names: Vec<String> = (0..100).map(|it| format!("user-{it}")).collect();
+    let names: Vec<String> = (0..100).map(|number| format!("user-{number}")).collect();
     let ctx = node.world.context();
-    for room in (0..10).map(|it| RoomName::new(&format!("room-{it}")).unwrap()) {
+    for room in (0..10).map(|number| RoomName::new(&format!("room-{number}")).unwrap()) {
         let update = MemberUpdate {
-            add: names.iter().map(|it| user(it)).collect(),
+            add: names.iter().map(|name| user(name)).collect(),
             ..MemberUpdate::default()
         };
         node.set
@@ -458,7 +465,9 @@ fn erasing_a_large_room_takes_no_memory_for_its_members_and_removes_them_in_part
     const MEMBERS: usize = 5000;
     let mut node = Node::new();
     node.world.config.room_members_max = MEMBERS;
-    let names: Vec<String> = (0..MEMBERS).map(|it| format!("user-{it}")).collect();
+    let names: Vec<String> = (0..MEMBERS)
+        .map(|number| format!("user-{number}"))
+        .collect();
     for some in names.chunks(1000) {
         let some: Vec<&str> = some.iter().map(String::as_str).collect();
         node.update(&some, &[]).unwrap();
@@ -482,8 +491,8 @@ fn erasing_a_large_room_takes_no_memory_for_its_members_and_removes_them_in_part
         node.set.clear_pending(&ctx, &some);
         removed.extend(
             some.into_iter()
-                .filter(|it| !it.is_member)
-                .map(|it| it.user),
+                .filter(|change| !change.is_member)
+                .map(|change| change.user),
         );
     }
     assert_eq!(node.pending(), []);
