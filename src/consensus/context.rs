@@ -9,9 +9,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tonic::Status;
 
 use super::disk::Disk;
+use super::instance::RaftInstance;
 use super::messages::{Reply, Request};
 use super::network::Network;
-use super::replica::Replica;
 use crate::id::NodeId;
 use crate::map::founding::{Answer, Question};
 use crate::map::{MapId, Record, Standing};
@@ -64,9 +64,9 @@ pub(super) struct Context {
     pub commands: mpsc::Sender<Command>,
     /// When it is full, records are dropped. Their senders repeat them.
     pub submissions: mpsc::Sender<Submission>,
-    /// `None` while the node knows no map, or has renounced its generation.
-    pub replica: watch::Sender<Option<Arc<Replica>>>,
-    /// The node that is taken for the coordinator of the replica's generation.
+    /// `None` while the node knows no map, or has promised a ballot.
+    pub instance: watch::Sender<Option<Arc<RaftInstance>>>,
+    /// The coordinator of the instance's generation, as far as this node knows.
     pub coordinator: watch::Sender<Option<NodeId>>,
     /// When a coordinator has last confirmed its majority to this node. `None` once it has failed to.
     pub confirmed_at: watch::Sender<Option<Duration>>,
@@ -102,10 +102,10 @@ impl Context {
     }
 
     /// Returns the running Raft, if it belongs to this generation.
-    fn replica_of(&self, map: MapId) -> Result<Arc<Replica>, Status> {
-        let replica = self.replica.borrow().clone();
-        let replica = replica.filter(|replica| replica.map == map);
-        replica.ok_or_else(|| {
+    fn instance_of(&self, map: MapId) -> Result<Arc<RaftInstance>, Status> {
+        let instance = self.instance.borrow().clone();
+        let instance = instance.filter(|instance| instance.map == map);
+        instance.ok_or_else(|| {
             Status::failed_precondition("this node takes no part in that generation")
         })
     }
@@ -119,7 +119,9 @@ impl Context {
                 let answer = answer.await.map_err(|_| Status::unavailable("no answer"))?;
                 Ok(Reply::Founding(answer))
             }
-            Request::Attend(map, attendance) => self.replica_of(map)?.attend(attendance).await,
+            Request::RenewLease(map, lease_request) => {
+                self.instance_of(map)?.grant_lease(lease_request).await
+            }
             Request::Submit(map, records) => {
                 for record in records {
                     self.submit(map, record, true);
@@ -127,11 +129,11 @@ impl Context {
                 Ok(Reply::Taken)
             }
             Request::Raft { map, voter, call } => {
-                let replica = self.replica_of(map)?;
-                if replica.voter != voter {
+                let instance = self.instance_of(map)?;
+                if instance.voter != voter {
                     return Err(Status::unavailable("this node is another voter"));
                 }
-                replica.answer(call).await
+                instance.answer(call).await
             }
         }
     }
@@ -148,7 +150,7 @@ impl MapService for Context {
         let request = request.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let author = match &request {
             Request::Founding(Question::Hello(report)) => Some(&report.voter),
-            Request::Attend(_, attendance) => Some(&attendance.voter),
+            Request::RenewLease(_, lease_request) => Some(&lease_request.voter),
             Request::Founding(_) | Request::Submit(..) | Request::Raft { .. } => None,
         };
         if author.is_some_and(|author| author.node != *caller) {

@@ -58,7 +58,7 @@ impl Disk {
         self.has_lost_log.load(Ordering::Acquire)
     }
 
-    /// Waits for a place in the queue. With it, a caller can queue its job under a lock.
+    /// Waits for space in the queue. With it, a caller can queue its job under a lock.
     pub async fn reserve(&self) -> io::Result<mpsc::Permit<'_, Job>> {
         self.jobs.reserve().await.map_err(|_| stopped())
     }

@@ -11,15 +11,15 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::context::{Command, Context};
 use super::disk::{Disk, Write};
-use super::log::{RaftLog, Recovered, to_file};
+use super::instance::{Leadership, LeaseClient, RaftInstance, start_raft};
+use super::log::{RaftLog, RecoveredLog, to_file};
 use super::messages::{Reply, Request};
 use super::raft_types::quietly;
-use super::replica::{Attendee, Replica, Sight, start_raft};
 use super::store::Store;
-use super::{election, office};
+use super::{election, leader};
 use crate::id::NodeId;
 use crate::map::founding::{
-    Founding, Head, Log, MapSnapshot, Output, Pledge, Question, Succession, Surroundings,
+    Environment, Founding, Head, Log, MapSnapshot, Output, Pledge, Question, Succession,
 };
 use crate::map::voters::Voter;
 use crate::peer::SeedAddresses;
@@ -39,42 +39,42 @@ const CONFIRMATION_LIFE: Duration = Duration::from_secs(5);
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 /// The state of this node's log: whether it has one, and whether Raft runs on it.
-enum Custody {
+enum RaftState {
     /// The node knows no map.
-    Unknown,
+    NoMap,
     /// Raft does not run: this node has promised a ballot, or is about to start Raft.
-    Resting(Box<RaftLog>),
+    Stopped(Box<RaftLog>),
     Running {
-        replica: Arc<Replica>,
+        instance: Arc<RaftInstance>,
         /// Dropping it ends the task that calls elections and does the coordinator's work.
-        _office: DropGuard,
+        _leader_tasks: DropGuard,
     },
 }
 
-impl Custody {
+impl RaftState {
     fn read<T>(&self, read: impl FnOnce(&RaftLog) -> T) -> Option<T> {
         match self {
-            Self::Unknown => None,
-            Self::Resting(log) => Some(read(log)),
-            Self::Running { replica, .. } => replica.store.with(|log| read(log)).ok(),
+            Self::NoMap => None,
+            Self::Stopped(log) => Some(read(log)),
+            Self::Running { instance, .. } => instance.store.with(|log| read(log)).ok(),
         }
     }
 
-    fn replica(&self) -> Option<&Arc<Replica>> {
+    fn instance(&self) -> Option<&Arc<RaftInstance>> {
         match self {
-            Self::Running { replica, .. } => Some(replica),
-            Self::Unknown | Self::Resting(_) => None,
+            Self::Running { instance, .. } => Some(instance),
+            Self::NoMap | Self::Stopped(_) => None,
         }
     }
 
-    fn sight(&self) -> Sight {
-        self.replica()
-            .map(|replica| replica.sight())
+    fn leadership(&self) -> Leadership {
+        self.instance()
+            .map(|instance| instance.leadership())
             .unwrap_or_default()
     }
 }
 
-impl Log for Custody {
+impl Log for RaftState {
     fn head(&self) -> Option<Head> {
         self.read(RaftLog::head)
     }
@@ -94,7 +94,7 @@ pub(super) struct Driver {
     tasks: Tasks,
     seeds: watch::Receiver<SeedAddresses>,
     founding: Founding,
-    custody: Custody,
+    raft_state: RaftState,
     /// `None` without a data directory, and after the log on it has failed.
     disk: Option<Disk>,
     keeper: Option<Keeper>,
@@ -113,7 +113,7 @@ impl Driver {
         context: Arc<Context>,
         tasks: Tasks,
         seeds: watch::Receiver<SeedAddresses>,
-        found: Recovered,
+        found: RecoveredLog,
         keeper: Option<Keeper>,
     ) -> Self {
         let router = &context.router;
@@ -144,7 +144,7 @@ impl Driver {
             tasks,
             seeds,
             founding,
-            custody: (found.log).map_or(Custody::Unknown, |log| Custody::Resting(log.into())),
+            raft_state: (found.log).map_or(RaftState::NoMap, |log| RaftState::Stopped(log.into())),
             saved: None,
             maps_given_up: 0,
             logged_coordinator: None,
@@ -157,9 +157,9 @@ impl Driver {
         let mut views = self.context.network.views.clone();
         let mut confirmations = self.context.confirmed_at.subscribe();
         loop {
-            let has_coordinator = self.with_founding(|founding, around| {
-                founding.poll(around);
-                around.has_coordinator
+            let has_coordinator = self.with_founding(|founding, env| {
+                founding.poll(env);
+                env.has_coordinator
             });
             self.context.network.calls.close_idle();
             self.settle().await;
@@ -168,7 +168,7 @@ impl Driver {
                 Some(command) = commands.recv() => self.obey(command).await,
                 Ok(()) = views.changed() => {}
                 Ok(()) = self.seeds.changed() => {}
-                () = new_sight(self.custody.replica()) => {}
+                () = leadership_change(self.raft_state.instance()) => {}
                 Ok(()) = confirmations.changed() => {}
                 () = tokio::time::sleep(if has_coordinator { CALM_TICK } else { TICK }) => {}
             }
@@ -176,40 +176,39 @@ impl Driver {
     }
 
     /// Calls `act` with the founding and with the present state of gossip and Raft.
-    fn with_founding<T>(&mut self, act: impl FnOnce(&mut Founding, &Surroundings) -> T) -> T {
+    fn with_founding<T>(&mut self, act: impl FnOnce(&mut Founding, &Environment) -> T) -> T {
         let (context, view) = (&self.context, self.context.network.view());
         let others = view.members.iter().filter(|member| member.id != view.me);
         let live = others.filter(|member| member.state != MemberState::Down);
         let live: Vec<NodeId> = live.map(|member| member.id.clone()).collect();
-        let (leads, now) = (self.custody.sight().leads, context.now());
+        let (leads, now) = (self.raft_state.leadership().leads, context.now());
         let mut strangers = Vec::new();
-        if let Some(replica) = self.custody.replica().filter(|_| leads) {
-            let attendees = replica.attendees.borrow();
-            let attends = |node: &NodeId| {
-                attendees.get(node).is_some_and(|attendee| {
-                    attendee.at.elapsed() < CONFIRMATION_LIFE
-                        && is_live_process(&view, node, attendee)
+        if let Some(instance) = self.raft_state.instance().filter(|_| leads) {
+            let lease_clients = instance.lease_clients.borrow();
+            let asks_for_lease = |node: &NodeId| {
+                lease_clients.get(node).is_some_and(|client| {
+                    client.at.elapsed() < CONFIRMATION_LIFE && is_live_process(&view, node, client)
                 })
             };
-            strangers.extend(live.iter().filter(|node| !attends(node)).cloned());
+            strangers.extend(live.iter().filter(|node| !asks_for_lease(node)).cloned());
         }
-        let seeds = match self.custody {
-            Custody::Unknown => self.seeds.borrow().nodes(&view),
-            Custody::Resting(_) | Custody::Running { .. } => Vec::new(),
+        let seeds = match self.raft_state {
+            RaftState::NoMap => self.seeds.borrow().nodes(&view),
+            RaftState::Stopped(_) | RaftState::Running { .. } => Vec::new(),
         };
         let confirmed_at = *context.confirmed_at.borrow();
-        let around = Surroundings {
+        let env = Environment {
             now,
             unix_ms: context.router.unix_ms(),
             process: view.me().map(|me| me.generation).unwrap_or_default(),
             live: &live,
             seeds: &seeds,
-            log: &self.custody,
+            log: &self.raft_state,
             leads,
             has_coordinator: leads || confirmed_at.is_some_and(|at| now < at + CONFIRMATION_LIFE),
             strangers: &strangers,
         };
-        act(&mut self.founding, &around)
+        act(&mut self.founding, &env)
     }
 
     async fn obey(&mut self, command: Command) {
@@ -219,18 +218,14 @@ impl Driver {
                 // that once, here: if `answer` decided it again, it could promise while Raft still
                 // runs.
                 if let Question::Prepare { .. } = question {
-                    if !self
-                        .with_founding(|founding, around| founding.will_promise(around, &question))
-                    {
-                        let refusal =
-                            self.with_founding(|founding, around| founding.refusal(around));
+                    if !self.with_founding(|founding, env| founding.will_promise(env, &question)) {
+                        let refusal = self.with_founding(|founding, env| founding.refusal(env));
                         return drop(reply.send(refusal));
                     }
                     self.stop_raft().await;
                 }
                 let voter = self.founding.pledge().voter.clone();
-                let answer =
-                    self.with_founding(|founding, around| founding.answer(around, question));
+                let answer = self.with_founding(|founding, env| founding.answer(env, question));
                 self.settle().await;
                 // If the disk has failed meanwhile, the voter that has answered no longer exists.
                 if self.founding.pledge().voter == voter {
@@ -238,7 +233,7 @@ impl Driver {
                 }
             }
             Command::Answer { node, answer } => {
-                self.with_founding(|founding, around| founding.take_answer(around, &node, answer));
+                self.with_founding(|founding, env| founding.take_answer(env, &node, answer));
                 self.settle().await;
             }
             Command::Force(nodes) => self.force(nodes),
@@ -253,7 +248,7 @@ impl Driver {
     /// Makes the disk and Raft match the founding's state, and only then sends its questions. So no
     /// other node hears of a state that a crash could undo.
     async fn settle(&mut self) {
-        if self.custody.sight().has_failed {
+        if self.raft_state.leadership().has_failed {
             self.give_up_voter().await;
         }
         let outputs = self.founding.take_outputs();
@@ -276,10 +271,10 @@ impl Driver {
             self.start_raft().await;
         }
         for output in outputs {
-            match (output, self.custody.replica()) {
+            match (output, self.raft_state.instance()) {
                 (Output::Ask { node, question }, _) => self.ask(node, question),
-                (Output::Campaign, Some(replica)) => {
-                    drop(quietly(replica.raft.trigger().elect(false)).await);
+                (Output::Campaign, Some(instance)) => {
+                    drop(quietly(instance.raft.trigger().elect(false)).await);
                 }
                 (Output::Campaign | Output::Adopt { .. }, _) => {}
             }
@@ -324,7 +319,7 @@ impl Driver {
     async fn save(&mut self) {
         let pledge = self.founding.pledge().clone();
         if let Some(disk) = &self.disk {
-            let file = self.custody.read(|log| to_file(&pledge, Some(log)));
+            let file = self.raft_state.read(|log| to_file(&pledge, Some(log)));
             let file = file.unwrap_or_else(|| to_file(&pledge, None));
             if disk.write(Write::Replace(file)).await.is_err() {
                 return self.give_up_voter().await;
@@ -369,7 +364,7 @@ impl Driver {
                 }
             }
         }
-        self.custody = Custody::Resting(RaftLog::from_snapshot(snapshot).into());
+        self.raft_state = RaftState::Stopped(RaftLog::from_snapshot(snapshot).into());
     }
 
     async fn keep_files_aside(&self) {
@@ -385,24 +380,24 @@ impl Driver {
     }
 
     async fn stop_raft(&mut self) {
-        let Some(replica) = self.custody.replica().cloned() else {
+        let Some(instance) = self.raft_state.instance().cloned() else {
             return;
         };
-        self.context.replica.send_replace(None);
+        self.context.instance.send_replace(None);
         self.context.confirmed_at.send_replace(None);
         self.context.coordinator.send_replace(None);
         // Raft acknowledges only what is in the log. Once the store is closed, the log that is
         // taken here has all that this voter will ever have acknowledged.
-        let log = replica
+        let log = instance
             .store
             .close()
             .expect("only this function closes a store");
-        self.custody = Custody::Resting(log.compacted().into());
-        drop(quietly(replica.raft.shutdown()).await);
+        self.raft_state = RaftState::Stopped(log.compacted().into());
+        drop(quietly(instance.raft.shutdown()).await);
     }
 
     async fn start_raft(&mut self) {
-        let Custody::Resting(log) = &self.custody else {
+        let RaftState::Stopped(log) = &self.raft_state else {
             return;
         };
         let (context, pledge) = (Arc::clone(&self.context), self.founding.pledge().clone());
@@ -412,35 +407,36 @@ impl Driver {
         let Some(raft) = start_raft(map, voter.clone(), &store, context.network.clone()).await
         else {
             store.close();
-            self.custody = Custody::Resting(RaftLog::from_snapshot(log.applied.clone()).into());
+            self.raft_state =
+                RaftState::Stopped(RaftLog::from_snapshot(log.applied.clone()).into());
             return self.give_up_voter().await;
         };
-        let replica = Arc::new(Replica {
+        let instance = Arc::new(RaftInstance {
             map,
             directory: self.disk.as_ref().map(|_| voter.tag),
             voter,
             maps_given_up: self.maps_given_up,
             raft,
             store,
-            attendees: watch::Sender::default(),
+            lease_clients: watch::Sender::default(),
             unlogged: std::sync::Mutex::default(),
         });
-        context.replica.send_replace(Some(Arc::clone(&replica)));
-        let (end, leader) = (CancellationToken::new(), Arc::clone(&replica));
+        context.instance.send_replace(Some(Arc::clone(&instance)));
+        let (end, running) = (CancellationToken::new(), Arc::clone(&instance));
         let working = async move {
             let (router, views) = (&context.router, context.network.views.clone());
             tokio::join!(
-                office::run(&leader, router, views),
-                election::run(&leader, &context)
+                leader::run(&running, router, views),
+                election::run(&running, &context)
             );
         };
         (self.tasks).spawn_essential(
             "coordinator",
             end.clone().run_until_cancelled_owned(working),
         );
-        self.custody = Custody::Running {
-            replica,
-            _office: end.drop_guard(),
+        self.raft_state = RaftState::Running {
+            instance,
+            _leader_tasks: end.drop_guard(),
         };
     }
 
@@ -448,12 +444,12 @@ impl Driver {
     /// the log. Until then it is taken from the reports of other nodes.
     fn name_coordinator(&mut self) {
         let reported = || {
-            self.custody
-                .replica()
+            self.raft_state
+                .instance()
                 .and(self.founding.coordinator())
                 .cloned()
         };
-        let coordinator = self.custody.sight().coordinator.or_else(reported);
+        let coordinator = self.raft_state.leadership().coordinator.or_else(reported);
         if let Some(new) = coordinator
             .as_ref()
             .filter(|_| coordinator != self.logged_coordinator)
@@ -471,16 +467,16 @@ impl Driver {
 }
 
 /// Returns false if the node was started again since its last request for a lease.
-fn is_live_process(view: &View, node: &NodeId, attendee: &Attendee) -> bool {
-    (view.member(node)).is_some_and(|member| member.generation <= attendee.attendance.process)
+fn is_live_process(view: &View, node: &NodeId, client: &LeaseClient) -> bool {
+    (view.member(node)).is_some_and(|member| member.generation <= client.lease_request.process)
 }
 
 /// Waits until Raft has news about who leads.
-async fn new_sight(replica: Option<&Arc<Replica>>) {
-    if let Some(replica) = replica {
-        let (mut metrics, before) = (replica.raft.metrics(), replica.sight());
+async fn leadership_change(instance: Option<&Arc<RaftInstance>>) {
+    if let Some(instance) = instance {
+        let (mut metrics, before) = (instance.raft.metrics(), instance.leadership());
         while metrics.changed().await.is_ok() {
-            if replica.sight() != before {
+            if instance.leadership() != before {
                 return;
             }
         }

@@ -10,8 +10,8 @@ use openraft::raft::TransferLeaderRequest;
 use tokio::time::{Instant, sleep};
 
 use super::context::Context;
+use super::instance::{LEADER_STICKINESS, RAFT_LEASE, RaftInstance};
 use super::raft_types::quietly;
-use super::replica::{LOYALTY, RAFT_LEASE, Replica};
 use crate::id::NodeId;
 use crate::ring::view::MemberState;
 use crate::router::Router;
@@ -27,11 +27,11 @@ const ELECTION: Duration = Duration::from_millis(400);
 const DOUBLINGS_MAX: u32 = 2;
 
 /// Never returns.
-pub(super) async fn run(replica: &Replica, context: &Context) {
+pub(super) async fn run(instance: &RaftInstance, context: &Context) {
     let (mut attempts, mut due, mut last_vote) = (0_u32, None, None);
     let mut was_leader = false;
     loop {
-        let (is_leader, vote, leader) = replica.metrics(|metrics| {
+        let (is_leader, vote, leader) = instance.metrics(|metrics| {
             let leader = metrics.current_leader.as_ref();
             (
                 metrics.state == ServerState::Leader,
@@ -42,12 +42,12 @@ pub(super) async fn run(replica: &Replica, context: &Context) {
         // Raft's own timer is on only at a leader, which needs it to recover from a failed
         // hand-over. Each call wakes Raft, so call only on a change.
         if std::mem::replace(&mut was_leader, is_leader) != is_leader {
-            replica.raft.runtime_config().elect(is_leader);
+            instance.raft.runtime_config().elect(is_leader);
         }
-        let silence = replica.silence();
-        if is_leader || silence < LOYALTY {
+        let silence = instance.silence();
+        if is_leader || silence < LEADER_STICKINESS {
             (attempts, due) = (0, None);
-            sleep(LOYALTY / 4).await;
+            sleep(LEADER_STICKINESS / 4).await;
             continue;
         }
         let is_contested = !vote.committed || attempts > 0;
@@ -76,17 +76,17 @@ pub(super) async fn run(replica: &Replica, context: &Context) {
             sleep(STEP).await;
             continue;
         }
-        if vote.committed && vote.leader_id.node_id != replica.voter {
+        if vote.committed && vote.leader_id.node_id != instance.voter {
             // Raft refuses to vote while its leader's lease lasts. A made-up notice that the leader
             // hands over to itself ends that lease at this node, and has no other effect.
             let leader = vote.leader_id.node_id.clone();
             let notice = TransferLeaderRequest::new(vote, leader, None);
-            drop(quietly(replica.raft.handle_transfer_leader(notice)).await);
+            drop(quietly(instance.raft.handle_transfer_leader(notice)).await);
         }
         if Instant::now() >= due_at {
             // This begins with a pre-vote. So a node that returns, or was cut off, does not depose
             // a working coordinator.
-            drop(quietly(replica.raft.trigger().elect(true)).await);
+            drop(quietly(instance.raft.trigger().elect(true)).await);
             (attempts, due) = (attempts.saturating_add(1), None);
         }
         sleep(STEP).await;

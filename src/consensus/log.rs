@@ -139,13 +139,13 @@ pub(super) fn to_file(pledge: &Pledge, log: Option<&RaftLog>) -> Vec<Saved> {
 
 /// What a node has found in its file.
 #[derive(Debug, Default)]
-pub(super) struct Recovered {
+pub(super) struct RecoveredLog {
     pub pledge: Option<Pledge>,
     pub log: Option<RaftLog>,
     pub condition: Condition,
 }
 
-impl Recovered {
+impl RecoveredLog {
     /// Replays the records of a file, up to the first one that is invalid.
     pub fn from_file(file: SavedLog) -> Self {
         let mut found = Self {

@@ -11,8 +11,8 @@ use tonic::{Code, Status};
 
 use super::context::{Context, Departure, SUBMISSIONS_MAX, Submission};
 use super::disk::Write;
-use super::messages::{Attendance, RECORDS_MAX, Reply, Request};
-use super::replica::Replica;
+use super::instance::RaftInstance;
+use super::messages::{LeaseRequest, RECORDS_MAX, Reply, Request};
 use crate::id::NodeId;
 use crate::map::{Applicant, LEASE, PartitionMap, Standing, Token};
 
@@ -44,13 +44,13 @@ fn publish(context: &Context, change: impl FnOnce(&mut Standing)) {
 }
 
 /// This process's membership of the map. It outlasts the runs of Raft.
-pub(super) struct Member {
+pub(super) struct MemberTask {
     context: Arc<Context>,
     applicant: Applicant,
     maps_given_up: u32,
 }
 
-impl Member {
+impl MemberTask {
     pub fn new(context: Arc<Context>, applicant: Applicant) -> Self {
         Self {
             context,
@@ -62,33 +62,33 @@ impl Member {
     /// Never returns.
     pub async fn run(mut self) {
         let context = Arc::clone(&self.context);
-        let mut replicas = context.replica.subscribe();
+        let mut instances = context.instance.subscribe();
         self.save_tokens().await;
         loop {
-            let replica = replicas.borrow_and_update().clone();
-            let Some(replica) = replica else {
+            let instance = instances.borrow_and_update().clone();
+            let Some(instance) = instance else {
                 publish(&context, |standing| standing.coordinator = None);
-                drop(replicas.changed().await);
+                drop(instances.changed().await);
                 continue;
             };
-            if replica.maps_given_up != self.maps_given_up {
+            if instance.maps_given_up != self.maps_given_up {
                 // The node has joined another cluster. Its copies belong to another history, so it
                 // needs a new token and joins as a new holder.
-                self.maps_given_up = replica.maps_given_up;
+                self.maps_given_up = instance.maps_given_up;
                 self.applicant.token = Token(rand::random());
                 (self.applicant.inherited, self.applicant.had_copies) = (Vec::new(), false);
                 self.save_tokens().await;
             }
-            self.applicant.place.directory = replica.directory;
+            self.applicant.place.directory = instance.directory;
             // Publish the new map first, so that `keep_lease` does not ask with the holder from the
             // previous one.
-            self.publish_map(&replica);
+            self.publish_map(&instance);
             let token = self.applicant.token;
             tokio::select! {
                 biased;
-                _ = replicas.changed() => {}
-                () = self.keep_joined(&replica) => {}
-                () = keep_lease(&context, &replica, token) => {}
+                _ = instances.changed() => {}
+                () = self.keep_joined(&instance) => {}
+                () = keep_lease(&context, &instance, token) => {}
             }
         }
     }
@@ -101,8 +101,8 @@ impl Member {
     }
 
     /// Publishes the standing for the map that Raft has applied, and returns that map.
-    fn publish_map(&self, replica: &Replica) -> Arc<PartitionMap> {
-        let state = replica.store.applied().borrow().clone();
+    fn publish_map(&self, instance: &RaftInstance) -> Arc<PartitionMap> {
+        let state = instance.store.applied().borrow().clone();
         let holder = self.applicant.holder(&state.map);
         let coordinator = self.context.coordinator.borrow().clone();
         publish(&self.context, |standing| {
@@ -124,9 +124,9 @@ impl Member {
 
     /// Publishes each new map, and submits the records about this process that the map still lacks.
     /// Never returns.
-    async fn keep_joined(&mut self, replica: &Replica) {
+    async fn keep_joined(&mut self, instance: &RaftInstance) {
         let context = Arc::clone(&self.context);
-        let mut applied = replica.store.applied().subscribe();
+        let mut applied = instance.store.applied().subscribe();
         let mut coordinators = context.coordinator.subscribe();
         let mut departures = context.departure.subscribe();
         let (mut submitted_for, mut repeat_at) = (None, Instant::now());
@@ -134,7 +134,7 @@ impl Member {
             applied.mark_unchanged();
             let coordinator = coordinators.borrow_and_update().clone();
             let departure = *departures.borrow_and_update();
-            let map = self.publish_map(replica);
+            let map = self.publish_map(instance);
             self.update_applicant(&map, departure);
             // Submit again at once only if this member, the coordinator or the drain has changed.
             // Most new maps have only the records of other nodes.
@@ -145,7 +145,7 @@ impl Member {
             if is_due || occasion != submitted_for {
                 (submitted_for, repeat_at) = (occasion, Instant::now() + REPEAT);
                 if let Some(record) = self.applicant.next_record(&map) {
-                    context.submit(replica.map, record, false);
+                    context.submit(instance.map, record, false);
                 }
             }
             tokio::select! {
@@ -182,7 +182,7 @@ impl Member {
 
 /// Renews the lease at the coordinator. The request also makes the coordinator send this node the
 /// log. Never returns.
-async fn keep_lease(context: &Context, replica: &Replica, token: Token) {
+async fn keep_lease(context: &Context, instance: &RaftInstance, token: Token) {
     let mut standings = context.standing.subscribe();
     let mut departures = context.departure.subscribe();
     let mut retry = RETRY_MIN;
@@ -192,9 +192,9 @@ async fn keep_lease(context: &Context, replica: &Replica, token: Token) {
             let standing = standings.borrow_and_update();
             (standing.holder, standing.coordinator.clone())
         };
-        let attendance = Attendance {
-            voter: replica.voter.clone(),
-            process: (context.network.view().me()).map_or(replica.voter.since, |me| me.generation),
+        let lease_request = LeaseRequest {
+            voter: instance.voter.clone(),
+            process: (context.network.view().me()).map_or(instance.voter.since, |me| me.generation),
             token,
             holder,
             resigns: *departures.borrow_and_update() >= Departure::GivesUpVote,
@@ -203,7 +203,7 @@ async fn keep_lease(context: &Context, replica: &Replica, token: Token) {
             // The lease counts from before the request, so that it ends here no later than the
             // coordinator assumes (rule 11).
             let asked_at = context.now();
-            let has_lease = ask(context, replica, coordinator.as_ref(), attendance).await;
+            let has_lease = ask(context, instance, coordinator.as_ref(), lease_request).await;
             (context.confirmed_at).send_replace(has_lease.map(|_| asked_at));
             if has_lease == Some(true) {
                 publish(context, |standing| {
@@ -233,18 +233,18 @@ async fn keep_lease(context: &Context, replica: &Replica, token: Token) {
 /// confirmed its majority.
 async fn ask(
     context: &Context,
-    replica: &Replica,
+    instance: &RaftInstance,
     coordinator: Option<&NodeId>,
-    attendance: Attendance,
+    lease_request: LeaseRequest,
 ) -> Option<bool> {
-    let request = Request::Attend(replica.map, attendance);
+    let request = Request::RenewLease(instance.map, lease_request);
     let answer = context.call(coordinator?, request).await;
     let is_refusal = |status: &Status| status.code() == Code::FailedPrecondition;
     if answer.as_ref().err().is_none_or(is_refusal) {
         (context.has_found_coordinator).store(answer.is_ok(), Ordering::Relaxed);
     }
     match answer {
-        Ok(Reply::Attended { has_lease }) => Some(has_lease),
+        Ok(Reply::Lease { has_lease }) => Some(has_lease),
         Ok(_) | Err(_) => None,
     }
 }
@@ -256,22 +256,25 @@ pub(super) async fn pass_on(context: Arc<Context>, mut queue: mpsc::Receiver<Sub
     while queue.recv_many(&mut batch, SUBMISSIONS_MAX).await > 0 {
         let batch = std::mem::take(&mut batch).into_iter();
         let coordinator = coordinators.borrow_and_update().clone();
-        let Some((replica, coordinator)) = context.replica.borrow().clone().zip(coordinator) else {
+        let Some((instance, coordinator)) = context.instance.borrow().clone().zip(coordinator)
+        else {
             continue;
         };
         let is_here = coordinator == *context.router.me();
-        let batch = batch.filter(|one| one.map == replica.map && (is_here || !one.is_forwarded));
-        let map = Arc::clone(&replica.store.applied().borrow().map);
+        let batch = batch.filter(|submission| {
+            submission.map == instance.map && (is_here || !submission.is_forwarded)
+        });
+        let map = Arc::clone(&instance.store.applied().borrow().map);
         let mut records = map.condense(batch.map(|submission| submission.record));
         let passing = async {
             if is_here {
                 let members = u32::try_from(context.network.view().members.len());
                 let pause = GATHER_PER_MEMBER * members.unwrap_or(u32::MAX);
-                tokio::join!(replica.write(records), sleep(pause.min(GATHER_MAX)));
+                tokio::join!(instance.write(records), sleep(pause.min(GATHER_MAX)));
             } else if !records.is_empty() {
                 // Dropping the rest is safe: each sender repeats its record until the map has it.
                 records.truncate(RECORDS_MAX);
-                let request = Request::Submit(replica.map, records);
+                let request = Request::Submit(instance.map, records);
                 drop(context.call(&coordinator, request).await);
             }
         };

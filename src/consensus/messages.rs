@@ -28,7 +28,7 @@ pub(super) const RECORDS_MAX: usize = 64;
 pub(super) enum Request {
     Founding(Question),
     /// To the coordinator of a generation.
-    Attend(MapId, Attendance),
+    RenewLease(MapId, LeaseRequest),
     Submit(MapId, Vec<Record>),
     Raft {
         map: MapId,
@@ -39,7 +39,7 @@ pub(super) enum Request {
 
 /// A process asks the coordinator for the log and for a lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Attendance {
+pub(super) struct LeaseRequest {
     pub voter: Voter,
     pub process: Generation,
     pub token: Token,
@@ -64,7 +64,7 @@ pub(super) enum RaftCall {
 pub(super) enum Reply {
     Founding(Answer),
     /// The coordinator has heard from a majority since the request came.
-    Attended {
+    Lease {
         has_lease: bool,
     },
     /// The request was received. Its result shows in the map, or in an election.
@@ -211,7 +211,7 @@ impl RaftCall {
     }
 }
 
-impl Wire for Attendance {
+impl Wire for LeaseRequest {
     type Proto = request::Attend;
 
     fn into_proto(self) -> Self::Proto {
@@ -242,8 +242,8 @@ impl Wire for Request {
         use request::Kind;
         let (map, voter, kind) = match self {
             Self::Founding(question) => (None, None, Kind::Founding(question.into_proto())),
-            Self::Attend(map, attendance) => {
-                (Some(map), None, Kind::Attend(attendance.into_proto()))
+            Self::RenewLease(map, lease_request) => {
+                (Some(map), None, Kind::Attend(lease_request.into_proto()))
             }
             Self::Submit(map, records) => {
                 let records = records.into_proto();
@@ -263,7 +263,9 @@ impl Wire for Request {
         let map = required(proto.map);
         let call = match proto.kind.ok_or(WireError::UnknownKind("request"))? {
             Kind::Founding(question) => return Question::from_proto(question).map(Self::Founding),
-            Kind::Attend(attend) => return Ok(Self::Attend(map?, Attendance::from_proto(attend)?)),
+            Kind::Attend(attend) => {
+                return Ok(Self::RenewLease(map?, LeaseRequest::from_proto(attend)?));
+            }
             Kind::Submit(submit) => {
                 return Ok(Self::Submit(map?, at_most(RECORDS_MAX, submit.records)?));
             }
@@ -317,7 +319,7 @@ impl Wire for Reply {
         use reply::Kind;
         let kind = match self {
             Self::Founding(answer) => Kind::Founding(answer.into_proto()),
-            Self::Attended { has_lease } => Kind::Attended(has_lease),
+            Self::Lease { has_lease } => Kind::Attended(has_lease),
             Self::Taken => Kind::Taken(proto::Empty {}),
             Self::Appended(result) => Kind::Appended(result.into_proto()),
             Self::Voted(voted) => Kind::Voted(reply::Voted {
@@ -334,7 +336,7 @@ impl Wire for Reply {
         use reply::Kind;
         Ok(match proto.kind.ok_or(WireError::UnknownKind("reply"))? {
             Kind::Founding(answer) => Self::Founding(Answer::from_proto(answer)?),
-            Kind::Attended(has_lease) => Self::Attended { has_lease },
+            Kind::Attended(has_lease) => Self::Lease { has_lease },
             Kind::Taken(proto::Empty {}) => Self::Taken,
             Kind::Appended(result) => Self::Appended(Wire::from_proto(result)?),
             Kind::Voted(voted) => Self::Voted(VoteResponse {

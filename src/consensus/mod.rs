@@ -8,9 +8,9 @@
 //! | `driver` | drives the founding, and starts and stops Raft |
 //! | `member` | this process as a member: joining, the lease, submitted records |
 //! | `context` | what these tasks share; answers the calls of other nodes |
-//! | `office` | the coordinator's work: records, learners and voters |
+//! | `leader` | the coordinator's work: records, learners and voters |
 //! | `election` | when a voter calls an election |
-//! | `replica` | one run of Raft, as one voter of one generation |
+//! | `instance` | one run of Raft, as one voter of one generation |
 //! | `network`, `messages` | the calls to other nodes |
 //! | `store`, `log`, `disk` | Raft's storage, the log in memory, and the task that writes it |
 //! | `raft_types` | openraft's types |
@@ -19,13 +19,13 @@ mod context;
 mod disk;
 mod driver;
 mod election;
+mod instance;
+mod leader;
 mod log;
 mod member;
 mod messages;
 mod network;
-mod office;
 mod raft_types;
-mod replica;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -41,8 +41,8 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use self::context::{Command, Context, Departure, SUBMISSIONS_MAX};
 use self::disk::Disk;
 use self::driver::Driver;
-use self::log::Recovered;
-use self::member::Member;
+use self::log::RecoveredLog;
+use self::member::MemberTask;
 use self::network::Network;
 use crate::id::NodeId;
 use crate::map::{Applicant, Place, Record, Removal, Standing, Token};
@@ -137,7 +137,7 @@ impl MapHandle {
             disk,
             commands,
             submissions,
-            replica: watch::Sender::default(),
+            instance: watch::Sender::default(),
             coordinator: watch::Sender::default(),
             confirmed_at: watch::Sender::default(),
             has_found_coordinator: false.into(),
@@ -149,11 +149,11 @@ impl MapHandle {
             shared(),
             tasks.clone(),
             setup.seeds,
-            Recovered::from_file(found),
+            RecoveredLog::from_file(found),
             directory.map(|directory| directory.keeper),
         );
         tasks.spawn_essential("founding", driver.run(command_queue));
-        tasks.spawn_essential("map member", Member::new(shared(), applicant).run());
+        tasks.spawn_essential("map member", MemberTask::new(shared(), applicant).run());
         tasks.spawn_essential("map records", member::pass_on(shared(), submission_queue));
         Self(context)
     }

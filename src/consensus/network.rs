@@ -78,18 +78,18 @@ pub(super) struct RaftNetwork {
 }
 
 impl RaftNetworkFactory<Types> for RaftNetwork {
-    type Network = Client;
+    type Network = RaftClient;
 
-    async fn new_client(&mut self, target: Voter, (): &()) -> Client {
-        Client {
+    async fn new_client(&mut self, target: Voter, (): &()) -> RaftClient {
+        RaftClient {
             raft: self.clone(),
             target,
             next_heartbeat: None,
         }
     }
 
-    async fn new_heartbeat_client(&mut self, target: Voter, (): &()) -> Client {
-        Client {
+    async fn new_heartbeat_client(&mut self, target: Voter, (): &()) -> RaftClient {
+        RaftClient {
             next_heartbeat: Some(Instant::now()),
             ..self.new_client(target, &()).await
         }
@@ -97,7 +97,7 @@ impl RaftNetworkFactory<Types> for RaftNetwork {
 }
 
 /// Raft's calls to one voter or learner.
-pub(super) struct Client {
+pub(super) struct RaftClient {
     raft: RaftNetwork,
     target: Voter,
     /// Only in a client for heartbeats: when the next one is due, if the target is a learner.
@@ -114,7 +114,7 @@ fn wrong_reply<T>() -> Called<T> {
     Err(unreachable("the reply is of another kind"))
 }
 
-impl Client {
+impl RaftClient {
     async fn call(&self, call: RaftCall) -> Called<Reply> {
         let (map, voter) = (self.raft.map, self.target.clone());
         let request = Request::Raft { map, voter, call };
@@ -145,7 +145,7 @@ impl Client {
     }
 }
 
-impl RaftNetworkV2<Types> for Client {
+impl RaftNetworkV2<Types> for RaftClient {
     type SnapshotData = Arc<PartitionMap>;
 
     async fn append_entries(

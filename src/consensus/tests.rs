@@ -7,8 +7,8 @@ use openraft::raft::{
 };
 use prost::Message as _;
 
-use super::log::{RaftLog, Recovered, saved, to_file};
-use super::messages::{Attendance, RaftCall, Reply, Request};
+use super::log::{RaftLog, RecoveredLog, saved, to_file};
+use super::messages::{LeaseRequest, RaftCall, Reply, Request};
 use super::raft_types::{Entry, LogId, Payload, Types, Vote, log_id, membership};
 use crate::id::Generation;
 use crate::map::founding::{
@@ -166,7 +166,7 @@ fn requests() -> Vec<Request> {
         voter: voter("b"),
         call,
     });
-    let attendance = Attendance {
+    let lease_request = LeaseRequest {
         voter: voter("b"),
         process: Generation(302),
         token: Token(10),
@@ -174,7 +174,7 @@ fn requests() -> Vec<Request> {
         resigns: true,
     };
     let others = [
-        Request::Attend(MAP, attendance),
+        Request::RenewLease(MAP, lease_request),
         Request::Submit(MAP, vec![Record::LeasesOver { index: 1 }]),
     ];
     [&questions.map(Request::Founding)[..], &calls, &others].concat()
@@ -197,7 +197,7 @@ fn replies() -> Vec<Reply> {
     ];
     let (log_id, hint) = (id(1, 4), None);
     let others = [
-        Reply::Attended { has_lease: true },
+        Reply::Lease { has_lease: true },
         Reply::Taken,
         Reply::Appended(Ok(Some(id(2, 7)))),
         Reply::Appended(Err(AppendError::Conflict { log_id, hint })),
@@ -216,9 +216,9 @@ fn file() -> Vec<Saved> {
     [to_file(&pledge(), Some(&log)), changes.map(saved).into()].concat()
 }
 
-fn recovered(records: Vec<Saved>) -> Recovered {
+fn recovered(records: Vec<Saved>) -> RecoveredLog {
     let condition = Condition::Whole;
-    Recovered::from_file(SavedLog { records, condition })
+    RecoveredLog::from_file(SavedLog { records, condition })
 }
 
 /// Shows a change of the encoding, which needs a new `PROTOCOL_VERSION`, or a new format on disk.

@@ -27,7 +27,7 @@ const STEP_MAX: Duration = Duration::from_secs(6 * 3600);
 const JOIN_PATIENCE: Duration = Duration::from_secs(2);
 const JOINS_MAX: Duration = Duration::from_secs(20);
 
-/// What a coordinator remembers between its decisions. Each term of office begins with a new one.
+/// What a coordinator remembers between its decisions. Each term as the Raft leader begins with a new one.
 #[derive(Debug)]
 pub struct Coordinator {
     /// `--max-absence`, if it is given.

@@ -21,7 +21,7 @@ struct Candidate<'a> {
 
 /// All inputs of [`elections`]. While they stay the same, so does its result.
 #[derive(Debug, PartialEq, Eq)]
-struct Premises {
+struct ElectionInputs {
     map: Stamp,
     ring: Digest,
     /// [`Candidate::owner`] and [`Candidate::refuses`].
@@ -33,7 +33,7 @@ struct Premises {
 /// searches again only when an input has changed.
 #[derive(Debug, Default)]
 pub struct ElectionSearch {
-    found_none: Option<Premises>,
+    found_none: Option<ElectionInputs>,
 }
 
 impl ElectionSearch {
@@ -46,7 +46,7 @@ impl ElectionSearch {
         awaits_joins: bool,
     ) -> Vec<EntryChange> {
         let candidates = candidates(map, view, &has_lease).into_iter();
-        let premises = Premises {
+        let inputs = ElectionInputs {
             map: map.stamp,
             ring: view.ring.digest,
             candidates: candidates
@@ -54,12 +54,12 @@ impl ElectionSearch {
                 .collect(),
             awaits_joins,
         };
-        if self.found_none.as_ref() == Some(&premises) {
+        if self.found_none.as_ref() == Some(&inputs) {
             debug_assert_eq!(elections(map, view, has_lease, awaits_joins), []);
             return Vec::new();
         }
         let due = elections(map, view, has_lease, awaits_joins);
-        self.found_none = due.is_empty().then_some(premises);
+        self.found_none = due.is_empty().then_some(inputs);
         due
     }
 }

@@ -139,7 +139,7 @@ pub struct Entries {
 
 /// What the rest of the map contributes to a change of entries.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Circumstances<'a> {
+pub(super) struct MapContext<'a> {
     /// The stamp of the map with this record.
     pub stamp: Stamp,
     pub members: &'a BTreeMap<NodeId, MapMember>,
@@ -147,7 +147,7 @@ pub(super) struct Circumstances<'a> {
     pub awaits_leases: bool,
 }
 
-impl<'a> Circumstances<'a> {
+impl<'a> MapContext<'a> {
     fn member(&self, holder: Holder) -> Option<(&'a NodeId, &'a MapMember)> {
         (self.members.iter()).find(|(_, member)| member.holder == holder)
     }
@@ -170,8 +170,8 @@ impl Entries {
     }
 
     /// Applies those changes that are meant for the present state of their entries.
-    pub(super) fn apply(&mut self, map: Circumstances<'_>, changes: &EntryChanges) -> Summary {
-        let mut summary = Summary::default();
+    pub(super) fn apply(&mut self, map: MapContext<'_>, changes: &EntryChanges) -> EntriesSummary {
+        let mut summary = EntriesSummary::default();
         for change in &changes.all {
             let old = self.of(change.partition);
             if (old.epoch, old.version) != (change.epoch, change.version) {
@@ -187,11 +187,11 @@ impl Entries {
             new.has_past |= old.version == 0 && map.stamp.map.generation > 1;
             summary.add(old, &new, &change.kind, map);
             self.last_election = self.last_election.max(new.elected);
-            let place = change.partition.get();
-            if self.all.len() <= place {
-                self.all.resize(place + 1, Arc::default());
+            let index = change.partition.get();
+            if self.all.len() <= index {
+                self.all.resize(index + 1, Arc::default());
             }
-            self.all[place] = Arc::new(new);
+            self.all[index] = Arc::new(new);
         }
         summary
     }
@@ -223,7 +223,7 @@ impl Entries {
 fn changed(
     old: &Entry,
     kind: &EntryChangeKind,
-    map: Circumstances<'_>,
+    map: MapContext<'_>,
     unix_us: u64,
 ) -> Option<Entry> {
     let mut new = old.clone();
@@ -301,7 +301,7 @@ pub enum Reason {
 
 /// What records have done to the entries, for the log and the metrics.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Summary {
+pub struct EntriesSummary {
     /// The number of partitions that each node has taken over, by the reason.
     pub elected: BTreeMap<Reason, BTreeMap<NodeId, usize>>,
     /// The number of partitions in which each node has become in sync.
@@ -314,8 +314,8 @@ pub struct Summary {
     pub losses: usize,
 }
 
-impl Summary {
-    fn add(&mut self, old: &Entry, new: &Entry, kind: &EntryChangeKind, map: Circumstances<'_>) {
+impl EntriesSummary {
+    fn add(&mut self, old: &Entry, new: &Entry, kind: &EntryChangeKind, map: MapContext<'_>) {
         let node_of = |entry: &Entry| {
             let holder = entry.owner?.holder;
             let named = entry.named.iter().find(|copy| copy.holder == holder);
@@ -373,7 +373,7 @@ impl Summary {
 
 /// Writes the first count as a sentence, and the others briefly: "n1 takes over 683 partitions, n3 681".
 fn sentence(counts: &BTreeMap<NodeId, usize>, verb: &str) -> String {
-    let part = |(place, (node, count)): (usize, (&NodeId, &usize))| match (place, count) {
+    let part = |(index, (node, count)): (usize, (&NodeId, &usize))| match (index, count) {
         (0, 1) => format!("{node} {verb} 1 partition"),
         (0, _) => format!("{node} {verb} {count} partitions"),
         _ => format!("{node} {count}"),
@@ -382,7 +382,7 @@ fn sentence(counts: &BTreeMap<NodeId, usize>, verb: &str) -> String {
     parts.join(", ")
 }
 
-impl fmt::Display for Summary {
+impl fmt::Display for EntriesSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let election = |(reason, counts)| {
             let who = sentence(counts, "takes over");

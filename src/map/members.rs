@@ -40,7 +40,7 @@ pub enum Removal {
 
 /// What a record has done to a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MemberChange {
+pub enum MapMemberChange {
     /// The node was no member before.
     Added,
     /// The same process has joined again, as it must after a founding.
@@ -62,7 +62,7 @@ pub enum MemberChange {
     Back,
 }
 
-impl fmt::Display for MemberChange {
+impl fmt::Display for MapMemberChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Added => "has joined",
@@ -83,7 +83,7 @@ impl fmt::Display for MemberChange {
 
 /// Applies a [`Join`]. The process keeps the member's holder only if it has all of that holder's
 /// copies.
-pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MemberChange> {
+pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MapMemberChange> {
     let (before, index) = (map.members.get(&join.node), map.stamp.index);
     // A late record would bring back a process that has since been replaced or removed.
     let version = before.map_or(map.last_removal, |member| member.version);
@@ -94,16 +94,16 @@ pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MemberChange> 
     let new_holder = Holder(xxh3_64_with_seed(&index.to_le_bytes(), join.token.0));
     let (holder, change) = match before {
         None if map.members.len() >= MEMBERS_MAX => return None,
-        None => (new_holder, MemberChange::Added),
+        None => (new_holder, MapMemberChange::Added),
         Some(member) if member.token == join.token => {
             if member.has_joined && member.process >= join.process {
                 return None;
             }
-            (member.holder, MemberChange::Rejoined)
+            (member.holder, MapMemberChange::Rejoined)
         }
         // The token proves that this process is the later one, even if the clock was set back.
         Some(member) if join.inherited.contains(&member.token) => {
-            (member.holder, MemberChange::Restarted)
+            (member.holder, MapMemberChange::Restarted)
         }
         // A process with an earlier start is refused, unless it has the member's address or
         // directory. That also proves that it is the later one.
@@ -116,7 +116,7 @@ pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MemberChange> 
                 map.awaits_leases = Some(index);
             }
             let gone = member.holder;
-            (new_holder, MemberChange::Replaced { gone })
+            (new_holder, MapMemberChange::Replaced { gone })
         }
     };
     let member = MapMember {
@@ -146,11 +146,15 @@ fn unchanged<'a>(
 }
 
 /// Marks a member as draining.
-pub(super) fn leave(map: &mut PartitionMap, node: &NodeId, version: u64) -> Option<MemberChange> {
+pub(super) fn leave(
+    map: &mut PartitionMap,
+    node: &NodeId,
+    version: u64,
+) -> Option<MapMemberChange> {
     let index = map.stamp.index;
     let member = unchanged(map, node, version).filter(|member| !member.is_leaving)?;
     (member.is_leaving, member.version) = (true, index);
-    Some(MemberChange::Leaving)
+    Some(MapMemberChange::Leaving)
 }
 
 /// Removes a member. Unless it has removed itself, it may still have a lease (rule 11).
@@ -159,7 +163,7 @@ pub(super) fn remove(
     node: &NodeId,
     version: u64,
     reason: Removal,
-) -> Option<MemberChange> {
+) -> Option<MapMemberChange> {
     let gone = unchanged(map, node, version)?.holder;
     if reason != Removal::Drained {
         map.awaits_leases = Some(map.stamp.index);
@@ -170,7 +174,7 @@ pub(super) fn remove(
     }
     map.members.remove(node);
     map.last_removal = map.stamp.index;
-    Some(MemberChange::Removed { gone, reason })
+    Some(MapMemberChange::Removed { gone, reason })
 }
 
 /// Records for how long a member has been absent.
@@ -179,13 +183,13 @@ pub(super) fn note_absence(
     node: &NodeId,
     version: u64,
     absent: Duration,
-) -> Option<MemberChange> {
+) -> Option<MapMemberChange> {
     let index = map.stamp.index;
     let member = unchanged(map, node, version).filter(|member| member.absent != absent)?;
     (member.absent, member.version) = (absent, index);
     Some(if absent.is_zero() {
-        MemberChange::Back
+        MapMemberChange::Back
     } else {
-        MemberChange::Absent(absent)
+        MapMemberChange::Absent(absent)
     })
 }

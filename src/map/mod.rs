@@ -34,10 +34,10 @@ use std::time::Duration;
 pub use self::applicant::{Applicant, Place, TOKENS_MAX};
 pub use self::coordinator::{Coordinator, LEASE, LEASES_OVER};
 pub use self::entries::{
-    Entries, Entry, EntryChange, EntryChangeKind, EntryChanges, NamedCopy, Owner, ProposedCopy,
-    Reason, Summary,
+    Entries, EntriesSummary, Entry, EntryChange, EntryChangeKind, EntryChanges, NamedCopy, Owner,
+    ProposedCopy, Reason,
 };
-pub use self::members::{Join, MEMBERS_MAX, MemberChange, Removal};
+pub use self::members::{Join, MEMBERS_MAX, MapMemberChange, Removal};
 use crate::id::{Generation, NodeId};
 
 /// Names one generation of the map. Each founding begins one.
@@ -116,9 +116,12 @@ pub enum Record {
 /// What a record has changed. Its text is the line of the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    Member { node: NodeId, change: MemberChange },
+    Member {
+        node: NodeId,
+        change: MapMemberChange,
+    },
     LeasesOver,
-    Entries(Summary),
+    Entries(EntriesSummary),
 }
 
 impl fmt::Display for Change {
@@ -198,13 +201,13 @@ impl PartitionMap {
                 absent,
             } => (node, members::note_absence(self, node, *version, *absent)),
             Record::Entries(changes) => {
-                let circumstances = entries::Circumstances {
+                let context = entries::MapContext {
                     stamp: self.stamp,
                     members: &self.members,
                     awaits_leases: self.awaits_leases.is_some(),
                 };
-                let summary = self.entries.apply(circumstances, changes);
-                return (summary != Summary::default()).then_some(Change::Entries(summary));
+                let summary = self.entries.apply(context, changes);
+                return (summary != EntriesSummary::default()).then_some(Change::Entries(summary));
             }
             Record::LeasesOver { index } => {
                 let awaited = self.awaits_leases.take_if(|awaited| awaited == index);

@@ -27,7 +27,7 @@ pub(crate) fn process(name: &str, start: u64) -> Applicant {
 }
 
 /// Applies the next record of a process.
-pub(super) fn step(map: &mut PartitionMap, applicant: &Applicant) -> Option<MemberChange> {
+pub(super) fn step(map: &mut PartitionMap, applicant: &Applicant) -> Option<MapMemberChange> {
     let Change::Member { change, .. } = map.apply(&applicant.next_record(map)?)? else {
         panic!("not a change of a member");
     };
@@ -38,7 +38,10 @@ pub(super) fn step(map: &mut PartitionMap, applicant: &Applicant) -> Option<Memb
 pub(crate) fn map_of(names: &[&str]) -> PartitionMap {
     let mut map = PartitionMap::founded(7);
     for name in names {
-        assert_eq!(step(&mut map, &process(name, 1)), Some(MemberChange::Added));
+        assert_eq!(
+            step(&mut map, &process(name, 1)),
+            Some(MapMemberChange::Added)
+        );
     }
     map
 }
@@ -90,12 +93,12 @@ fn a_holder_stays_only_with_a_directory_that_has_the_last_token() {
     // Many processes end before they have joined.
     let last = (2..200).fold(first.clone(), |before, start| after(&before, start));
     assert_eq!(last.tokens().len(), TOKENS_MAX);
-    assert_eq!(step(&mut map, &last), Some(MemberChange::Restarted));
+    assert_eq!(step(&mut map, &last), Some(MapMemberChange::Restarted));
     assert_eq!(last.holder(&map), Some(holder));
     assert_eq!((first.holder(&map), map.awaits_leases), (None, None));
 
     let old_copy = after(&first, 300);
-    let replaced = MemberChange::Replaced { gone: holder };
+    let replaced = MapMemberChange::Replaced { gone: holder };
     assert_eq!(step(&mut map, &old_copy), Some(replaced));
     assert_ne!(old_copy.holder(&map), Some(holder));
     assert_eq!(step(&mut map, &last), None, "an older process");
@@ -169,7 +172,7 @@ fn nodes_that_all_drain_stay_members() {
     });
     step(&mut map, &a).unwrap();
     let removal = a.next_record(&map).unwrap();
-    assert_eq!(step(&mut map, &b), Some(MemberChange::Leaving));
+    assert_eq!(step(&mut map, &b), Some(MapMemberChange::Leaving));
     assert_eq!(map.apply(&removal), None);
     assert_eq!((a.next_record(&map), b.next_record(&map)), (None, None));
     step(&mut map, &process("a", 2)).unwrap();
@@ -189,7 +192,7 @@ fn each_process_joins_a_later_generation_again_as_the_same_holder() {
     assert!(map.stamp.index > old.stamp.index);
     assert_eq!((map.cluster, map.awaits_leases), (old.cluster, None));
     assert_eq!(a.holder(&map), None);
-    assert_eq!(step(&mut map, &a), Some(MemberChange::Rejoined));
+    assert_eq!(step(&mut map, &a), Some(MapMemberChange::Rejoined));
     assert_eq!(a.holder(&map), a.holder(&old));
 }
 

@@ -75,7 +75,7 @@ pub struct Candidate {
     pub voter: Voter,
     pub zone: Option<ZoneName>,
     pub health: Health,
-    pub prospect: Prospect,
+    pub eligibility: Eligibility,
 }
 
 /// Whether a candidate answers the coordinator.
@@ -90,7 +90,7 @@ pub enum Health {
 
 /// Whether a candidate stays in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Prospect {
+pub enum Eligibility {
     /// It has joined the map, and does not drain.
     Stays,
     /// It drains, or has not joined yet. It keeps its vote if it has one, but does not get a new
@@ -110,14 +110,14 @@ pub fn choose_voters(
     let (voters, learners): (Vec<_>, Vec<_>) =
         (candidates.iter()).partition(|candidate| present.contains(&candidate.voter));
     let (retiring, mut order): (Vec<_>, Vec<_>) =
-        (voters.into_iter()).partition(|voter| voter.prospect == Prospect::Retires);
+        (voters.into_iter()).partition(|voter| voter.eligibility == Eligibility::Retires);
     // Wait until a late voter has answered or is dead. On a busy machine, votes would otherwise
     // move back and forth.
     if order.iter().any(|voter| voter.health == Health::Late) {
         return None;
     }
     // The voters come first, so that a learner replaces one only if that is better for the zones.
-    order.extend((learners.iter()).filter(|learner| learner.prospect == Prospect::Stays));
+    order.extend((learners.iter()).filter(|learner| learner.eligibility == Eligibility::Stays));
     order.retain(|candidate| candidate.health == Health::Answering);
     let mut in_zone = Vec::new();
     // `spread` takes cubic time, so shorten its input. No zone can get more than `VOTERS_MAX`
@@ -134,7 +134,7 @@ pub fn choose_voters(
     // come back.
     let is_needed = !retiring.is_empty() || order.iter().any(is_new);
     // If all nodes drain, they expect each other back.
-    let has_future = (order.iter()).any(|candidate| candidate.prospect == Prospect::Stays);
+    let has_future = (order.iter()).any(|candidate| candidate.eligibility == Eligibility::Stays);
     let chosen = order.iter().map(|candidate| candidate.voter.clone());
     (is_needed && has_future).then(|| chosen.collect())
 }
@@ -157,10 +157,10 @@ mod tests {
                 _ if text.contains('+') => Health::Dead,
                 _ => Health::Answering,
             },
-            prospect: match text {
-                _ if text.contains('~') => Prospect::Uncertain,
-                _ if text.contains('!') => Prospect::Retires,
-                _ => Prospect::Stays,
+            eligibility: match text {
+                _ if text.contains('~') => Eligibility::Uncertain,
+                _ if text.contains('!') => Eligibility::Retires,
+                _ => Eligibility::Stays,
             },
         }
     }

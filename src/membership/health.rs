@@ -18,14 +18,14 @@ use std::time::Duration;
 use crate::id::NodeId;
 use crate::ring::view::{Member, MemberState, Unsteady, View};
 
-/// Lateness and denials lose about two thirds of their weight in this time.
+/// Lateness and refutations lose about two thirds of their weight in this time.
 const FADE: Duration = Duration::from_secs(5);
 /// One stall counts for at most this time. So a single pause, however long, does not make a node slow.
 const STALL_MAX: Duration = Duration::from_secs(1);
 /// A node that loses all of its time in stalls adds this many times the configured timeouts.
 const STRETCH_BY_LATENESS: f64 = 6.0;
 /// The same for each suspicion that the node has just refuted.
-const STRETCH_BY_DENIAL: f64 = 0.5;
+const STRETCH_BY_REFUTATION: f64 = 0.5;
 /// The bound of the factor. memberlist has the same one for suspicions.
 const STRETCH_MAX: f64 = 6.0;
 
@@ -72,12 +72,12 @@ impl Opinion {
 
 /// A sum whose parts fade exponentially, by [`FADE`].
 #[derive(Debug, Clone, Copy, Default)]
-struct Fading {
+struct DecayingSum {
     sum: f64,
     at: Duration,
 }
 
-impl Fading {
+impl DecayingSum {
     fn get(self, now: Duration) -> f64 {
         self.sum * (-now.saturating_sub(self.at).div_duration_f64(FADE)).exp()
     }
@@ -114,8 +114,8 @@ struct Episode {
 #[derive(Debug, Default)]
 pub(super) struct Health {
     /// The share of recent time that this node has lost in stalls, 0 to about 1.
-    lateness: Fading,
-    denials: Fading,
+    lateness: DecayingSum,
+    refutations: DecayingSum,
     /// Since when `lateness` has been above [`SLOW_SHARE`].
     slow_since: Option<Duration>,
     falls: BTreeMap<NodeId, Falls>,
@@ -132,15 +132,15 @@ impl Health {
         self.slow_since = is_above.then(|| self.slow_since.unwrap_or(now));
     }
 
-    /// Notes that this node had to deny a suspicion.
-    pub fn note_denial(&mut self, now: Duration) {
-        self.denials.add(now, 1.0);
+    /// Notes that this node had to refute a suspicion.
+    pub fn note_refutation(&mut self, now: Duration) {
+        self.refutations.add(now, 1.0);
     }
 
     /// Returns the factor for the times of probes and suspicions, from 1 to [`STRETCH_MAX`].
     pub fn stretch(&self, now: Duration) -> f64 {
         let by_lateness = STRETCH_BY_LATENESS * self.lateness.get(now);
-        (1.0 + by_lateness + STRETCH_BY_DENIAL * self.denials.get(now)).min(STRETCH_MAX)
+        (1.0 + by_lateness + STRETCH_BY_REFUTATION * self.refutations.get(now)).min(STRETCH_MAX)
     }
 
     /// Counts the falls and notes the returns between two views. The end of a member that drains is no fall.
@@ -295,7 +295,7 @@ mod tests {
         let mut run = Run::default();
         assert!(run.health.stretch(run.now) < 1.01);
         for _ in 0..100 {
-            run.health.note_denial(run.now);
+            run.health.note_refutation(run.now);
         }
         assert!((run.health.stretch(run.now) - STRETCH_MAX).abs() < 0.01);
         run.steady(40);

@@ -178,7 +178,7 @@ struct Rival {
 /// Checks records before foca sees them. A membership shares it with its codec, which decodes the
 /// records in packets.
 #[derive(Debug)]
-struct Watch {
+struct RecordFilter {
     identity: Identity,
     /// Number of times that this node has refuted a suspicion. foca shows it only in the packets
     /// that it sends.
@@ -196,7 +196,7 @@ struct Watch {
     suspects: BTreeSet<NodeId>,
 }
 
-impl Watch {
+impl RecordFilter {
     fn new(identity: Identity) -> Self {
         Self {
             identity,
@@ -232,7 +232,7 @@ impl Watch {
         if *identity == self.identity {
             return true;
         }
-        if !self.believes(identity) {
+        if !self.validate(identity) {
             return false;
         }
         if identity.id != self.identity.id {
@@ -274,7 +274,7 @@ impl Watch {
     }
 
     /// Returns whether an identity is valid, and counts those that are not.
-    fn believes(&mut self, identity: &Identity) -> bool {
+    fn validate(&mut self, identity: &Identity) -> bool {
         let checked = self.check(identity);
         let checked = checked.inspect_err(|reason| self.refuse(identity.id.clone(), reason));
         checked.is_ok()
@@ -325,14 +325,14 @@ pub fn clocks_differ(caller: &NodeId, caller_ms: u64, me: &NodeId, own_ms: u64) 
 
 /// A codec that hides refused records from foca.
 #[derive(Debug)]
-struct Watched<C> {
+struct FilteringCodec<C> {
     codec: C,
-    watch: Arc<Mutex<Watch>>,
+    record_filter: Arc<Mutex<RecordFilter>>,
     /// The sender of the packet that is being decoded. foca decodes the header before the records.
     sender: Identity,
 }
 
-impl<C: foca::Codec<Identity>> foca::Codec<Identity> for Watched<C> {
+impl<C: foca::Codec<Identity>> foca::Codec<Identity> for FilteringCodec<C> {
     type Error = C::Error;
 
     fn encode_header(
@@ -340,9 +340,9 @@ impl<C: foca::Codec<Identity>> foca::Codec<Identity> for Watched<C> {
         header: &Header<Identity>,
         buf: impl BufMut,
     ) -> Result<(), C::Error> {
-        let mut watch = locked(&self.watch);
-        if header.src == watch.identity {
-            watch.incarnation = header.src_incarnation;
+        let mut record_filter = locked(&self.record_filter);
+        if header.src == record_filter.identity {
+            record_filter.incarnation = header.src_incarnation;
         }
         self.codec.encode_header(header, buf)
     }
@@ -357,12 +357,14 @@ impl<C: foca::Codec<Identity>> foca::Codec<Identity> for Watched<C> {
             _ => None,
         };
         self.sender = header.src.clone();
-        let mut watch = locked(&self.watch);
+        let mut record_filter = locked(&self.record_filter);
         let sender = Record::new(header.src.clone(), header.src_incarnation, State::Alive);
-        if !about.is_none_or(|about| watch.believes(about)) || !watch.admits(&sender, true) {
+        if !about.is_none_or(|about| record_filter.validate(about))
+            || !record_filter.admits(&sender, true)
+        {
             // A codec cannot drop a packet without an error. But foca drops packets that have its
             // own name as the sender.
-            header.src = watch.identity.clone();
+            header.src = record_filter.identity.clone();
         }
         Ok(header)
     }
@@ -373,12 +375,14 @@ impl<C: foca::Codec<Identity>> foca::Codec<Identity> for Watched<C> {
 
     fn decode_member(&mut self, buf: impl Buf) -> Result<Record, C::Error> {
         let record = self.codec.decode_member(buf)?;
-        let mut watch = locked(&self.watch);
-        if !watch.is_stale_verdict(&record, &self.sender) && watch.admits(&record, false) {
+        let mut record_filter = locked(&self.record_filter);
+        if !record_filter.is_stale_verdict(&record, &self.sender)
+            && record_filter.admits(&record, false)
+        {
             return Ok(record);
         }
         // Replace the record by one that foca ignores: that this node is alive.
-        Ok(Record::alive(watch.identity.clone()))
+        Ok(Record::alive(record_filter.identity.clone()))
     }
 }
 
@@ -443,9 +447,9 @@ pub struct Exchange {
 /// The caller passes events to [`Self::handle`], calls [`Self::on_timeout`] at [`Self::next_deadline`], and after each call
 /// takes all outputs with [`Self::poll_output`].
 pub struct Membership<C: foca::Codec<Identity>> {
-    foca: Foca<Identity, Watched<C>, StdRng, NoCustomBroadcast>,
-    watch: Arc<Mutex<Watch>>,
-    effects: Effects,
+    foca: Foca<Identity, FilteringCodec<C>, StdRng, NoCustomBroadcast>,
+    record_filter: Arc<Mutex<RecordFilter>>,
+    runtime: FocaRuntime,
     rng: StdRng,
     view: Arc<View>,
     /// The seeds, as `host:port`.
@@ -477,10 +481,10 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         let seed = Seed::of_cluster(cluster);
         let members = vec![Member::clone(&identity)];
         let view = View::new(identity.id.clone(), seed, Partitions::DEFAULT, members);
-        let watch = Arc::new(Mutex::new(Watch::new(identity.clone())));
-        let codec = Watched {
+        let record_filter = Arc::new(Mutex::new(RecordFilter::new(identity.clone())));
+        let codec = FilteringCodec {
             codec,
-            watch: Arc::clone(&watch),
+            record_filter: Arc::clone(&record_filter),
             sender: identity.clone(),
         };
         let foca_config = foca::Config {
@@ -503,8 +507,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         let rng = StdRng::seed_from_u64(random);
         Self {
             foca: Foca::new(identity, foca_config, rng, codec),
-            watch,
-            effects: Effects::default(),
+            record_filter,
+            runtime: FocaRuntime::default(),
             rng: StdRng::seed_from_u64(!random),
             view: Arc::new(view),
             seeds,
@@ -521,19 +525,19 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
     /// Accepts only members in these networks, or from anywhere if the list is empty.
     #[must_use]
     pub fn with_networks(self, networks: Vec<IpNet>) -> Self {
-        self.watch().networks = networks;
+        self.record_filter().networks = networks;
         self
     }
 
     /// Sets the wall clock, in milliseconds since 1970. Generations that are far ahead of it are refused.
     pub fn set_wall_clock(&mut self, unix_ms: u64) {
-        self.watch().set_clock(unix_ms);
+        self.record_filter().set_clock(unix_ms);
         let own = self.foca.identity();
         if !self.accepted && !self.left && is_ahead(own.generation, unix_ms) {
             // The clock was ahead when this node started. Other nodes would refuse the generation.
             let own = own.revised(|own| own.generation = Generation(unix_ms));
             self.change_identity(own);
-            self.settle();
+            self.after_event();
         }
     }
 
@@ -549,17 +553,17 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
 
     /// Returns the records that were refused since the last call.
     pub fn take_refused(&mut self) -> Option<Refused> {
-        self.watch().refused.take()
+        self.record_filter().refused.take()
     }
 
     /// Takes the oldest task for the caller.
     pub fn poll_output(&mut self) -> Option<Output> {
-        self.effects.outputs.pop_front()
+        self.runtime.outputs.pop_front()
     }
 
     /// When to call [`Self::on_timeout`]; `None` after the node has left.
     pub fn next_deadline(&self) -> Option<Duration> {
-        let timer = self.effects.next_timer().unwrap_or(self.exchange_at);
+        let timer = self.runtime.next_timer().unwrap_or(self.exchange_at);
         (!self.left).then_some(timer.min(self.exchange_at))
     }
 
@@ -568,21 +572,22 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         if self.left {
             return;
         }
-        self.effects.set_now(now);
+        self.runtime.set_now(now);
         match input {
             Input::Packet(packet) => {
                 // A packet that cannot be decoded or is for another node changes nothing.
-                let taken = self.foca.handle_data(&packet, &mut self.effects);
+                let taken = self.foca.handle_data(&packet, &mut self.runtime);
                 if let Err(foca::Error::Decode(_)) = taken {
                     let own = self.foca.identity().id.clone();
-                    self.watch().refuse(own, "a packet cannot be decoded");
+                    self.record_filter()
+                        .refuse(own, "a packet cannot be decoded");
                 }
             }
             Input::ExchangeAnswered(answer) => {
                 let (from, opinion) = (answer.from.id().clone(), answer.opinion);
                 // This node may be one of its own seeds.
-                if from != *self.foca.identity() && self.take_in(answer) {
-                    self.face_rival();
+                if from != *self.foca.identity() && self.apply_exchange(answer) {
+                    self.handle_rival();
                     if from.id != self.foca.identity().id {
                         self.accepted = true;
                         self.hear(from.id.clone(), opinion);
@@ -611,7 +616,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
                 let members = self.foca.iter_members();
                 let some = members.map(|record| Arc::clone(&record.id().peer));
                 let some = some.sample(&mut self.rng, FANOUT.get());
-                let _ = self.foca.leave_cluster(&mut self.effects);
+                let _ = self.foca.leave_cluster(&mut self.runtime);
                 self.left = true;
                 self.gossip();
                 // Also tell a few members by an exchange. A member that drains at the same time
@@ -621,7 +626,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
                 }
             }
         }
-        self.settle();
+        self.after_event();
     }
 
     /// Does the work that is due: probes, gossip and exchanges.
@@ -629,18 +634,18 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         if self.left {
             return;
         }
-        self.effects.set_now(now);
-        self.effects.postpone_late_timers();
-        while let Some(timer) = self.effects.due_timer() {
+        self.runtime.set_now(now);
+        self.runtime.postpone_late_timers();
+        while let Some(timer) = self.runtime.due_timer() {
             if !self.is_refuted(&timer) {
                 // foca recovers from its errors by itself, as documented.
-                let _ = self.foca.handle_timer(timer, &mut self.effects);
+                let _ = self.foca.handle_timer(timer, &mut self.runtime);
             }
         }
         if now >= self.exchange_at {
             self.exchange();
         }
-        self.settle();
+        self.after_event();
     }
 
     /// Returns true for the timer of a suspicion that the suspect has refuted meanwhile. foca 2.0
@@ -654,7 +659,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
     /// Records another node's opinion about this one. After the first bad opinion this node asks
     /// more nodes at once, so that it can stand aside before it is given partitions.
     fn hear(&mut self, from: NodeId, opinion: Opinion) {
-        let Effects { now, health, .. } = &mut self.effects;
+        let FocaRuntime { now, health, .. } = &mut self.runtime;
         let was_in_doubt = health.is_in_doubt(*now);
         health.hear(*now, from, opinion);
         if !was_in_doubt && health.is_in_doubt(*now) {
@@ -665,11 +670,11 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
     /// Counts a refuted suspicion, and tells the others when this node has become unsteady or
     /// steady.
     fn check_health(&mut self) {
-        let (now, incarnation) = (self.effects.now, self.watch().incarnation);
+        let (now, incarnation) = (self.runtime.now, self.record_filter().incarnation);
         if std::mem::replace(&mut self.incarnation, incarnation) < incarnation {
-            self.effects.health.note_denial(now);
+            self.runtime.health.note_refutation(now);
         }
-        let unsteady = self.effects.health.judge(now, &self.view);
+        let unsteady = self.runtime.health.judge(now, &self.view);
         let own = self.foca.identity();
         if own.unsteady != unsteady && !own.draining && !self.left {
             let own = own.revised(|own| own.unsteady = unsteady);
@@ -680,14 +685,14 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
 
     /// Runs after each event: handles a rival, checks this node's health, and publishes a new view
     /// if the members have changed.
-    fn settle(&mut self) {
-        self.face_rival();
+    fn after_event(&mut self) {
+        self.handle_rival();
         self.check_health();
         let own = self.foca.identity().clone();
-        if self.watch().set_identity(own) && !self.left {
+        if self.record_filter().set_identity(own) && !self.left {
             // After a change of identity foca probes nobody until it hears from somebody. An empty update ends that.
             let none = std::iter::empty();
-            let _ = self.foca.apply_many(none, false, &mut self.effects);
+            let _ = self.foca.apply_many(none, false, &mut self.runtime);
         }
         let member_of = |record: Record| Member {
             state: record.state(),
@@ -695,13 +700,13 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         };
         let mut members: Vec<Member> = self.records().into_iter().map(member_of).collect();
         members.sort_by(|a, b| a.id.cmp(&b.id));
-        self.watch().observe(self.effects.now, &members);
+        self.record_filter().observe(self.runtime.now, &members);
         if self.accepted != self.view.accepted || members != self.view.members {
             let mut view = self.view.with_members(members);
             view.accepted = self.accepted;
-            (self.effects.health).note_view(self.effects.now, &self.view, &view);
+            (self.runtime.health).note_view(self.runtime.now, &self.view, &view);
             self.view = Arc::new(view);
-            (self.effects.outputs).push_back(Output::ViewChanged(self.view()));
+            (self.runtime.outputs).push_back(Output::ViewChanged(self.view()));
         }
     }
 
@@ -710,8 +715,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
     /// If it has the same address or is down, or if this node has not joined yet, it is a former process of this node
     /// and the clock was set back. Then this node takes a later generation. Otherwise a newer process runs elsewhere,
     /// and this one must stop. Only that process itself can say so, since other nodes may be malicious.
-    fn face_rival(&mut self) {
-        let Some(Rival { record, first_hand }) = self.watch().rival.take() else {
+    fn handle_rival(&mut self) {
+        let Some(Rival { record, first_hand }) = self.record_filter().rival.take() else {
             return;
         };
         let own = self.foca.identity().clone();
@@ -727,25 +732,25 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         {
             self.change_identity(own.revised(|own| own.generation = next));
         } else if first_hand {
-            self.effects.outputs.clear();
+            self.runtime.outputs.clear();
             self.left = true;
-            (self.effects.outputs).push_back(Output::Replaced { by, peer });
-        } else if self.effects.now >= self.ask_rival_at {
+            (self.runtime.outputs).push_back(Output::Replaced { by, peer });
+        } else if self.runtime.now >= self.ask_rival_at {
             // If that process does not answer, other nodes will find it down, and this node takes its name back.
-            self.ask_rival_at = self.effects.now + ASK_RIVAL_EVERY;
+            self.ask_rival_at = self.runtime.now + ASK_RIVAL_EVERY;
             self.ask(Target::Peer(peer), Vec::new());
         }
     }
 
     fn change_identity(&mut self, identity: Identity) {
         // This fails only if the identity is unchanged, and each caller has raised the revision.
-        let _ = self.foca.change_identity(identity, &mut self.effects);
+        let _ = self.foca.change_identity(identity, &mut self.runtime);
     }
 
     /// Spreads news of this node at once. foca would tell a few members, and leave the rest to them.
     fn gossip(&mut self) {
         for _ in 0..FANOUT.get() {
-            let _ = self.foca.gossip(&mut self.effects);
+            let _ = self.foca.gossip(&mut self.runtime);
         }
     }
 
@@ -764,15 +769,15 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
                 .any(|member| *member.peer == **seed && member.state == MemberState::Alive)
         };
         let is_forming = has_changed || !self.seeds.iter().all(is_member);
-        if alone || (is_forming && self.effects.now < YOUNG) {
+        if alone || (is_forming && self.runtime.now < YOUNG) {
             pause = pause.min(EAGER_INTERVAL);
         }
         // Jitter, since nodes may have been started together.
         pause = pause.mul_f64(self.rng.random_range(0.8..=1.2));
-        self.exchange_at = self.effects.now + pause;
+        self.exchange_at = self.runtime.now + pause;
         let count = self.seeds.len();
         let seeds = (0..count).sample(&mut self.rng, if alone { count } else { ASKED_AT_ONCE });
-        let live = if self.effects.health.is_in_doubt(self.effects.now) {
+        let live = if self.runtime.health.is_in_doubt(self.runtime.now) {
             self.foca.iter_members().sample(&mut self.rng, WITNESSES)
         } else {
             let one = self.foca.iter_members().choose(&mut self.rng);
@@ -796,7 +801,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
 
     fn ask(&mut self, target: Target, members: Vec<Record>) {
         let exchange = self.exchange_with(members);
-        (self.effects.outputs).push_back(Output::Exchange(target, exchange));
+        (self.runtime.outputs).push_back(Output::Exchange(target, exchange));
     }
 
     /// Returns this node's side of an exchange.
@@ -813,25 +818,25 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
     pub fn exchange_asked(&mut self, now: Duration, asked: Exchange) -> Exchange {
         let (known, from) = (asked.digest, asked.from.id().clone());
         if !self.left {
-            self.effects.set_now(now);
-            if self.take_in(asked) && !self.accepted && from.id != self.identity().id {
+            self.runtime.set_now(now);
+            if self.apply_exchange(asked) && !self.accepted && from.id != self.identity().id {
                 // The caller now knows this node and may send clients to it. They are refused until
                 // this node has joined, so ask back at once.
                 let members = self.records();
                 self.ask(Target::Peer(from.peer.clone()), members);
             }
-            self.settle();
+            self.after_event();
         }
         let is_same = self.digest() == known;
         Exchange {
-            opinion: self.effects.health.opinion_of(now, &from.id, &self.view),
+            opinion: self.runtime.health.opinion_of(now, &from.id, &self.view),
             ..self.exchange_with(if is_same { Vec::new() } else { self.records() })
         }
     }
 
     /// Takes over the records of another node. Returns false if that node's own record is refused.
-    fn take_in(&mut self, exchange: Exchange) -> bool {
-        if !self.watch().believes(exchange.from.id()) {
+    fn apply_exchange(&mut self, exchange: Exchange) -> bool {
+        if !self.record_filter().validate(exchange.from.id()) {
             return false;
         }
         let mut records = exchange.members;
@@ -840,16 +845,16 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             // members that they have forgotten, and no node would ever forget one for good.
             let is_known = self.view.member(&record.id().id).is_some();
             let is_news = record.state() != State::Down || !self.accepted || is_known;
-            let mut watch = self.watch();
+            let mut record_filter = self.record_filter();
             is_news
-                && !watch.is_stale_verdict(record, exchange.from.id())
-                && watch.admits(record, false)
+                && !record_filter.is_stale_verdict(record, exchange.from.id())
+                && record_filter.admits(record, false)
         });
-        if self.watch().admits(&exchange.from, true) {
+        if self.record_filter().admits(&exchange.from, true) {
             records.push(exchange.from);
         }
         let records = records.into_iter();
-        let _ = self.foca.apply_many(records, true, &mut self.effects);
+        let _ = self.foca.apply_many(records, true, &mut self.runtime);
         true
     }
 
@@ -860,7 +865,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
 
     fn own_record(&self) -> Record {
         let state = if self.left { State::Down } else { State::Alive };
-        let incarnation = self.watch().incarnation;
+        let incarnation = self.record_filter().incarnation;
         Record::new(self.foca.identity().clone(), incarnation, state)
     }
 
@@ -876,14 +881,14 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         hashes.fold(0, u64::wrapping_add)
     }
 
-    fn watch(&self) -> MutexGuard<'_, Watch> {
-        locked(&self.watch)
+    fn record_filter(&self) -> MutexGuard<'_, RecordFilter> {
+        locked(&self.record_filter)
     }
 }
 
 /// The runtime for foca: it collects the packets to send, and keeps the timers.
 #[derive(Debug, Default)]
-struct Effects {
+struct FocaRuntime {
     now: Duration,
     outputs: VecDeque<Output>,
     /// Ordered by time, then in the order that foca demands.
@@ -891,7 +896,7 @@ struct Effects {
     health: Health,
 }
 
-impl Effects {
+impl FocaRuntime {
     fn set_now(&mut self, now: Duration) {
         self.now = self.now.max(now);
     }
@@ -920,9 +925,9 @@ impl Effects {
     }
 }
 
-impl Runtime<Identity> for &mut Effects {
+impl Runtime<Identity> for &mut FocaRuntime {
     fn notify(&mut self, _: Notification<'_, Identity>) {
-        // `Membership::settle` finds all changes.
+        // `Membership::after_event` finds all changes.
     }
 
     fn send_to(&mut self, to: Identity, data: &[u8]) {
@@ -935,7 +940,7 @@ impl Runtime<Identity> for &mut Effects {
             Timer::ProbeRandomMember(_)
             | Timer::SendIndirectProbe { .. }
             | Timer::ChangeSuspectToDown { .. } => after.mul_f64(self.health.stretch(self.now)),
-            // Gossip keeps its pace, because it carries the denials.
+            // Gossip keeps its pace, because it carries the refutations.
             _ => after,
         };
         self.timers.push(Reverse((self.now + after, event)));

@@ -448,88 +448,88 @@ fn two_identities_with_the_same_name_have_one_winner() {
 
 const MS: Duration = Duration::from_millis(1);
 
-fn after(effects: &mut Effects, after: Duration, timer: Timer<Identity>) {
-    let mut runtime = effects;
+fn after(runtime: &mut FocaRuntime, after: Duration, timer: Timer<Identity>) {
+    let mut runtime = runtime;
     Runtime::submit_after(&mut runtime, timer, after);
 }
 
-fn due(effects: &mut Effects, now: Duration) -> Vec<Timer<Identity>> {
-    effects.set_now(now);
-    std::iter::from_fn(|| effects.due_timer()).collect()
+fn due(runtime: &mut FocaRuntime, now: Duration) -> Vec<Timer<Identity>> {
+    runtime.set_now(now);
+    std::iter::from_fn(|| runtime.due_timer()).collect()
 }
 
 #[test]
 fn timers_fire_when_they_are_due_and_the_earliest_first() {
-    let mut effects = Effects::default();
-    after(&mut effects, 30 * MS, Timer::PeriodicGossip(1));
-    after(&mut effects, 10 * MS, Timer::PeriodicGossip(2));
-    after(&mut effects, 20 * MS, Timer::PeriodicGossip(3));
-    assert_eq!(effects.next_timer(), Some(10 * MS));
-    assert_eq!(due(&mut effects, 9 * MS), []);
+    let mut runtime = FocaRuntime::default();
+    after(&mut runtime, 30 * MS, Timer::PeriodicGossip(1));
+    after(&mut runtime, 10 * MS, Timer::PeriodicGossip(2));
+    after(&mut runtime, 20 * MS, Timer::PeriodicGossip(3));
+    assert_eq!(runtime.next_timer(), Some(10 * MS));
+    assert_eq!(due(&mut runtime, 9 * MS), []);
     let both = [Timer::PeriodicGossip(2), Timer::PeriodicGossip(3)];
-    assert_eq!(due(&mut effects, 29 * MS), both);
-    assert_eq!(effects.next_timer(), Some(30 * MS));
+    assert_eq!(due(&mut runtime, 29 * MS), both);
+    assert_eq!(runtime.next_timer(), Some(30 * MS));
 }
 
 #[test]
 fn an_indirect_probe_comes_before_the_next_probe_at_the_same_time() {
-    let mut effects = Effects::default();
+    let mut runtime = FocaRuntime::default();
     let probed_id = node("n1", 1);
     let indirect = Timer::SendIndirectProbe {
         probed_id,
         token: 0,
     };
-    after(&mut effects, MS, Timer::ProbeRandomMember(0));
-    after(&mut effects, MS, indirect.clone());
+    after(&mut runtime, MS, Timer::ProbeRandomMember(0));
+    after(&mut runtime, MS, indirect.clone());
     let both = [indirect, Timer::ProbeRandomMember(0)];
-    assert_eq!(due(&mut effects, MS), both);
+    assert_eq!(due(&mut runtime, MS), both);
 }
 
 #[test]
 fn after_a_long_pause_all_timers_are_postponed_by_its_length() {
-    let mut effects = Effects::default();
-    after(&mut effects, 100 * MS, Timer::PeriodicGossip(1));
-    after(&mut effects, 300 * MS, Timer::PeriodicGossip(2));
-    effects.set_now(1100 * MS);
-    effects.postpone_late_timers();
-    assert_eq!(due(&mut effects, 1100 * MS), [Timer::PeriodicGossip(1)]);
-    assert_eq!(effects.next_timer(), Some(1300 * MS));
+    let mut runtime = FocaRuntime::default();
+    after(&mut runtime, 100 * MS, Timer::PeriodicGossip(1));
+    after(&mut runtime, 300 * MS, Timer::PeriodicGossip(2));
+    runtime.set_now(1100 * MS);
+    runtime.postpone_late_timers();
+    assert_eq!(due(&mut runtime, 1100 * MS), [Timer::PeriodicGossip(1)]);
+    assert_eq!(runtime.next_timer(), Some(1300 * MS));
 }
 
 #[test]
 fn after_a_short_delay_timers_keep_their_times() {
-    let mut effects = Effects::default();
-    after(&mut effects, 100 * MS, Timer::PeriodicGossip(1));
-    after(&mut effects, 300 * MS, Timer::PeriodicGossip(2));
-    effects.set_now(200 * MS);
-    effects.postpone_late_timers();
-    assert_eq!(due(&mut effects, 300 * MS).len(), 2);
+    let mut runtime = FocaRuntime::default();
+    after(&mut runtime, 100 * MS, Timer::PeriodicGossip(1));
+    after(&mut runtime, 300 * MS, Timer::PeriodicGossip(2));
+    runtime.set_now(200 * MS);
+    runtime.postpone_late_timers();
+    assert_eq!(due(&mut runtime, 300 * MS).len(), 2);
 }
 
 #[test]
 fn the_clock_never_goes_backwards() {
-    let mut effects = Effects::default();
-    effects.set_now(5 * MS);
-    effects.set_now(3 * MS);
-    after(&mut effects, MS, Timer::PeriodicGossip(1));
-    assert_eq!(effects.next_timer(), Some(6 * MS));
+    let mut runtime = FocaRuntime::default();
+    runtime.set_now(5 * MS);
+    runtime.set_now(3 * MS);
+    after(&mut runtime, MS, Timer::PeriodicGossip(1));
+    assert_eq!(runtime.next_timer(), Some(6 * MS));
 }
 
 // Checks of records.
 
 const CLOCK: u64 = 1_732_350_000_123;
 
-fn watch() -> Watch {
-    Watch {
+fn record_filter() -> RecordFilter {
+    RecordFilter {
         networks: vec!["10.0.0.0/8".parse().unwrap(), "fd00::/8".parse().unwrap()],
         unix_ms: Some(CLOCK),
-        ..Watch::new(node("me", CLOCK))
+        ..RecordFilter::new(node("me", CLOCK))
     }
 }
 
 /// Checks a valid record after a change.
 fn check(change: impl FnOnce(&mut Member)) -> Result<(), InvalidRecord> {
-    watch().check(&node("n1", CLOCK).revised(change))
+    record_filter().check(&node("n1", CLOCK).revised(change))
 }
 
 #[test]
@@ -562,17 +562,17 @@ fn a_generation_may_be_a_day_ahead() {
     );
     assert!(of(0).unwrap_err().to_string().contains("1 to 2^53"));
     assert!(of(1 << 53).unwrap_err().to_string().contains("1 to 2^53"));
-    let without_a_clock = Watch::new(node("me", 1));
+    let without_a_clock = RecordFilter::new(node("me", 1));
     assert_eq!(without_a_clock.check(&node("n1", (1 << 53) - 1)), Ok(()));
 }
 
 #[test]
 fn a_clock_that_is_set_back_is_ignored() {
-    let mut watch = watch();
-    watch.set_clock(CLOCK - 10 * DAY_MS);
-    assert_eq!(watch.check(&node("n1", CLOCK)), Ok(()));
-    watch.set_clock(CLOCK + DAY_MS);
-    assert_eq!(watch.check(&node("n1", CLOCK + 2 * DAY_MS)), Ok(()));
+    let mut record_filter = record_filter();
+    record_filter.set_clock(CLOCK - 10 * DAY_MS);
+    assert_eq!(record_filter.check(&node("n1", CLOCK)), Ok(()));
+    record_filter.set_clock(CLOCK + DAY_MS);
+    assert_eq!(record_filter.check(&node("n1", CLOCK + 2 * DAY_MS)), Ok(()));
 }
 
 #[test]
@@ -619,7 +619,7 @@ fn addresses_must_be_valid_and_in_the_peer_networks() {
             .to_string();
         assert!(refused.contains("URL is invalid"), "{url}: {refused}");
     }
-    let anywhere = Watch::new(node("me", 1));
+    let anywhere = RecordFilter::new(node("me", 1));
     let node = node("n1", 1).revised(|member| member.peer = "192.168.0.1:1".into());
     assert_eq!(anywhere.check(&node), Ok(()));
 }

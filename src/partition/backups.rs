@@ -7,7 +7,7 @@ use super::context::Context;
 use crate::config::millis;
 use crate::error::Outcome;
 use crate::ring::PartitionId;
-use crate::store::{Cursor, Listing, Millis, Moment, Offset, Part, PartitionLog};
+use crate::store::{ClockReading, Cursor, Listing, Millis, Offset, Part, PartitionLog};
 
 /// Maximum number of listings in a shard. One more replaces the oldest.
 const LISTINGS_MAX: usize = 4;
@@ -16,7 +16,7 @@ const IDLE_MS: Millis = 30_000;
 
 /// The listing of one backup in one partition.
 #[derive(Debug)]
-struct Kept {
+struct CachedListing {
     backup: u64,
     partition: PartitionId,
     used: Millis,
@@ -25,7 +25,7 @@ struct Kept {
 
 /// The listings of the backups that are within a partition of one shard, the least recently used first.
 #[derive(Debug, Default)]
-pub(super) struct Listings(VecDeque<Kept>);
+pub(super) struct Listings(VecDeque<CachedListing>);
 
 impl Listings {
     /// Returns the part of a copy at a cursor.
@@ -41,7 +41,7 @@ impl Listings {
     ) -> Result<Part, Outcome> {
         let (own_ms, unix_ms) = (millis(ctx.now), ctx.unix_ms());
         let mut listing = self.take(cursor);
-        let now = Moment { own_ms, unix_ms };
+        let now = ClockReading { own_ms, unix_ms };
         let (streams, next) = copy.save(now, committed, cursor.place.clone(), &mut listing);
         let next = next.map(|place| Cursor { place, ..*cursor });
         if let Some(next) = &next {
@@ -60,13 +60,15 @@ impl Listings {
     /// Removes and returns the listing for a cursor, or an empty one. Backups do not share
     /// listings, because an older listing would lack the streams that were created since.
     fn take(&mut self, cursor: &Cursor) -> Listing {
-        let fits = |kept: &Kept| (kept.backup, kept.partition) == (cursor.backup, cursor.partition);
-        let kept = self
+        let fits = |cached: &CachedListing| {
+            (cached.backup, cached.partition) == (cursor.backup, cursor.partition)
+        };
+        let cached = self
             .0
             .iter()
             .position(fits)
             .and_then(|at| self.0.remove(at));
-        kept.map(|kept| kept.listing).unwrap_or_default()
+        cached.map(|cached| cached.listing).unwrap_or_default()
     }
 
     /// Keeps a listing for the next part.
@@ -74,7 +76,7 @@ impl Listings {
         if self.0.len() >= LISTINGS_MAX {
             self.0.pop_front();
         }
-        self.0.push_back(Kept {
+        self.0.push_back(CachedListing {
             backup: next.backup,
             partition: next.partition,
             used: now,
@@ -84,6 +86,6 @@ impl Listings {
 
     /// Forgets the listings of backups that have ended.
     pub fn expire(&mut self, now: Millis) {
-        self.0.retain(|kept| now < kept.used + IDLE_MS);
+        self.0.retain(|cached| now < cached.used + IDLE_MS);
     }
 }

@@ -114,7 +114,7 @@ impl Conversation<'_> {
         };
         // Messages whose delete is not committed yet still count.
         let runs = self.log.uncounted(&self.room);
-        let before = (!runs.is_empty()).then(|| tally.counting_again(runs));
+        let before = (!runs.is_empty()).then(|| tally.with_counted_again(runs));
         let tally = before.as_ref().unwrap_or(tally);
         (self.copy).unread_by(tally, &self.room, count, self.committed)
     }

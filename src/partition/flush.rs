@@ -10,7 +10,7 @@ use crate::store::{Millis, Offset, Process};
 const FLUSH_MS: Millis = 5000;
 
 #[derive(Debug)]
-struct Waiting<T> {
+struct FlushWaiter<T> {
     offset: Offset,
     to: T,
     since: Millis,
@@ -20,7 +20,7 @@ struct Waiting<T> {
     flushed: Vec<Option<Process>>,
 }
 
-impl<T> Waiting<T> {
+impl<T> FlushWaiter<T> {
     fn settle(self, outcome: Outcome) -> Output<T> {
         Output::Settled {
             to: self.to,
@@ -33,7 +33,7 @@ impl<T> Waiting<T> {
 
 /// The requests that wait for disks. Each waits for at most [`FLUSH_MS`], and delays no message.
 #[derive(Debug)]
-pub(super) struct Flushes<T>(Vec<Waiting<T>>);
+pub(super) struct Flushes<T>(Vec<FlushWaiter<T>>);
 
 impl<T> Default for Flushes<T> {
     fn default() -> Self {
@@ -48,7 +48,7 @@ impl<T> Flushes<T> {
 
     /// Lets `to` wait for the operation at `offset`. [`Self::advance`] has to follow.
     pub fn add(&mut self, now: Millis, to: T, offset: Offset) {
-        self.0.push(Waiting {
+        self.0.push(FlushWaiter {
             offset,
             to,
             since: now,
@@ -59,18 +59,18 @@ impl<T> Flushes<T> {
 
     /// Handles [`ReplicaMessage::Flushed`]. `from` is `None` for the owner itself.
     pub fn flushed(&mut self, from: Option<Process>, attempt: Attempt, offset: Offset) {
-        for waiting in self.0.iter_mut().filter(|waiting| waiting.offset == offset) {
-            if waiting.asked.contains(&(from, attempt)) && !waiting.flushed.contains(&from) {
-                waiting.flushed.push(from);
+        for waiter in self.0.iter_mut().filter(|waiter| waiter.offset == offset) {
+            if waiter.asked.contains(&(from, attempt)) && !waiter.flushed.contains(&from) {
+                waiter.flushed.push(from);
             }
         }
     }
 
     /// Stops counting the disk of a node whose copy the owner removes.
     pub fn forget(&mut self, node: Process) {
-        for waiting in &mut self.0 {
-            waiting.asked.retain(|(asked, _)| *asked != Some(node));
-            waiting.flushed.retain(|flushed| *flushed != Some(node));
+        for waiter in &mut self.0 {
+            waiter.asked.retain(|(asked, _)| *asked != Some(node));
+            waiter.flushed.retain(|flushed| *flushed != Some(node));
         }
     }
 
@@ -83,14 +83,14 @@ impl<T> Flushes<T> {
         committed: Option<Offset>,
         replicas: impl Fn(Offset) -> Vec<(Process, Attempt)>,
     ) {
-        for mut waiting in std::mem::take(&mut self.0) {
-            let offset = waiting.offset;
-            if Some(offset) <= committed && waiting.flushed.len() >= step.min_copies {
-                step.out.push(waiting.settle(Outcome::Done));
+        for mut waiter in std::mem::take(&mut self.0) {
+            let offset = waiter.offset;
+            if Some(offset) <= committed && waiter.flushed.len() >= step.min_copies {
+                step.out.push(waiter.settle(Outcome::Done));
                 continue;
             }
-            if step.now >= waiting.since + FLUSH_MS {
-                step.out.push(waiting.settle(Outcome::Unknown));
+            if step.now >= waiter.since + FLUSH_MS {
+                step.out.push(waiter.settle(Outcome::Unknown));
                 continue;
             }
             let replicas = replicas(offset)
@@ -99,10 +99,10 @@ impl<T> Flushes<T> {
             for (to, attempt) in replicas.chain([(None, 0)]) {
                 // A replica that follows under a new attempt is asked again, because it ignores
                 // requests of the old one.
-                if waiting.asked.contains(&(to, attempt)) {
+                if waiter.asked.contains(&(to, attempt)) {
                     continue;
                 }
-                waiting.asked.push((to, attempt));
+                waiter.asked.push((to, attempt));
                 match to {
                     Some(replica) => step.send(replica, ReplicaMessage::Flush { attempt, offset }),
                     None => step.out.push(Output::Flush {
@@ -112,12 +112,12 @@ impl<T> Flushes<T> {
                     }),
                 }
             }
-            self.0.push(waiting);
+            self.0.push(waiter);
         }
     }
 
     /// Ends all waits with an unknown outcome, because the owner stops.
     pub fn abandon(self) -> impl Iterator<Item = Output<T>> {
-        (self.0.into_iter()).map(|waiting| waiting.settle(Outcome::Unknown))
+        (self.0.into_iter()).map(|waiter| waiter.settle(Outcome::Unknown))
     }
 }

@@ -99,13 +99,13 @@ impl Follower {
     /// Restarts the replica's timeout if it owes no answer: it has all operations up to `end`, and
     /// has confirmed `question`. Otherwise an idle replica would count as silent as soon as the
     /// next operation is sent.
-    pub(super) fn excuse(&mut self, now: Millis, end: Offset, question: u64) {
+    pub(super) fn reset_timeout_if_idle(&mut self, now: Millis, end: Offset, question: u64) {
         if self.acked() == Some(end) && self.confirmed == question {
             self.heard_ms = now;
         }
     }
 
-    /// Returns true if another node should take the place of this one. Call [`Self::excuse`] first.
+    /// Returns true if another node should take the place of this one. Call [`Self::reset_timeout_if_idle`] first.
     pub(super) fn is_failing(&self, members: &Members<'_>) -> bool {
         self.progress == Progress::Unfit
             || members.is_silent(self.process, self.heard_ms, SILENT_MS)

@@ -193,7 +193,7 @@ impl<T> Partition<T> {
             Role::Rebuilding(_) => false,
             Role::Replica => {
                 !self.replica.is_filling()
-                    && self.is_at_home(members)
+                    && self.has_wanted_role(members)
                     && (self.copy().is_none() || self.has_owner(members))
             }
         }
@@ -202,7 +202,7 @@ impl<T> Partition<T> {
     /// Returns true if this node has the role that the ring gives it: owner, in-sync replica, or no
     /// copy. A node that drains for a restart keeps its copies as they are, and need not complete
     /// any.
-    pub fn is_at_home(&self, members: &Members<'_>) -> bool {
+    pub fn has_wanted_role(&self, members: &Members<'_>) -> bool {
         let is_in_sync = members.me.is_some_and(|me| self.entry.is_in_sync(me));
         match members.wanted().iter().position(|node| *node == self.me) {
             None if members.is_restarting() => !self.is_owner(),
@@ -227,8 +227,8 @@ impl<T> Partition<T> {
     pub fn is_needed(&self, members: &Members<'_>) -> bool {
         let is_named = members.me.is_some_and(|me| self.entry.names(me));
         // Too few nodes stay for `--min-copies`, so the map keeps naming this copy.
-        let stays_named =
-            members.is_at_home(&self.entry) && members.wanted().len() < members.min_copies.min(2);
+        let stays_named = members.are_wanted_in_sync(&self.entry)
+            && members.wanted().len() < members.min_copies.min(2);
         let has_data = !members.is_restarting() && self.all_copies().any(|copy| !copy.is_empty());
         self.is_owner() || if is_named { !stays_named } else { has_data }
     }
@@ -503,13 +503,14 @@ impl<T> Partition<T> {
     /// it.
     fn report_leftover(&mut self, step: &mut Step<'_, T>) {
         let is_unnamed = step.me.is_some_and(|me| !self.entry.names(me));
-        let is_leftover = is_unnamed && !step.wanted().contains(&self.me) && !self.is_at_home(step);
+        let is_leftover =
+            is_unnamed && !step.wanted().contains(&self.me) && !self.has_wanted_role(step);
         let is_due = self
             .reminded_ms
             .is_none_or(|last| step.now >= last + LEFTOVER_MS);
         if let Some(owner) = self
             .owner()
-            .filter(|_| is_leftover && is_due && step.is_at_home(&self.entry))
+            .filter(|_| is_leftover && is_due && step.are_wanted_in_sync(&self.entry))
         {
             self.reminded_ms = Some(step.now);
             step.send(owner, ReplicaMessage::Leftover);
@@ -519,7 +520,7 @@ impl<T> Partition<T> {
     /// Continues the work of an owner or a rebuilding owner, and proposes the change of the entry
     /// that results.
     fn advance(&mut self, step: &mut Step<'_, T>) {
-        let wish = match &mut self.role {
+        let new_kind = match &mut self.role {
             Role::Replica => return,
             // While its proposal is open, a rebuilding owner must not change the copy that it has
             // proposed.
@@ -529,17 +530,17 @@ impl<T> Partition<T> {
             }
             Role::Owner(owner) => owner.advance(step, &self.entry, &mut self.orders),
         };
-        self.propose(step, wish);
+        self.propose(step, new_kind);
     }
 
     /// Repeats the open proposal if that is due, or else makes a new one.
-    fn propose(&mut self, step: &mut Step<'_, T>, wish: Option<EntryChangeKind>) {
+    fn propose(&mut self, step: &mut Step<'_, T>, new_kind: Option<EntryChangeKind>) {
         if !step.has_majority {
             return;
         }
-        let kind = match (&self.proposal, wish) {
+        let kind = match (&self.proposal, new_kind) {
             (Some(open), _) if step.now >= open.sent_ms + PROPOSE_MS => open.kind.clone(),
-            (None, Some(wish)) => wish,
+            (None, Some(new_kind)) => new_kind,
             _ => return,
         };
         if let Role::Owner(owner) = &mut self.role {

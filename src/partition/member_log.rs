@@ -121,7 +121,7 @@ impl MemberLog {
             Operation::Recount { stream, recount } if !recount.uncounted.is_empty() => {
                 let runs = copy
                     .tally(stream)
-                    .map(|tally| tally.counting(&recount.uncounted));
+                    .map(|tally| tally.still_counted(&recount.uncounted));
                 let room = stream.clone();
                 (self.uncounted).extend(runs.map(|runs| Uncounted { offset, room, runs }));
                 return;

@@ -160,7 +160,7 @@ pub struct TransferStart {
 impl TransferStart {
     /// Returns the offset at which the replica's copy was last up to date for the message at
     /// `offset` in this stream. The replica needs the message only if it has changed since.
-    pub(super) fn right_at(&self, stream: &StreamKey, offset: Offset) -> Offset {
+    pub(super) fn up_to_date_at(&self, stream: &StreamKey, offset: Offset) -> Offset {
         let has_passed = |point: &&ResumePoint| (stream, offset) <= (&point.stream, point.through);
         let resume = self.resume.as_ref().filter(has_passed);
         resume.map_or(self.whole, |point| point.end)

@@ -7,7 +7,7 @@ use crate::store::{Offset, Process};
 
 /// What an owner knows when it chooses the named copies.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Situation<'a> {
+pub(super) struct NamingInputs<'a> {
     pub me: Holder,
     pub entry: &'a Entry,
     pub followers: &'a [Follower],
@@ -20,15 +20,15 @@ pub(super) struct Situation<'a> {
 /// Returns the copies that the entry should name, or `None` if it should stay as it is for now.
 pub(super) fn next_named(
     members: &Members<'_>,
-    situation: Situation<'_>,
+    inputs: NamingInputs<'_>,
 ) -> Option<Vec<ProposedCopy>> {
-    let Situation {
+    let NamingInputs {
         me,
         entry,
         followers,
         home,
         committed,
-    } = situation;
+    } = inputs;
     let target = members.wanted().len();
     if target == 0 {
         // All nodes drain, and expect each other back.
@@ -43,7 +43,7 @@ pub(super) fn next_named(
     let copy = |holder, first| ProposedCopy { holder, first };
 
     // A copy that the ring no longer wants stays until all wanted ones are in sync.
-    let is_replaced = members.is_at_home(entry)
+    let is_replaced = members.are_wanted_in_sync(entry)
         && home == members.wanted()
         && working
             .clone()

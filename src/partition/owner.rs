@@ -6,7 +6,7 @@ use super::flush::Flushes;
 use super::follower::{Follower, Progress};
 use super::member_log::MemberLog;
 use super::message::{Attempt, Follow, IfBehind, ReplicaMessage, Report, TransferStart};
-use super::naming::{Situation, next_named};
+use super::naming::{NamingInputs, next_named};
 use super::orders::Orders;
 use super::snapshot::OutgoingSnapshot;
 use super::step::{Members, Output, Step};
@@ -204,7 +204,7 @@ impl<T> Owner<T> {
             && self.flushes.is_empty()
             && self.passed_over.is_empty()
             && members.first() == Some(self.me)
-            && members.is_at_home(entry)
+            && members.are_wanted_in_sync(entry)
             && entry.named.len() == wanted.len()
             && self.followers.len() + 1 == wanted.len()
             && self.followers.iter().all(is_settled)
@@ -222,17 +222,20 @@ impl<T> Owner<T> {
             self.committed.is_some(),
             "an owner appends only after it has made the named copies equal"
         );
-        for last_text in (self.copy).reporting_unfinished(operation, step.feed, step.clock) {
+        for last_text in (self.copy).report_unfinished_operations(operation, step.feed, step.clock)
+        {
             self.append_one(step, &last_text);
         }
-        let recount = self.copy.recounting(operation);
+        let recount = self.copy.recount_operation(operation);
         let offset = self.append_one(step, operation);
         recount.map_or(offset, |recount| self.append_one(step, &recount))
     }
 
     fn append_one(&mut self, step: &mut Step<'_, T>, operation: &Operation) -> Offset {
         (self.member_log).note(step.now, &self.copy, operation.plain());
-        let reported = self.copy.reporting(operation, step.feed, step.clock);
+        let reported = self
+            .copy
+            .reported_operation(operation, step.feed, step.clock);
         let before = self.copy.end();
         let offset = (self.copy).apply(step.now, reported.as_ref().unwrap_or(operation));
         let kept = self
@@ -245,7 +248,7 @@ impl<T> Owner<T> {
             .iter_mut()
             .filter(|follower| follower.is_listening())
         {
-            follower.excuse(step.now, before, self.question);
+            follower.reset_timeout_if_idle(step.now, before, self.question);
             follower.send(step, kept, self.committed.unwrap_or_default());
         }
         offset
@@ -259,7 +262,7 @@ impl<T> Owner<T> {
             .iter_mut()
             .filter(|follower| follower.is_listening())
         {
-            follower.excuse(step.now, self.copy.end(), self.question);
+            follower.reset_timeout_if_idle(step.now, self.copy.end(), self.question);
             let attempt = follower.attempt;
             step.send(
                 follower.process,
@@ -480,7 +483,7 @@ impl<T> Owner<T> {
             .iter_mut()
             .filter(|follower| follower.process == node)
         {
-            follower.excuse(now, self.copy.end(), self.question);
+            follower.reset_timeout_if_idle(now, self.copy.end(), self.question);
             (follower.progress, follower.attempt) = (Progress::Broken, 0);
         }
     }
@@ -556,7 +559,7 @@ impl<T> Owner<T> {
     ) {
         let member = step.others().find(|member| member.process == node);
         let is_needed = member.is_none_or(|member| self.awaited.contains(&member.holder));
-        if !is_needed && step.is_at_home(entry) && !step.wanted().contains(&node) {
+        if !is_needed && step.are_wanted_in_sync(entry) && !step.wanted().contains(&node) {
             self.followers.retain(|follower| follower.process != node);
             self.flushes.forget(node);
             let order = orders.next(step, self.epoch);
@@ -600,29 +603,29 @@ impl<T> Owner<T> {
         for node in all.into_iter().filter(|node| !home.contains(node)) {
             self.release(step, entry, orders, node);
         }
-        for place in 0..self.followers.len() {
-            self.remind(step, entry, orders, place);
+        for index in 0..self.followers.len() {
+            self.send_due(step, entry, orders, index);
         }
         self.commit(step);
         self.note_stall(step);
-        let situation = Situation {
+        let inputs = NamingInputs {
             me: self.me,
             entry,
             followers: &self.followers,
             home: &home,
             committed: self.committed.unwrap_or(self.copy.end()),
         };
-        let named = next_named(step, situation).filter(|_| !self.has_unwritten_loss());
+        let named = next_named(step, inputs).filter(|_| !self.has_unwritten_loss());
         let named = named.map(EntryChangeKind::Name);
         let successor = if step.intent_of(self.me) == Intent::Stay {
-            let is_ready = out.is_empty() && step.is_at_home(entry);
+            let is_ready = out.is_empty() && step.are_wanted_in_sync(entry);
             step.first().filter(|first| is_ready && *first != self.me)
         } else {
             // A node that drains or stands aside does not wait until all wanted copies are in sync.
             // If it is restarting, its stand-ins may never be filled.
-            let mut heirs = step.heirs(entry);
-            let heir = heirs.find(|heir| !out.contains(&heir.process));
-            heir.map(|heir| heir.holder)
+            let mut candidates = step.eligible_owners(entry);
+            let candidate = candidates.find(|candidate| !out.contains(&candidate.process));
+            candidate.map(|candidate| candidate.holder)
         };
         // Only one proposal can be open, and a change of the named copies goes first.
         let successor = successor.filter(|_| named.is_none() && self.is_answering());
@@ -653,7 +656,7 @@ impl<T> Owner<T> {
             }) {
                 return false;
             }
-            follower.excuse(now, end, self.question);
+            follower.reset_timeout_if_idle(now, end, self.question);
             let is_awaited = self.awaited.contains(&follower.holder);
             if !follower.is_failing(step) {
                 return is_awaited || !step.intent_of(follower.holder).yields_to_stand_ins();
@@ -670,8 +673,14 @@ impl<T> Owner<T> {
 
     /// Sends a follower what is due: a new `Follow`, or the commit offset if no operation has
     /// carried it for a while.
-    fn remind(&mut self, step: &mut Step<'_, T>, entry: &Entry, orders: &mut Orders, place: usize) {
-        let (follower, end) = (&mut self.followers[place], self.copy.end());
+    fn send_due(
+        &mut self,
+        step: &mut Step<'_, T>,
+        entry: &Entry,
+        orders: &mut Orders,
+        index: usize,
+    ) {
+        let (follower, end) = (&mut self.followers[index], self.copy.end());
         let committed = self.committed.unwrap_or_default();
         let is_due = match follower.progress {
             Progress::Broken => follower.attempt == 0 || step.now >= follower.ordered_ms + PAUSE_MS,
@@ -683,7 +692,7 @@ impl<T> Owner<T> {
             }
         };
         if is_due {
-            self.order_to_follow(step, entry, orders, place);
+            self.order_to_follow(step, entry, orders, index);
         } else if follower.acked() == Some(end) && follower.told_committed + UNTOLD_MAX < committed
         {
             follower.told_committed = committed;
@@ -703,9 +712,9 @@ impl<T> Owner<T> {
         step: &mut Step<'_, T>,
         entry: &Entry,
         orders: &mut Orders,
-        place: usize,
+        index: usize,
     ) {
-        let follower = &mut self.followers[place];
+        let follower = &mut self.followers[index];
         let member = step
             .others()
             .find(|member| member.holder == follower.holder);

@@ -24,7 +24,7 @@ const PATIENCE_MS: Millis = 4000;
 
 /// The state of the `Query` to one member.
 #[derive(Debug)]
-struct Question {
+struct QueryState {
     /// The first attempt whose answer counts. Later ones only repeat the question.
     attempt: Attempt,
     since: Millis,
@@ -32,7 +32,7 @@ struct Question {
     report: Option<Report>,
 }
 
-impl Question {
+impl QueryState {
     fn new(now: Millis, attempt: Attempt) -> Self {
         Self {
             attempt,
@@ -45,7 +45,7 @@ impl Question {
 
 /// A copy that a member has reported.
 #[derive(Debug, Clone, Copy)]
-struct Found<'a> {
+struct ReportedCopy<'a> {
     at: &'a Holding,
     extent: &'a CopyExtent,
     is_former: bool,
@@ -53,7 +53,7 @@ struct Found<'a> {
 
 /// The decision that follows from the reports so far.
 #[derive(Debug)]
-enum Verdict {
+enum Decision {
     Wait,
     /// This member has a better copy than this node.
     HandOver(Holder),
@@ -76,7 +76,7 @@ enum OnDisk {
 /// The state of one attempt to rebuild a partition, for one epoch.
 #[derive(Debug)]
 pub(super) struct Rebuild {
-    questions: BTreeMap<Process, Question>,
+    queries: BTreeMap<Process, QueryState>,
     on_disk: OnDisk,
     /// The operations of others go to this node's former copy, which replaces the present one once the loss is decided.
     extends_former: bool,
@@ -86,7 +86,7 @@ impl Rebuild {
     /// Begins without a report. [`Self::advance`] has to follow.
     pub(super) fn new() -> Self {
         Self {
-            questions: BTreeMap::new(),
+            queries: BTreeMap::new(),
             on_disk: OnDisk::No,
             extends_former: false,
         }
@@ -94,16 +94,16 @@ impl Rebuild {
 
     /// Asks a member again soon, unless it has answered.
     pub(super) fn connected(&mut self, node: Process) {
-        if let Some(question) = self.questions.get_mut(&node) {
-            question.asked = None;
+        if let Some(query) = self.queries.get_mut(&node) {
+            query.asked = None;
         }
     }
 
     /// Takes a member's answer.
     pub(super) fn handle_report(&mut self, from: Process, report: Report) {
-        let question = self.questions.get_mut(&from);
-        if let Some(question) = question.filter(|question| report.attempt >= question.attempt) {
-            question.report = Some(report);
+        let query = self.queries.get_mut(&from);
+        if let Some(query) = query.filter(|query| report.attempt >= query.attempt) {
+            query.report = Some(report);
         }
     }
 
@@ -124,10 +124,10 @@ impl Rebuild {
     ) -> Option<EntryChangeKind> {
         self.ask(step, entry, orders, replica);
         let own = replica.report(0, Offset::MAX);
-        let (from_former, is_loss) = match self.judge(step, entry, &own) {
-            Verdict::Wait => return None,
-            Verdict::HandOver(to) => return Some(EntryChangeKind::HandOver(to)),
-            Verdict::GoOn {
+        let (from_former, is_loss) = match self.decide(step, entry, &own) {
+            Decision::Wait => return None,
+            Decision::HandOver(to) => return Some(EntryChangeKind::HandOver(to)),
+            Decision::GoOn {
                 from_former,
                 is_loss,
             } => (from_former, is_loss),
@@ -195,16 +195,14 @@ impl Rebuild {
         replica: &mut Replica,
     ) {
         let (now, after) = (step.now, self.chosen(replica).map_or(0, |copy| copy.end()));
-        self.questions.retain(|node, _| step.is_live(*node));
+        self.queries.retain(|node, _| step.is_live(*node));
         for member in step.others().filter(|member| may_have_copy(entry, member)) {
-            let question = self
-                .questions
+            let query = self
+                .queries
                 .entry(member.process)
-                .or_insert(Question::new(now, orders.upcoming()));
-            if question.report.is_none()
-                && question.asked.is_none_or(|asked| now >= asked + REPEAT_MS)
-            {
-                question.asked = Some(now);
+                .or_insert(QueryState::new(now, orders.upcoming()));
+            if query.report.is_none() && query.asked.is_none_or(|asked| now >= asked + REPEAT_MS) {
+                query.asked = Some(now);
                 let order = orders.next(step, entry.epoch);
                 step.send(member.process, ReplicaMessage::Query { order, after });
             }
@@ -220,7 +218,7 @@ impl Rebuild {
         sources: &[Process],
     ) -> bool {
         let continuing = sources.iter().filter_map(|node| {
-            let report = self.questions.get(node)?.report.as_ref()?;
+            let report = self.queries.get(node)?.report.as_ref()?;
             let history = &report.copy.as_ref()?.history;
             is_continued(copy, report).then_some((*node, report, history))
         });
@@ -231,17 +229,17 @@ impl Rebuild {
         copy.continue_with(now, history, &report.operations);
         let has_all = copy.end() == history.end();
         if !has_all {
-            self.questions
-                .insert(node, Question::new(now, report.attempt + 1));
+            self.queries
+                .insert(node, QueryState::new(now, report.attempt + 1));
         }
         has_all
     }
 
     /// Decides from the reports so far. `own` describes the copies of this node.
-    fn judge(&self, members: &Members<'_>, entry: &Entry, own: &Report) -> Verdict {
-        let report_of = |member: &Holding| match self.questions.get(&member.process) {
+    fn decide(&self, members: &Members<'_>, entry: &Entry, own: &Report) -> Decision {
+        let report_of = |member: &Holding| match self.queries.get(&member.process) {
             _ if Some(member.holder) == members.me => Some(own),
-            question => question?.report.as_ref(),
+            query => query?.report.as_ref(),
         };
         let reports = members
             .holders
@@ -251,17 +249,17 @@ impl Rebuild {
             let both = [(&report.copy, false), (&report.former, true)].into_iter();
             both.filter_map(move |(extent, is_former)| {
                 let extent = extent.as_ref()?;
-                Some(Found {
+                Some(ReportedCopy {
                     at,
                     extent,
                     is_former,
                 })
             })
         });
-        let is_own = |found: &Found<'_>| Some(found.at.holder) == members.me;
-        let verdict = |best: Option<Found<'_>>, is_loss| match best {
-            Some(found) if !is_own(&found) => Verdict::HandOver(found.at.holder),
-            _ => Verdict::GoOn {
+        let is_own = |found: &ReportedCopy<'_>| Some(found.at.holder) == members.me;
+        let decision = |best: Option<ReportedCopy<'_>>, is_loss| match best {
+            Some(found) if !is_own(&found) => Decision::HandOver(found.at.holder),
+            _ => Decision::GoOn {
                 from_former: best.is_some_and(|found| found.is_former),
                 is_loss,
             },
@@ -269,7 +267,7 @@ impl Rebuild {
 
         // Rule 9: a whole copy and the operations of a stand-in are the whole partition.
         let stand_ins = reports.filter(|(member, _)| entry.names(member.holder));
-        let is_enough = |found: &Found<'_>| {
+        let is_enough = |found: &ReportedCopy<'_>| {
             // A node that goes on from its former copy gives up its present one. If that is a
             // stand-in, the former copy must reach up to this very stand-in, so that none of its
             // operations is lost.
@@ -281,24 +279,24 @@ impl Rebuild {
         };
         let whole = found.clone().filter(is_enough);
         if let Some(best) = whole.max_by_key(|found| (is_own(found), !found.is_former)) {
-            return verdict(Some(best), false);
+            return decision(Some(best), false);
         }
 
         // Rule 10: the partition goes on with a loss, but only when no better copy can appear any
         // more.
-        let is_awaited = |member: &Holding| match self.questions.get(&member.process) {
+        let is_awaited = |member: &Holding| match self.queries.get(&member.process) {
             _ if report_of(member).is_some() => false,
             _ if entry.mentions(&member.node) => true,
-            Some(question) => !members.is_silent(member.process, question.since, PATIENCE_MS),
+            Some(query) => !members.is_silent(member.process, query.since, PATIENCE_MS),
             None => false,
         };
         let may_return = |member: &Holding| entry.is_in_sync(member.holder) || is_awaited(member);
         let best = found.max_by_key(|found| (found.extent.rank(), is_own(found), !found.is_former));
         let is_loss = entry.has_past || best.is_some();
         if members.holders.iter().any(may_return) || (is_loss && members.awaits_leases) {
-            return Verdict::Wait;
+            return Decision::Wait;
         }
-        verdict(best, is_loss)
+        decision(best, is_loss)
     }
 }
 

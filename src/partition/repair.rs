@@ -19,7 +19,7 @@ const KEPT_BYTES_MAX: usize = 256 * 1024;
 
 /// How long a copy with a gap has put off fetching its old data.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Wait {
+pub(super) enum RepairDelay {
     #[default]
     NotBegun,
     /// The wait began at this time. It does not restart if the absent node comes back and goes
@@ -28,7 +28,7 @@ pub(super) enum Wait {
     Over,
 }
 
-impl Wait {
+impl RepairDelay {
     /// Begins or ends the wait if that is due. Returns true if the copy should fetch now.
     pub(super) fn advance(
         &mut self,
@@ -72,7 +72,8 @@ fn expected_back<'a>(members: &Members<'a>, entry: &Entry) -> Vec<&'a Holding> {
     // Fetch at once if a drain waits for this copy: it replaces the copy of a node that leaves for
     // good, or no node that stays has a whole copy.
     let leaves = |copy: &NamedCopy| members.intent_of(copy.holder) == Intent::Leave;
-    let is_awaited = entry.named.iter().any(leaves) || members.heirs(entry).next().is_none();
+    let is_awaited =
+        entry.named.iter().any(leaves) || members.eligible_owners(entry).next().is_none();
     // Also fetch at once if this node is itself one that has come back, because it lacks little.
     if is_awaited || entry.former.contains(&me.node) {
         return Vec::new();

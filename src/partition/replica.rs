@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::message::{
     Attempt, Follow, IfBehind, ReplicaMessage, Report, SnapshotChunk, TransferStart,
 };
-use super::repair::Wait;
+use super::repair::RepairDelay;
 use super::step::{Members, Output, Step};
 use super::transfers::{ChunkWish, first_chunk_bytes};
 use crate::map::Entry;
@@ -47,7 +47,7 @@ pub(super) struct Replica {
     /// The former copy may catch up from a stand-in's operations: it fits the owner's last order,
     /// and no such attempt has failed since.
     may_recall: bool,
-    wait: Wait,
+    repair_delay: RepairDelay,
     transfer: Option<Transfer>,
     last_fetch: u32,
 }
@@ -62,7 +62,7 @@ impl Replica {
             former: None,
             following: None,
             may_recall: false,
-            wait: Wait::NotBegun,
+            repair_delay: RepairDelay::NotBegun,
             transfer: None,
             last_fetch: 0,
         }
@@ -217,7 +217,7 @@ impl Replica {
         // An empty copy cannot have data that the owner's forgotten marks have removed, so it has
         // not missed them.
         new.forgotten.offset = forgotten;
-        self.wait = Wait::NotBegun;
+        self.repair_delay = RepairDelay::NotBegun;
         let old = self.copy.replace(new).into_iter().chain(self.former.take());
         self.former = old.max_by_key(|copy| copy.extent.rank());
     }
@@ -253,7 +253,7 @@ impl Replica {
                 .iter()
                 .any(|operation| operation.erases_from(tail))
         {
-            self.wait = Wait::Over;
+            self.repair_delay = RepairDelay::Over;
         }
         if !operations.is_empty() {
             self.acknowledge(step, false);
@@ -267,7 +267,7 @@ impl Replica {
             return;
         };
         if copy.is_complete() {
-            (self.former, self.wait) = (None, Wait::NotBegun);
+            (self.former, self.repair_delay) = (None, RepairDelay::NotBegun);
         }
         // Acknowledgements are cumulative, so this one replaces an earlier one of the same step.
         step.out.pop_if(|last| {
@@ -300,13 +300,13 @@ impl Replica {
     /// Returns true if the copy lacks old data, and does not fetch it yet because an absent node is
     /// expected back.
     pub(super) fn is_put_off(&self) -> bool {
-        self.is_filling() && self.wait != Wait::Over
+        self.is_filling() && self.repair_delay != RepairDelay::Over
     }
 
     /// Handles [`ReplicaMessage::FillNow`]. [`Self::fetch_missing`] has to follow.
     pub(super) fn fill_now(&mut self, owner: Process, attempt: Attempt) {
         if self.follows(owner, attempt) && self.is_filling() {
-            self.wait = Wait::Over;
+            self.repair_delay = RepairDelay::Over;
         }
     }
 
@@ -316,7 +316,7 @@ impl Replica {
         let (Some(Following { owner, .. }), Some(copy)) = (self.following, copy) else {
             return;
         };
-        if !self.wait.advance(step, entry, copy) {
+        if !self.repair_delay.advance(step, entry, copy) {
             return;
         }
         let copies = entry
@@ -411,7 +411,7 @@ impl Replica {
         true
     }
 
-    /// Ends the transfer if it waits for this answer, and returns its wish for the next chunk.
+    /// Ends the transfer if it waits for this answer, and returns the priority of its next chunk.
     fn take_answered(&mut self, from: Process, id: u32) -> Option<ChunkWish> {
         let is_asked =
             |transfer: &mut Transfer| transfer.from == from && transfer.asked == Some(id);

@@ -151,7 +151,7 @@ pub enum Effect<T> {
 
 /// An action that waits until the disk has the changes before it.
 #[derive(Debug)]
-enum Unwritten {
+enum DiskWait {
     /// An acknowledgement to another node.
     Ack(Process, ReplicaMessage),
     /// See [`Output::AwaitDisk`].
@@ -201,8 +201,8 @@ pub struct PartitionSet<T> {
     /// No partition is ready before this time; see [`Self::note_refused_reader`].
     readers_due_ms: Millis,
     journal: Option<Arc<Journal>>,
-    /// Steps that wait for the disk, each with the number of changes that must be written first.
-    unwritten: VecDeque<(u64, PartitionId, Unwritten)>,
+    /// Actions that wait for the disk, each with the number of changes that must be written first.
+    unwritten: VecDeque<(u64, PartitionId, DiskWait)>,
     /// Time that each live node has taken for its latest answer. Timeouts are longer for slow
     /// nodes; see [`Members::is_silent`].
     delays: Vec<(Process, Millis)>,
@@ -258,7 +258,7 @@ impl<T> PartitionSet<T> {
     }
 
     /// Returns the index of a partition in `all`.
-    fn place(&self, partition: PartitionId) -> usize {
+    fn index_of(&self, partition: PartitionId) -> usize {
         // `first` is less than `step`.
         partition.get() / self.step
     }
@@ -269,7 +269,7 @@ impl<T> PartitionSet<T> {
 
     /// Returns a partition, which must belong to this shard.
     pub fn of(&self, partition: PartitionId) -> &Partition<T> {
-        &self.all[self.place(partition)]
+        &self.all[self.index_of(partition)]
     }
 
     /// Calls `change` with a partition's state machine and a new step, and handles the outputs. It
@@ -284,8 +284,8 @@ impl<T> PartitionSet<T> {
         let preference = ctx.placement.preference(ctx.view, partition);
         let mut step = Step::new(members(ctx, &preference, &self.delays));
         step.feed = ctx.config.feed.filter;
-        let place = self.place(partition);
-        let machine = &mut self.all[place];
+        let index = self.index_of(partition);
+        let machine = &mut self.all[index];
         let result = change(machine, &mut step);
         include_if(&mut self.active, partition, !machine.is_settled(&step));
         let served = machine.served().map(|(copy, _)| copy);
@@ -345,7 +345,7 @@ impl<T> PartitionSet<T> {
                 Effect::Propose(change)
             }
             Output::AwaitDisk(position) => {
-                return self.await_disk(partition, Unwritten::Own(position));
+                return self.await_disk(partition, DiskWait::Own(position));
             }
             Output::WantsChunk(node, wish) => Effect::WantsChunk(node, partition, wish),
             Output::Settled {
@@ -527,7 +527,7 @@ impl<T> PartitionSet<T> {
     pub fn tick(&mut self, ctx: &Context<'_>) {
         self.turn = (self.turn + 1) % TURNS;
         let now = millis(ctx.now);
-        let has_turn = |id: &PartitionId| self.place(*id) % TURNS == self.turn;
+        let has_turn = |id: &PartitionId| self.index_of(*id) % TURNS == self.turn;
         for partition in self
             .active
             .iter()
@@ -621,7 +621,7 @@ impl<T> PartitionSet<T> {
             let (partition, preference) = (self.of(id), ctx.placement.preference(ctx.view, id));
             let members = members(ctx, &preference, &self.delays);
             let lacks_copies = partition.lacks_copies(&members);
-            let is_settled = !lacks_copies && partition.is_at_home(&members) || is_waiting(id);
+            let is_settled = !lacks_copies && partition.has_wanted_role(&members) || is_waiting(id);
             let copy = partition.copy().filter(|_| lacks_copies);
             all.add(Shortfall {
                 streams: copy.map_or(0, |copy| copy.streams().len()),

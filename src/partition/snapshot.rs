@@ -12,7 +12,7 @@ use crate::store::{
 
 /// The space that is left in a chunk.
 #[derive(Debug)]
-struct Space {
+struct ChunkSpace {
     bytes: usize,
     /// The next item is taken whatever its size is. Otherwise a message that is larger than a chunk would never be sent.
     takes_any: bool,
@@ -20,7 +20,7 @@ struct Space {
     is_full: bool,
 }
 
-impl Space {
+impl ChunkSpace {
     /// Returns true if an item of this size goes into the chunk.
     fn take(&mut self, bytes: usize) -> bool {
         self.is_full |= !std::mem::take(&mut self.takes_any) && bytes > self.bytes;
@@ -59,7 +59,7 @@ impl OutgoingSnapshot {
     pub(super) fn new(copy: &PartitionLog, start: TransferStart) -> Self {
         let is_lacking = |key: &StreamKey| {
             let stream = copy.stream(key);
-            stream.is_some_and(|stream| stream.last > start.right_at(key, Offset::MAX))
+            stream.is_some_and(|stream| stream.last > start.up_to_date_at(key, Offset::MAX))
         };
         let lacking = copy
             .changed_after(start.whole)
@@ -86,7 +86,7 @@ impl OutgoingSnapshot {
         copy: &PartitionLog,
     ) -> SnapshotChunk {
         let has_begun = std::mem::replace(&mut self.has_begun, true);
-        let space = &mut Space {
+        let space = &mut ChunkSpace {
             bytes: if has_begun {
                 members.chunk_bytes
             } else {
@@ -115,7 +115,7 @@ impl OutgoingSnapshot {
         }
     }
 
-    fn next_events(&mut self, copy: &PartitionLog, space: &mut Space) -> Vec<FeedEntry> {
+    fn next_events(&mut self, copy: &PartitionLog, space: &mut ChunkSpace) -> Vec<FeedEntry> {
         if self.are_events_sent {
             return Vec::new();
         }
@@ -131,7 +131,7 @@ impl OutgoingSnapshot {
         taken
     }
 
-    fn next_keyed(&mut self, copy: &PartitionLog, space: &mut Space) -> Vec<KeyedEntry> {
+    fn next_keyed(&mut self, copy: &PartitionLog, space: &mut ChunkSpace) -> Vec<KeyedEntry> {
         let entries = copy.keyed_entries(self.keyed.as_ref());
         let entries = entries.filter(|entry| entry.offset > self.start.whole);
         let taken: Vec<_> = entries
@@ -147,7 +147,7 @@ impl OutgoingSnapshot {
         &mut self,
         now: Millis,
         copy: &PartitionLog,
-        space: &mut Space,
+        space: &mut ChunkSpace,
     ) -> Vec<StreamState> {
         let mut parts = Vec::new();
         while !space.is_full
@@ -158,7 +158,8 @@ impl OutgoingSnapshot {
             let entries = stream.flat_map(|stream| stream.after(*after));
             let (mut changed, mut unchanged, mut last) = (Vec::new(), Vec::new(), None);
             for entry in entries.take_while(|entry| entry.offset <= self.end) {
-                let is_changed = entry.is_touched_after(self.start.right_at(key, entry.offset));
+                let is_changed =
+                    entry.is_touched_after(self.start.up_to_date_at(key, entry.offset));
                 let bytes = if is_changed {
                     StreamState::ENTRY_BYTES + entry.size()
                 } else {
@@ -190,7 +191,11 @@ impl OutgoingSnapshot {
         parts
     }
 
-    fn next_ids(&mut self, copy: &PartitionLog, space: &mut Space) -> Vec<(MessageKey, Offset)> {
+    fn next_ids(
+        &mut self,
+        copy: &PartitionLog,
+        space: &mut ChunkSpace,
+    ) -> Vec<(MessageKey, Offset)> {
         if space.is_full {
             return Vec::new();
         }

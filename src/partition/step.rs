@@ -110,7 +110,7 @@ impl<'a> Members<'a> {
 
     /// Returns the members that could take over as the owner, in the ring's order: they live, are
     /// not about to stop, and are in sync.
-    pub(super) fn heirs(&self, entry: &Entry) -> impl Iterator<Item = &'a Holding> {
+    pub(super) fn eligible_owners(&self, entry: &Entry) -> impl Iterator<Item = &'a Holding> {
         let members = self.preference.iter().filter_map(|node| self.live(*node));
         members.filter(|member| member.intent == Intent::Stay && entry.is_in_sync(member.holder))
     }
@@ -121,7 +121,7 @@ impl<'a> Members<'a> {
     }
 
     /// Returns true if there are nodes that should hold the partition, and all of them are in sync.
-    pub(super) fn is_at_home(&self, entry: &Entry) -> bool {
+    pub(super) fn are_wanted_in_sync(&self, entry: &Entry) -> bool {
         let is_in_sync = |node: &Process| {
             self.live(*node)
                 .is_some_and(|member| entry.is_in_sync(member.holder))

@@ -57,7 +57,7 @@ impl ChunkWish {
     }
 }
 
-/// A request for a chunk that has its place in the window.
+/// A request for a chunk that counts in the window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChunkRequest {
     pub from: Process,
@@ -160,16 +160,16 @@ impl Transfers {
         Some(request)
     }
 
-    /// Frees the place of a request that was not sent.
+    /// Takes a request that was not sent out of the window.
     pub fn withdraw(&mut self, request: ChunkRequest) {
         if let Some(window) = self.windows.get_mut(&request.from)
-            && let Some(place) = window.asked.iter().rposition(|asked| *asked == request)
+            && let Some(index) = window.asked.iter().rposition(|asked| *asked == request)
         {
-            window.asked.remove(place);
+            window.asked.remove(index);
         }
     }
 
-    /// Frees the place of the request that a message answers; see [`ReplicaMessage::answers_fetch`].
+    /// Takes the request that a message answers out of the window; see [`ReplicaMessage::answers_fetch`].
     pub fn answered(
         &mut self,
         now: Millis,
@@ -182,8 +182,8 @@ impl Transfers {
         let Some(window) = self.windows.get_mut(&from) else {
             return;
         };
-        let place = (window.asked.iter()).position(|request| request.partition == partition);
-        if let Some(request) = place.and_then(|place| window.asked.remove(place)) {
+        let index = (window.asked.iter()).position(|request| request.partition == partition);
+        if let Some(request) = index.and_then(|index| window.asked.remove(index)) {
             let taken_ms = now.saturating_sub(request.asked_ms);
             window.round_trip_ms = window.round_trip_ms.min(taken_ms);
             window.answered_ms = window.answered_ms.max(now);
@@ -194,7 +194,7 @@ impl Transfers {
     }
 
     /// Forgets the transfers from a node, because there is a new connection. Call it before [`super::Partition::connected`],
-    /// after which the partitions may have new wishes.
+    /// after which the partitions may ask for chunks again.
     pub fn connected(&mut self, node: Process) {
         self.windows.remove(&node);
     }

@@ -320,9 +320,9 @@ struct Point {
 
 /// A hasher that returns the `u64` written to it, since points and keys are hashed already.
 #[derive(Default)]
-struct Identity(u64);
+struct IdentityHasher(u64);
 
-impl Hasher for Identity {
+impl Hasher for IdentityHasher {
     fn write_u64(&mut self, hash: u64) {
         self.0 = hash;
     }
@@ -353,13 +353,13 @@ fn points(seed: Seed, nodes: &[RingNode]) -> Vec<Point> {
             points.push(Point { hash, node });
         }
     }
-    settle(&mut points);
+    sort_points(&mut points);
     points
 }
 
 /// Sorts points. Of several points at one position, only the one with the smallest node id stays, since `hashring`
 /// could return any of them.
-fn settle(points: &mut Vec<Point>) {
+fn sort_points(points: &mut Vec<Point>) {
     points.sort_unstable();
     points.dedup_by_key(|point| point.hash);
 }
@@ -376,7 +376,7 @@ fn candidates(
     zones: &ZoneTable,
     len: usize,
 ) -> Vec<Vec<NodeIndex>> {
-    let mut ring = HashRing::with_hasher(BuildHasherDefault::<Identity>::default());
+    let mut ring = HashRing::with_hasher(BuildHasherDefault::<IdentityHasher>::default());
     let hashes = points.iter().map(|point| point.hash);
     ring.batch_add(hashes.zip(0_usize..).collect());
     let middle = 1 << (partitions.shift() - 1);

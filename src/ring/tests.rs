@@ -525,7 +525,7 @@ fn the_smallest_node_id_wins_if_points_collide() {
     ];
     for order in orders {
         let mut points: Vec<_> = order.map(|(hash, node)| point(hash, node)).into();
-        settle(&mut points);
+        sort_points(&mut points);
         assert!(points == [point(3, 2), point(5, 0)]);
     }
 }

@@ -7,7 +7,7 @@ use super::{PartitionId, Partitions, Ring, RingNode, Seed};
 use crate::config::address;
 use crate::id::{Generation, NodeId, ZoneName};
 
-/// The state of a member as this node knows it. A suspect stays on the ring, and has some time to deny that it is down.
+/// The state of a member as this node knows it. A suspect stays on the ring, and has some time to refute the suspicion.
 pub use foca::State as MemberState;
 
 /// A node as the others see it.
@@ -141,9 +141,9 @@ pub struct View {
     /// The nodes of the ring, sorted by id.
     nodes: Vec<RingNode>,
     /// The index in `members` of each of `nodes`.
-    places: Vec<usize>,
+    member_indexes: Vec<usize>,
     /// The normalized URL of each of `members`.
-    entrances: Vec<String>,
+    normalized_urls: Vec<String>,
     /// The unsteady members are left off the ring.
     spares_unsteady: bool,
 }
@@ -163,14 +163,14 @@ impl View {
     /// differ. It leaves out those that refuse copies, unless all of them do, and those that [stand aside](Self::stands_aside).
     pub fn new(me: NodeId, seed: Seed, partitions: Partitions, mut members: Vec<Member>) -> Self {
         members.sort_by(|a, b| a.id.cmp(&b.id));
-        let (mut places, mut nodes) = (Vec::new(), Vec::new());
+        let (mut member_indexes, mut nodes) = (Vec::new(), Vec::new());
         let all_refuse = !members.iter().any(Member::takes_copies);
         let spares_unsteady = can_spare_unsteady(&members);
-        for (place, member) in members.iter().enumerate() {
+        for (index, member) in members.iter().enumerate() {
             let stays = member.state != MemberState::Down && !member.draining;
             let is_spared = spares_unsteady && member.unsteady.is_some();
             if stays && !is_spared && (all_refuse || !member.refuses_copies()) {
-                places.push(place);
+                member_indexes.push(index);
                 nodes.push(RingNode {
                     id: member.id.clone(),
                     weight: member.weight,
@@ -182,17 +182,17 @@ impl View {
         assert!(distinct, "two live members have the same id");
         let ring_nodes = nodes.clone();
         let build = move || Ring::build(seed, partitions, ring_nodes);
-        let entrances = members.iter().map(|member| address::place_of(&member.url));
+        let normalized_urls = members.iter().map(|member| address::place_of(&member.url));
         Self {
             me,
-            entrances: entrances.collect(),
+            normalized_urls: normalized_urls.collect(),
             members,
             accepted: false,
             seed,
             partitions,
             ring: Arc::new(LazyLock::new(Box::new(build))),
             nodes,
-            places,
+            member_indexes,
             spares_unsteady,
         }
     }
@@ -221,8 +221,8 @@ impl View {
 
     /// The node that should own a user, then its successors.
     pub fn preference(&self, user: &str) -> impl Iterator<Item = &Member> {
-        let places = self.home(self.partition(user));
-        places.map(|place| &self.members[place])
+        let member_indexes = self.home(self.partition(user));
+        member_indexes.map(|index| &self.members[index])
     }
 
     /// Returns the partition of a user id or room name.
@@ -234,22 +234,25 @@ impl View {
     /// Returns the ring's order of preference for a partition, as indexes of `members`.
     pub fn home(&self, partition: PartitionId) -> impl Iterator<Item = usize> + Clone {
         let indexes = self.ring.preference(partition).iter();
-        indexes.map(|index| self.places[usize::from(*index)])
+        indexes.map(|index| self.member_indexes[usize::from(*index)])
     }
 
     /// Returns a member, also one that is down.
     pub fn member(&self, id: &NodeId) -> Option<&Member> {
-        let place = self.members.binary_search_by(|m| m.id.cmp(id)).ok()?;
-        self.members.get(place)
+        let index = self
+            .members
+            .binary_search_by(|member| member.id.cmp(id))
+            .ok()?;
+        self.members.get(index)
     }
 
     /// The other live members with the URL of `id`, as behind a load balancer.
     pub fn at_url_of(&self, id: &NodeId) -> impl Iterator<Item = &Member> {
-        let place = self.members.binary_search_by(|m| m.id.cmp(id));
-        let entrance = place.ok().map(|place| &self.entrances[place]);
-        let members = self.members.iter().zip(&self.entrances);
+        let index = self.members.binary_search_by(|member| member.id.cmp(id));
+        let url = index.ok().map(|index| &self.normalized_urls[index]);
+        let members = self.members.iter().zip(&self.normalized_urls);
         let others = members.filter(move |(member, at)| {
-            Some(*at) == entrance && member.id != *id && member.state != MemberState::Down
+            Some(*at) == url && member.id != *id && member.state != MemberState::Down
         });
         others.map(|(member, _)| member)
     }
@@ -266,8 +269,8 @@ impl View {
 
     /// The share of all users that a member should own, 0 to 1.
     pub fn share(&self, id: &NodeId) -> f64 {
-        let place = self.nodes.binary_search_by(|node| node.id.cmp(id));
-        place.map_or(0.0, |place| self.ring.share(place))
+        let index = self.nodes.binary_search_by(|node| node.id.cmp(id));
+        index.map_or(0.0, |index| self.ring.share(index))
     }
 }
 

@@ -18,7 +18,7 @@ use std::time::Duration;
 use super::data_dir::{self, Lock};
 use super::manifest::{self, COMPLETE, FileName, Files, GROUPS, MANIFEST, RESTORED, group_of};
 use super::record::RecordWriter;
-use super::recovery::Recovered;
+use super::recovery::RecoveredDirectory;
 use super::set_aside::{self, SetAside};
 use crate::ring::PartitionId;
 use crate::router::Compactions;
@@ -104,7 +104,7 @@ struct Checkpoint {
 /// An operator's request for a compaction. It is carried out once all changes up to `after_count`
 /// are written.
 #[derive(Debug, Clone, Copy)]
-struct Request {
+struct CompactionRequest {
     number: u64,
     after_count: u64,
 }
@@ -146,7 +146,7 @@ pub(super) struct Disk {
     erase_at: Option<Duration>,
     /// Time of the next check that no file was deleted.
     check_at: Duration,
-    request: Option<Request>,
+    request: Option<CompactionRequest>,
     /// True from the beginning of a compaction until one has finished, also in a later process.
     is_compacting: bool,
     compaction: Option<Compaction>,
@@ -154,7 +154,12 @@ pub(super) struct Disk {
 
 impl Disk {
     /// Takes over what was found in the directory. The map's files must know of a loss by now.
-    pub fn new(settings: Settings, lock: Option<Lock>, found: Recovered, has_gaps: bool) -> Self {
+    pub fn new(
+        settings: Settings,
+        lock: Option<Lock>,
+        found: RecoveredDirectory,
+        has_gaps: bool,
+    ) -> Self {
         let stays_complete = settings.journal.is_strict && found.loss.is_none();
         let is_new = found.files.is_empty();
         Self {
@@ -163,7 +168,7 @@ impl Disk {
             last_number: found.last_number,
             current: None,
             unsealed: found.open_journal,
-            obsolete: found.leftovers,
+            obsolete: found.orphans,
             damaged: found.damaged.into_iter().map(|(name, _)| name).collect(),
             set_aside: SetAside::find(&settings.directory),
             marker: if stays_complete && !is_new {
@@ -214,7 +219,7 @@ impl Disk {
         let number = self.settings.requests.requested.load(Ordering::Acquire);
         if self.request.is_none() && number > self.last_request_begun() {
             let after_count = journal.count();
-            self.request = Some(Request {
+            self.request = Some(CompactionRequest {
                 number,
                 after_count,
             });

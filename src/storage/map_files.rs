@@ -9,7 +9,7 @@ use prost::Message as _;
 
 use super::data_dir;
 use super::record::{RecordReader, RecordWriter};
-use super::recovery::Loss;
+use super::recovery::LossReason;
 use crate::config::{Config, read_file};
 use crate::map::{TOKENS_MAX, Token};
 use crate::ring::Partitions;
@@ -31,9 +31,9 @@ const TOKENS_BYTES_MAX: u64 = 4096;
 /// holder, and marks its log as doubted if it may be an old one. This must come before the
 /// journal's repair, after which the next process would see no sign of the loss. It only deletes
 /// and renames, which works on a full disk.
-pub(super) fn note_loss(directory: &Path, loss: Option<Loss>) -> io::Result<()> {
+pub(super) fn note_loss(directory: &Path, loss: Option<LossReason>) -> io::Result<()> {
     // A damaged directory may be a copy, too: the manifest that would show it may be unreadable.
-    let may_be_old = matches!(loss, Some(Loss::Restored | Loss::Damage));
+    let may_be_old = matches!(loss, Some(LossReason::Restored | LossReason::Damage));
     let (map, tokens) = (directory.join(MAP), directory.join(TOKENS));
     let doubts_map = may_be_old && map.exists();
     if doubts_map {
@@ -229,8 +229,8 @@ mod tests {
     #[test]
     fn any_loss_costs_the_tokens_and_a_restore_also_the_vote() {
         for (loss, condition) in [
-            (Loss::Unfinished, Condition::Whole),
-            (Loss::Restored, Condition::Doubted),
+            (LossReason::Unfinished, Condition::Whole),
+            (LossReason::Restored, Condition::Doubted),
         ] {
             let Directory(files) = &mut Directory::new();
             assert_eq!(files.read_tokens(), [Token(7)]);

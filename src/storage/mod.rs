@@ -34,7 +34,7 @@ use self::data_dir::Lock;
 use self::disk::{Disk, Settings};
 pub(crate) use self::error::OpenError;
 use self::error::{FORMAT, Unusable, is_fault_of_disk};
-use self::recovery::Recovered;
+use self::recovery::RecoveredDirectory;
 pub(crate) use self::writer::{JournalWriter, Keeper};
 use crate::config::{Config, DiskSync};
 use crate::ring::Partitions;
@@ -88,7 +88,7 @@ fn open_directory(router: Router, config: &Config, path: &Path) -> Result<Journa
     let lock = lock(path)?;
     let found = match lock {
         Some(_) => recovery::read(path, &header, &mut replay)?,
-        None => Recovered::default(),
+        None => RecoveredDirectory::default(),
     };
     for (file, damage) in &found.damaged {
         tracing::error!(node = %config.id, file = %path.join(file).display(), %damage,

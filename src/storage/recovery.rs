@@ -28,7 +28,7 @@ pub(super) enum Damage {
 
 /// Why the copies on disk may lack messages that the node has accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Loss {
+pub(super) enum LossReason {
     #[error("files are damaged")]
     Damage,
     #[error("the directory is a copy, or was restored")]
@@ -41,18 +41,18 @@ pub(super) enum Loss {
 
 /// What a directory has, apart from the copies.
 #[derive(Debug, Default)]
-pub(super) struct Recovered {
+pub(super) struct RecoveredDirectory {
     /// The files that count, each with the length that it should have from now on.
     pub files: Files,
     /// The journal that was still growing, if it is not damaged. It may end with a write that was never finished.
     pub open_journal: Option<FileName>,
     /// Files that a crash has left behind, and that do not count.
-    pub leftovers: Vec<FileName>,
+    pub orphans: Vec<FileName>,
     /// The highest number of any file.
     pub last_number: u64,
     /// The names of damaged files.
     pub damaged: Vec<(String, Damage)>,
-    pub loss: Option<Loss>,
+    pub loss: Option<LossReason>,
     /// The groups of partitions that have changes in a journal.
     pub changed: BTreeSet<usize>,
     /// True if the files may have content that is gone from the copies.
@@ -69,7 +69,7 @@ pub(super) fn read(
     directory: &Path,
     own: &FileHeader,
     replay: &mut Replay,
-) -> Result<Recovered, Unusable> {
+) -> Result<RecoveredDirectory, Unusable> {
     let manifest = read_manifest(directory, own)?;
     let mut present = BTreeSet::new();
     for entry in fs::read_dir(directory)? {
@@ -77,7 +77,7 @@ pub(super) fn read(
     }
     let is_complete = directory.join(COMPLETE).exists();
     let mut is_restored = directory.join(RESTORED).exists();
-    let mut found = Recovered::default();
+    let mut found = RecoveredDirectory::default();
     let listed = match manifest {
         Ok(listing) => {
             is_restored |= listing.is_copy;
@@ -95,7 +95,7 @@ pub(super) fn read(
         .chain(listed.keys())
         .map(|name| name.number());
     found.last_number = numbers.max().unwrap_or(0);
-    found.leftovers = (present
+    found.orphans = (present
         .into_iter()
         .filter(|name| !listed.contains_key(name)))
     .collect();
@@ -113,16 +113,16 @@ pub(super) fn read(
     found.has_erased |= replay.is_ahead_of_journal();
     if !found.damaged.is_empty() {
         replay.mark_damaged();
-        found.loss = Some(Loss::Damage);
+        found.loss = Some(LossReason::Damage);
     } else if is_restored {
-        found.loss = Some(Loss::Restored);
+        found.loss = Some(LossReason::Restored);
     } else if !is_complete {
-        found.loss = Some(Loss::Unfinished);
+        found.loss = Some(LossReason::Unfinished);
     }
     Ok(found)
 }
 
-impl Recovered {
+impl RecoveredDirectory {
     /// Reads a file that should have so many bytes, or was still growing. Returns its first damage.
     fn read_file(
         &mut self,
@@ -166,7 +166,7 @@ impl Recovered {
                     // except that a synced record cannot be cut off. So a garbled one counts as a
                     // possible loss.
                     if flaw == Flaw::Garbled && at < written {
-                        self.loss = Some(Loss::LastWrite);
+                        self.loss = Some(LossReason::LastWrite);
                     }
                     // The rest of the file may have a part of a message that no copy has, so no
                     // removal would ever erase it. A compaction does.
@@ -189,13 +189,16 @@ impl Recovered {
 }
 
 /// What the manifest says.
-struct Listing {
+struct ManifestContent {
     files: Files,
     is_copy: bool,
     is_compacting: bool,
 }
 
-fn read_manifest(directory: &Path, own: &FileHeader) -> Result<Result<Listing, Damage>, Unusable> {
+fn read_manifest(
+    directory: &Path,
+    own: &FileHeader,
+) -> Result<Result<ManifestContent, Damage>, Unusable> {
     let mut reader = match open(directory, MANIFEST, 0)? {
         Ok(reader) => reader,
         Err(damage) => return Ok(Err(damage)),
@@ -216,7 +219,7 @@ fn read_manifest(directory: &Path, own: &FileHeader) -> Result<Result<Listing, D
         return Ok(Err(Damage::Length { found, expected }));
     }
     let is_copy = manifest::is_copy(&manifest, &directory.join(MANIFEST).metadata()?);
-    Ok(Ok(Listing {
+    Ok(Ok(ManifestContent {
         files,
         is_copy,
         is_compacting: manifest.is_compacting,

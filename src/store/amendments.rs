@@ -73,7 +73,7 @@ impl PartitionLog {
         } else if target.message.meta_and_body().0.text_bytes() + change.body_len() > bytes_max {
             Err(Outcome::TooLarge)
         } else {
-            self.budget.takes(change.charge())
+            self.budget.check_fits(change.charge())
         }
     }
 
@@ -105,7 +105,7 @@ impl PartitionLog {
     }
 
     /// Returns the operation that applies an edit or a delete with this key to an archived message.
-    pub(crate) fn amending(
+    pub(crate) fn amend_operation(
         stream: &StreamKey,
         (target, change): (&MessageRecord, &Message),
         key: MessageKey,
@@ -118,7 +118,7 @@ impl PartitionLog {
         let old = &target.message;
         let (mut message, operation) = if change.deletes() {
             let name = Key::Message(MessageName::new(old.from(), old.id()));
-            let mark = Self::putting(stream, name, Versioned::removed(version));
+            let mark = Self::put_operation(stream, name, Versioned::removed(version));
             (old.deleted(), mark)
         } else {
             let edited = old.in_state(Some(MessageState::Edited), change.body());
@@ -148,7 +148,7 @@ impl PartitionLog {
 
     /// Returns the operation that drops the oldest quarter of a stream's amendments, if the stream
     /// has the maximum number. It has to precede the next amendment.
-    pub(crate) fn limiting_amendments(&self, key: &StreamKey) -> Option<Operation> {
+    pub(crate) fn limit_amendments_operation(&self, key: &StreamKey) -> Option<Operation> {
         let lane = self
             .amendments(key)
             .filter(|lane| lane.len() >= AMENDMENTS_MAX)?;

@@ -172,7 +172,7 @@ impl ArchivePage {
     }
 
     /// Returns true if a message with this key belongs among the newest ones found so far.
-    fn takes(&self, key: SortKey) -> bool {
+    fn belongs(&self, key: SortKey) -> bool {
         let oldest = self.records.keys().next();
         key.version >= self.query.visible_from
             && (self.end.as_ref()).is_none_or(|end| key < end.sort_key())
@@ -219,7 +219,7 @@ impl ArchivePage {
         for entry in stream.through(served.committed).rev() {
             let (version, offset) = (entry.version, entry.offset);
             is_rest_hidden |= version < self.query.visible_from && is_sure(entry);
-            if self.takes(SortKey { version, offset }) {
+            if self.belongs(SortKey { version, offset }) {
                 self.insert(MessageRecord {
                     position: served.position(offset),
                     ..served.copy.record_of(entry, served.committed)
@@ -279,7 +279,7 @@ impl ArchivePage {
     /// Adds a message from the feed or the archive. The stream and its marks take precedence,
     /// because they may have a later edit or a removal.
     fn add(&mut self, served: &Served<'_>, sent: &SentMarks, record: &MessageRecord) {
-        if !self.takes(record.sort_key()) {
+        if !self.belongs(record.sort_key()) {
             return;
         }
         let (key, dedupe_ms) = (&self.query.stream, self.query.dedupe_ms);

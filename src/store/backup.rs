@@ -131,7 +131,7 @@ pub struct Listing {
 
 /// The same instant on the node's monotonic clock and on its wall clock.
 #[derive(Debug, Clone, Copy)]
-pub struct Moment {
+pub struct ClockReading {
     pub own_ms: Millis,
     pub unix_ms: u64,
 }
@@ -175,7 +175,7 @@ impl PartitionLog {
     /// bookmark, unless the partition has no more data.
     pub(crate) fn save(
         &self,
-        now: Moment,
+        now: ClockReading,
         committed: Offset,
         place: Bookmark,
         listing: &mut Listing,
@@ -230,7 +230,7 @@ impl PartitionLog {
                     stream: key.clone(),
                     messages,
                     keyed: self
-                        .announcing(&key)
+                        .opening_tally(&key)
                         .map(|state| SavedEntry {
                             key: Key::Tally,
                             state,
@@ -250,8 +250,8 @@ impl PartitionLog {
         }
         // All messages are saved. The keyed entries follow.
         *listing = Listing::default();
-        let concluding = |(room, _): (StreamKey, Key)| {
-            let state = self.concluding(&room)?;
+        let closing_tally = |(room, _): (StreamKey, Key)| {
+            let state = self.closing_tally(&room)?;
             Some(SavedStream::of_entry(room, Key::Tally, state))
         };
         let entries = self.keyed_entries(last_entry.as_ref());
@@ -264,12 +264,12 @@ impl PartitionLog {
             let before = last_entry.replace((entry.stream.clone(), entry.key.clone()));
             let ended = before.filter(|(stream, _)| *stream != entry.stream);
             let saved = SavedStream::of_entry(entry.stream, entry.key, entry.state);
-            for saved in ended.and_then(concluding).into_iter().chain([saved]) {
+            for saved in ended.and_then(closing_tally).into_iter().chain([saved]) {
                 bytes += saved.size();
                 streams.push(saved);
             }
         }
-        streams.extend(last_entry.and_then(concluding));
+        streams.extend(last_entry.and_then(closing_tally));
         (streams, None)
     }
 
@@ -287,7 +287,7 @@ impl PartitionLog {
     ///
     /// # Errors
     /// [`Outcome::NodeFull`] if promised data leaves no space, and [`Outcome::Busy`] until history is evicted.
-    pub(crate) fn restoring(
+    pub(crate) fn restore_operations(
         &self,
         saved: SavedStream,
         unix_ms: u64,
@@ -318,7 +318,7 @@ impl PartitionLog {
             keyed.into_iter().partition(|entry| entry.key == Key::Tally);
         let tally = tally
             .first()
-            .and_then(|entry| self.restoring_tally(&stream, &entry.state));
+            .and_then(|entry| self.restore_tally_operation(&stream, &entry.state));
         let mut operations: Vec<Operation> = tally.into_iter().collect();
         let (first, mut number) = (operations.len(), self.last_number(&stream));
         // A conversation keeps its last message however old that is. This part's last message may
@@ -381,12 +381,12 @@ impl PartitionLog {
         let end = self.end() + operations.len() as Offset;
         for SavedEntry { key, state } in keyed {
             if let Key::Member(_) = key {
-                operations.extend(self.restoring_member(&stream, key, &state));
+                operations.extend(self.restore_member_operations(&stream, key, &state));
                 continue;
             }
             // The message may have been saved before it was deleted.
-            operations.extend(self.deleting(&stream, &key, state.version));
-            let mut put = self.advancing(stream.clone(), key, &state);
+            operations.extend(self.delete_marked_operations(&stream, &key, state.version));
+            let mut put = self.put_if_newer_operation(stream.clone(), key, &state);
             if let Some(Operation::Put { through, .. }) = &mut put {
                 *through = end;
             }
@@ -394,7 +394,7 @@ impl PartitionLog {
         }
         if !operations.is_empty() {
             self.budget
-                .takes((Author::BACKEND, STREAM_BYTES + promised_bytes))?;
+                .check_fits((Author::BACKEND, STREAM_BYTES + promised_bytes))?;
         }
         Ok((operations, skipped))
     }

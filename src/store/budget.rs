@@ -206,13 +206,13 @@ impl Budget {
     /// # Errors
     /// [`Outcome::OverNodeShare`] and [`Outcome::NodeFull`] if promised data leaves no space. [`Outcome::Busy`] if messages
     /// arrive faster than history is evicted; the sender's node then repeats the message.
-    pub(crate) fn takes(&self, charge: (Author, usize)) -> Result<(), Outcome> {
-        self.takes_instead(charge, None)
+    pub(crate) fn check_fits(&self, charge: (Author, usize)) -> Result<(), Outcome> {
+        self.check_fits_replacing(charge, None)
     }
 
-    /// Like [`Self::takes`], for a message that turns the `last` message of its conversation into
+    /// Like [`Self::check_fits`], for a message that turns the `last` message of its conversation into
     /// history. `last` has the author and the size of that message.
-    pub(crate) fn takes_instead(
+    pub(crate) fn check_fits_replacing(
         &self,
         (author, bytes): (Author, usize),
         last: Option<(Author, usize)>,
@@ -270,7 +270,7 @@ impl Budget {
     ///
     /// # Errors
     /// [`Outcome::OverNodeShare`] and [`Outcome::NodeFull`] if promised data has used up the reserve, too.
-    pub(crate) fn takes_mark(&self, author: Author, bytes: usize) -> Result<(), Outcome> {
+    pub(crate) fn check_mark_fits(&self, author: Author, bytes: usize) -> Result<(), Outcome> {
         let exceeds = |promised: usize, max: usize| {
             promised + bytes > max.saturating_add(max / MARKS_RESERVE)
         };
@@ -395,19 +395,25 @@ mod tests {
         let (budget, ann) = (Budget::new(3_200_000, 10), Author::user("ann"));
         let last = Some((Author::user("bob"), 1000));
         budget.replace(Usage::NONE, Usage::promised(2_880_000));
-        assert_eq!(budget.takes((ann, 2000)), Err(Outcome::NodeFull));
-        while budget.takes_instead((ann, 2000), last).is_ok() {
+        assert_eq!(budget.check_fits((ann, 2000)), Err(Outcome::NodeFull));
+        while budget.check_fits_replacing((ann, 2000), last).is_ok() {
             budget.replace(Usage::promised(1000), Usage::promised(2000));
         }
         assert_eq!(budget.usage().promised, 2_980_000);
-        assert_eq!(budget.takes((Author::BACKEND, 220_000)), Ok(()));
+        assert_eq!(budget.check_fits((Author::BACKEND, 220_000)), Ok(()));
         budget.replace(Usage::NONE, Usage::promised(220_000));
         assert_eq!(
-            budget.takes_instead((ann, 1000), last),
+            budget.check_fits_replacing((ann, 1000), last),
             Err(Outcome::NodeFull)
         );
-        assert_eq!(budget.takes_instead((ann, 1000 - ID_BYTES), last), Ok(()));
-        assert_eq!(budget.takes_instead((Author::BACKEND, 2000), last), Ok(()));
+        assert_eq!(
+            budget.check_fits_replacing((ann, 1000 - ID_BYTES), last),
+            Ok(())
+        );
+        assert_eq!(
+            budget.check_fits_replacing((Author::BACKEND, 2000), last),
+            Ok(())
+        );
     }
 
     #[test]
@@ -417,17 +423,17 @@ mod tests {
         let store = |author| budget.charge(author, Usage::NONE, Usage::promised(100));
         store(author(1, 1));
         assert_eq!(
-            budget.takes((author(1, 2), 10)),
+            budget.check_fits((author(1, 2), 10)),
             Err(Outcome::OverNodeShare)
         );
         store(author(2, 3));
-        assert_eq!(budget.takes((author(3, 4), 50)), Ok(()));
+        assert_eq!(budget.check_fits((author(3, 4), 50)), Ok(()));
         assert_eq!(
-            budget.takes((author(3, 4), 51)),
+            budget.check_fits((author(3, 4), 51)),
             Err(Outcome::OverNodeShare)
         );
-        assert_eq!(budget.takes((Author::user("alice"), 100)), Ok(()));
+        assert_eq!(budget.check_fits((Author::user("alice"), 100)), Ok(()));
         budget.charge(author(1, 1), Usage::promised(100), Usage::history(100));
-        assert_eq!(budget.takes((author(3, 4), 100)), Ok(()));
+        assert_eq!(budget.check_fits((author(3, 4), 100)), Ok(()));
     }
 }

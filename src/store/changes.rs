@@ -242,7 +242,7 @@ impl Entry {
         let folded = Folded {
             offset: last.offset,
             version: last.version,
-            id: last.sole_id().into(),
+            id: last.edit_or_delete_id().into(),
         };
         let later = self.steps()[done.len()..].to_vec();
         self.message = self.as_of(through);
@@ -305,7 +305,7 @@ impl Entry {
                 let append = &step.change;
                 return Some(append.rebuilt(append.id(), meta, append.body()));
             }
-            Some(step) => step.sole_id(),
+            Some(step) => step.edit_or_delete_id(),
             None => &self.revision()?.folded.id,
         };
         Some(self.replacement(id, &self.as_of(offset)))
@@ -314,32 +314,32 @@ impl Entry {
     // ---- operations of the owner ----------------------------------------------------------------
 
     /// Returns the operation that gives the message the state and the body of `message`.
-    pub(super) fn replacing(
+    pub(super) fn replace_operation(
         &self,
         stream: &StreamKey,
         message: &Message,
         version: Version,
     ) -> Operation {
-        self.changing(stream, self.replacement("", message), version)
+        self.change_operation(stream, self.replacement("", message), version)
     }
 
     /// Returns the operation by which the owner deletes the message, because a delete or a mark has its name.
-    pub(crate) fn deleting(&self, stream: &StreamKey, version: Version) -> Operation {
-        self.replacing(stream, &self.message.deleted(), version)
+    pub(crate) fn delete_operation(&self, stream: &StreamKey, version: Version) -> Operation {
+        self.replace_operation(stream, &self.message.deleted(), version)
     }
 
     /// Returns the operation that cancels an open message whose sender has fallen silent. Its version is the one after
     /// that of the message's last change.
-    pub(crate) fn cancelling(&self, stream: &StreamKey) -> Operation {
+    pub(crate) fn cancel_operation(&self, stream: &StreamKey) -> Operation {
         let meta = Meta {
             change: Some(self.target(ChangeKind::Cancel)),
             ..Meta::default()
         };
         let version = self.change_version().max(self.version).next();
-        self.changing(stream, self.message.rebuilt(NO_ID, meta, NO_BODY), version)
+        self.change_operation(stream, self.message.rebuilt(NO_ID, meta, NO_BODY), version)
     }
 
-    fn changing(&self, stream: &StreamKey, change: Message, version: Version) -> Operation {
+    fn change_operation(&self, stream: &StreamKey, change: Message, version: Version) -> Operation {
         Operation::Change {
             stream: stream.clone(),
             key: None,
@@ -379,7 +379,7 @@ impl Stream {
         changes.take_if(|index| index.bytes == 0 && index.active.is_empty());
     }
 
-    fn place_of(&self, offset: Offset) -> Option<usize> {
+    fn entry_index_of(&self, offset: Offset) -> Option<usize> {
         (self
             .entries
             .binary_search_by_key(&offset, |entry| entry.offset))
@@ -388,7 +388,7 @@ impl Stream {
 
     /// Returns the message that has this offset.
     pub fn entry(&self, offset: Offset) -> Option<&Entry> {
-        self.entries.get(self.place_of(offset)?)
+        self.entries.get(self.entry_index_of(offset)?)
     }
 
     /// Returns true if a message is open, or has changes that are not folded.
@@ -466,9 +466,9 @@ impl Stream {
     }
 
     /// Adds a step to the message at this index of `entries`.
-    fn add_step(&mut self, place: usize, step: Step) {
+    fn add_step(&mut self, entry_index: usize, step: Step) {
         let (entry, index) = (
-            &mut self.entries[place],
+            &mut self.entries[entry_index],
             self.changes.get_or_insert_default(),
         );
         index.targets.insert(step.offset, entry.offset);
@@ -481,8 +481,8 @@ impl Stream {
 
     /// Folds the steps up to `through` into the message at this index of `entries`. `at` is the
     /// offset of the fold itself.
-    fn fold(&mut self, place: usize, at: Offset, through: Offset) {
-        let entry = &mut self.entries[place];
+    fn fold(&mut self, entry_index: usize, at: Offset, through: Offset) {
+        let entry = &mut self.entries[entry_index];
         let before = entry.message.size();
         Self::unindex(&mut self.changes, entry);
         entry.fold(at, through);
@@ -508,7 +508,7 @@ impl PartitionLog {
     /// backend has sent it in the user's name.
     ///
     /// # Errors
-    /// Those of [`Budget::takes_mark`](super::Budget::takes_mark).
+    /// Those of [`Budget::check_mark_fits`](super::Budget::takes_mark).
     pub(crate) fn admit_mark(
         &self,
         stream: &StreamKey,
@@ -517,7 +517,7 @@ impl PartitionLog {
     ) -> Result<(), Outcome> {
         let key = Key::Message(MessageName::new(target.from(), target.id()));
         let bytes = size_of_entry(stream, &key, &Value::Removed);
-        self.budget.takes_mark(delete.author, bytes)
+        self.budget.check_mark_fits(delete.author, bytes)
     }
 
     /// Calls `change` with the index of the message at `target`, and updates the memory budget
@@ -530,14 +530,14 @@ impl PartitionLog {
         change: impl FnOnce(&mut Stream, usize),
     ) {
         self.change(key, at, |stream, budget| {
-            let Some(place) = stream.place_of(target) else {
+            let Some(entry_index) = stream.entry_index_of(target) else {
                 return;
             };
             let history_end = stream.history_end(key);
-            let (author, before) = stream.entries[place].charge(history_end);
-            change(stream, place);
+            let (author, before) = stream.entries[entry_index].charge(history_end);
+            change(stream, entry_index);
             // A fold may move the message to another account; see `Entry::author_as_of`.
-            let (next_author, after) = stream.entries[place].charge(history_end);
+            let (next_author, after) = stream.entries[entry_index].charge(history_end);
             budget.charge(next_author, Usage::NONE, after);
             budget.charge(author, before, Usage::NONE);
         });
@@ -573,9 +573,9 @@ impl PartitionLog {
                 offset: step.offset,
             });
         }
-        self.change_entry(key, step.offset, target, |stream, place| {
+        self.change_entry(key, step.offset, target, |stream, entry_index| {
             if fits {
-                stream.add_step(place, step);
+                stream.add_step(entry_index, step);
             }
         });
         fits
@@ -583,8 +583,8 @@ impl PartitionLog {
 
     /// Applies [`Operation::Fold`].
     pub(super) fn fold(&mut self, key: &StreamKey, at: Offset, target: Offset, through: Offset) {
-        self.change_entry(key, at, target, |stream, place| {
-            stream.fold(place, at, through);
+        self.change_entry(key, at, target, |stream, entry_index| {
+            stream.fold(entry_index, at, through);
         });
     }
 
@@ -608,12 +608,19 @@ impl PartitionLog {
     }
 
     /// Returns the operations that delete the messages which a keyed entry marks as deleted, if their text is still here.
-    pub(super) fn deleting(&self, stream: &StreamKey, key: &Key, mark: Version) -> Vec<Operation> {
+    pub(super) fn delete_marked_operations(
+        &self,
+        stream: &StreamKey,
+        key: &Key,
+        mark: Version,
+    ) -> Vec<Operation> {
         let (Key::Message(name), Some(there)) = (key, self.stream(stream)) else {
             return Vec::new();
         };
         let named = there.named(name.sender(), name.id());
         let covered = named.filter(|entry| entry.version <= mark && !entry.is_deleted());
-        covered.map(|entry| entry.deleting(stream, mark)).collect()
+        covered
+            .map(|entry| entry.delete_operation(stream, mark))
+            .collect()
     }
 }

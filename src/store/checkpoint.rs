@@ -22,7 +22,7 @@ const ITEM_BYTES: usize = 48;
 const KEPT_PART_MAX: usize = 16;
 
 /// Distributes the content of a copy over parts of a bounded size.
-struct Cutter {
+struct PartBuilder {
     /// The template for each new part.
     empty: Chunk,
     parts: Vec<Chunk>,
@@ -31,7 +31,7 @@ struct Cutter {
     bytes_max: usize,
 }
 
-impl Cutter {
+impl PartBuilder {
     /// Returns the part to which the next item goes, and counts the item's size in it.
     fn part_for(&mut self, bytes: usize) -> &mut Chunk {
         if self.bytes >= self.bytes_max {
@@ -78,7 +78,7 @@ impl PartitionLog {
             }),
             ..Chunk::default()
         };
-        let mut cutter = Cutter {
+        let mut builder = PartBuilder {
             parts: vec![empty.clone()],
             empty,
             bytes: 0,
@@ -89,7 +89,7 @@ impl PartitionLog {
         streams.sort_unstable_by_key(|(key, _)| *key);
         for (key, stream) in streams {
             for entry in &stream.entries {
-                let streams = &mut cutter.part_for(entry.size()).streams;
+                let streams = &mut builder.part_for(entry.size()).streams;
                 if let Some(state) = streams.last_mut().filter(|state| state.key == *key) {
                     state.entries.push(entry.clone());
                 } else {
@@ -99,21 +99,21 @@ impl PartitionLog {
             }
         }
         for entry in self.keyed_entries(None) {
-            cutter.part_for(entry.size()).keyed.push(entry);
+            builder.part_for(entry.size()).keyed.push(entry);
         }
         for entry in self.feed_entries(0, None) {
-            cutter.part_for(entry.event.size()).feed.push(entry);
+            builder.part_for(entry.event.size()).feed.push(entry);
         }
         // Floors and ids come from hash maps, but all have the same size. So their order does not
         // change the number of parts.
         for (hash, floor) in &self.floors {
-            let meta = cutter.part_for(0).meta.get_or_insert_default();
+            let meta = builder.part_for(0).meta.get_or_insert_default();
             meta.floors.push((*hash, *floor));
         }
         for (key, accepted) in &self.ids {
-            cutter.part_for(0).ids.push((*key, accepted.at));
+            builder.part_for(0).ids.push((*key, accepted.at));
         }
-        cutter.parts
+        builder.parts
     }
 
     /// Adds a part of a checkpoint. `now` is the time at which it was cut, converted to this

@@ -89,9 +89,9 @@ struct Rank {
 /// An optional time for each class of history: index 1 is for conversations, and index 0 for all
 /// other streams.
 #[derive(Debug, Clone, Copy, Default)]
-struct Times([Option<Millis>; 2]);
+struct ClassTimes([Option<Millis>; 2]);
 
-impl Times {
+impl ClassTimes {
     /// Raises the time of a rank's class to that of the rank.
     fn include(&mut self, rank: Rank) {
         let time = &mut self.0[usize::from(rank.is_of_conversation)];
@@ -123,7 +123,7 @@ struct Victim {
 pub struct Survey {
     shortage: Shortage,
     /// Messages up to these times were chosen before, and have not gone; see [`OVERDUE_MS`].
-    overdue: Times,
+    overdue: ClassTimes,
     /// The oldest messages found so far, but only as many as are needed to end the shortage. The
     /// youngest of them is on top.
     oldest: BinaryHeap<Victim>,
@@ -227,15 +227,15 @@ struct ShortageState {
     /// No survey begins before this time.
     next_ms: Millis,
     /// See [`Survey::overdue`].
-    overdue: Times,
+    overdue: ClassTimes,
     /// The victims of an earlier survey, which become overdue next.
-    awaited: Option<Awaited>,
+    awaited: Option<AwaitedVictims>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Awaited {
+struct AwaitedVictims {
     /// Times of the last chosen messages.
-    youngest: Times,
+    youngest: ClassTimes,
     /// Time by which the chosen messages should be gone.
     due_ms: Millis,
 }
@@ -283,9 +283,9 @@ impl Evictor {
             state.next_ms = now + PAUSE_MS;
         }
         if !survey.oldest.is_empty() {
-            let mut youngest = Times::default();
+            let mut youngest = ClassTimes::default();
             (survey.oldest.iter()).for_each(|victim| youngest.include(victim.rank));
-            state.awaited.get_or_insert(Awaited {
+            state.awaited.get_or_insert(AwaitedVictims {
                 youngest,
                 due_ms: now + OVERDUE_MS,
             });

@@ -97,7 +97,7 @@ pub struct SortKey {
 }
 
 impl MessageRecord {
-    /// Returns the place of the message in the archive.
+    /// Returns the key by which the archive orders the message.
     pub fn sort_key(&self) -> SortKey {
         SortKey {
             version: self.version,

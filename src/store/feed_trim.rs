@@ -40,7 +40,7 @@ pub struct FeedTrim {
 
 /// The order in which the events of one payer are dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Class {
+enum DropClass {
     /// Amendments for readers go first, because readers can ask for the history again.
     ForReaders,
     Ordinary,
@@ -48,7 +48,7 @@ enum Class {
     Unread,
 }
 
-impl Class {
+impl DropClass {
     fn of(consumer: Consumer, event: &FeedEvent) -> Self {
         match (consumer, &event.kind) {
             (Consumer::Readers, _) => Self::ForReaders,
@@ -62,7 +62,7 @@ impl Class {
 #[derive(Debug)]
 struct Candidate {
     payer: Payer,
-    class: Class,
+    class: DropClass,
     at: Version,
     partition: PartitionId,
     consumer: Consumer,
@@ -105,7 +105,7 @@ impl FeedSurvey {
                     backlog += bytes;
                     self.candidates.push(Candidate {
                         payer: event.payer(),
-                        class: Class::of(consumer, event),
+                        class: DropClass::of(consumer, event),
                         at: event.at,
                         partition,
                         consumer,
@@ -135,7 +135,7 @@ impl FeedSurvey {
         if bytes <= bytes_max {
             return Vec::new();
         }
-        self.sort_by_greed();
+        self.sort_by_drop_order();
         let mut chosen = BTreeMap::<_, Vec<Offset>>::new();
         for event in self.candidates {
             if bytes <= bytes_max - bytes_max / STEPS {
@@ -161,7 +161,7 @@ impl FeedSurvey {
     }
 
     /// Sorts the events into the order in which they are dropped.
-    fn sort_by_greed(&mut self) {
+    fn sort_by_drop_order(&mut self) {
         let all = &mut self.candidates;
         // First order the events of each payer, and weigh each with the bytes of those that would
         // stay after it.
@@ -197,7 +197,7 @@ impl FeedSurvey {
 
 /// Events of one stream that their consumer will never get.
 #[derive(Debug)]
-pub(crate) struct Loss {
+pub(crate) struct DroppedEvents {
     /// Whole events, or [parts](FeedEvent::part) of them.
     pub events: Vec<Arc<FeedEvent>>,
     /// The events that leave the feed. One stays while some of its parts are still to be sent.
@@ -225,14 +225,14 @@ impl PartitionLog {
     /// copy loses the events without having it. The new gap absorbs one that is already waiting.
     /// The caller must apply the operations before the next call. `bytes_max` is the feed's share
     /// of the node.
-    pub(crate) fn giving_up(
+    pub(crate) fn give_up_operations(
         &self,
         consumer: Consumer,
         stream: &StreamKey,
-        loss: &Loss,
+        dropped: &DroppedEvents,
         bytes_max: usize,
     ) -> Vec<Operation> {
-        let settling = |stream: &StreamKey, offsets| Operation::Settle {
+        let settle = |stream: &StreamKey, offsets| Operation::Settle {
             consumer,
             stream: stream.clone(),
             offsets,
@@ -242,7 +242,7 @@ impl PartitionLog {
         let needs_gap = |event: &&Arc<FeedEvent>| {
             consumer != Consumer::Readers && !matches!(event.kind, EventKind::Gap(_))
         };
-        let missed: Vec<_> = loss.events.iter().filter(needs_gap).collect();
+        let missed: Vec<_> = dropped.events.iter().filter(needs_gap).collect();
         let mut operations = Vec::new();
         if !missed.is_empty() {
             // A gap is as large as a small event. So a flood over many streams could fill a small node with their gaps.
@@ -257,11 +257,11 @@ impl PartitionLog {
             let earlier = own.or_else(|| self.feed.gaps(consumer).nth(gaps_max - 1));
             let joined = earlier.and_then(|(of, offset)| self.feed.event(consumer, of, offset));
             let gap = gap_for(&joined.into_iter().chain(missed).collect::<Vec<_>>());
-            let replacing = earlier.map_or(Operation::Barrier, |(of, at)| settling(of, vec![at]));
-            operations.push(Reported::new(replacing, gap, vec![consumer]).into());
+            let replacement = earlier.map_or(Operation::Barrier, |(of, at)| settle(of, vec![at]));
+            operations.push(Reported::new(replacement, gap, vec![consumer]).into());
         }
-        if !loss.settled.is_empty() {
-            operations.push(settling(stream, loss.settled.clone()));
+        if !dropped.settled.is_empty() {
+            operations.push(settle(stream, dropped.settled.clone()));
         }
         operations
     }

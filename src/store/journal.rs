@@ -156,7 +156,7 @@ const FULL_BYTES: usize = 48 * MIB;
 /// later checkpoints replace them.
 #[derive(Debug, Default)]
 pub struct Journal {
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<ChangeQueue>,
     /// Highest id that a copy has got.
     pub(super) last_copy: AtomicU64,
     /// Number of changes so far. This and `bytes` change only under the lock of `waiting`.
@@ -176,13 +176,13 @@ pub struct Journal {
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct ChangeQueue {
     /// Bounded by the limits above.
     changes: VecDeque<Queued>,
     /// The [`Journal::count`] at the end of `changes`.
     through: u64,
     /// Indexed by partition. It grows up to the highest partition that has had a change.
-    partitions: Vec<Progress>,
+    partitions: Vec<ChangeCounter>,
     /// A constant that is added to the numbers of all partitions; see [`Journal::continue_after`].
     skipped: u64,
     /// Bytes that each sender has added since the last write, while the writer was behind.
@@ -201,28 +201,28 @@ struct Queued {
 }
 
 #[derive(Debug, Default, Clone, Copy)]
-struct Progress {
+struct ChangeCounter {
     changes: u64,
     /// True if there was a change since [`Journal::take_changed`].
     has_changed: bool,
 }
 
-impl Waiting {
-    fn progress(&mut self, partition: PartitionId) -> &mut Progress {
+impl ChangeQueue {
+    fn counter(&mut self, partition: PartitionId) -> &mut ChangeCounter {
         if self.partitions.len() <= partition.get() {
-            (self.partitions).resize(partition.get() + 1, Progress::default());
+            (self.partitions).resize(partition.get() + 1, ChangeCounter::default());
         }
         &mut self.partitions[partition.get()]
     }
 
     fn number(&mut self, partition: PartitionId) -> u64 {
-        self.skipped.wrapping_add(self.progress(partition).changes)
+        self.skipped.wrapping_add(self.counter(partition).changes)
     }
 }
 
 /// The oldest changes of a [`Journal`], on their way to the disk.
 #[derive(Debug)]
-pub struct Taken {
+pub struct JournalBatch {
     /// One record for each partition that has changed.
     pub records: Vec<Changes>,
     /// The [`Journal::count`] after these changes.
@@ -324,7 +324,7 @@ impl Journal {
     // ---- for the writer --------------------------------------------------------------------------
 
     /// Takes the oldest changes, until they have `bytes_max` bytes. `clock` is for [`Changes::clock`].
-    pub fn take(&self, bytes_max: usize, clock: u64) -> Taken {
+    pub fn take(&self, bytes_max: usize, clock: u64) -> JournalBatch {
         let mut waiting = locked(&self.waiting);
         let (mut taken, mut bytes) = (Vec::new(), 0);
         while bytes < bytes_max
@@ -356,7 +356,7 @@ impl Journal {
             });
             record.all.push((queued.copy, queued.change));
         }
-        Taken {
+        JournalBatch {
             records: records.into_values().collect(),
             count,
             has_more: left > 0,
@@ -367,8 +367,8 @@ impl Journal {
     pub fn take_changed(&self) -> Vec<PartitionId> {
         let mut waiting = locked(&self.waiting);
         let all = (0..=u16::MAX).zip(&mut waiting.partitions);
-        all.filter_map(|(id, progress)| {
-            std::mem::take(&mut progress.has_changed).then_some(PartitionId(id))
+        all.filter_map(|(id, counter)| {
+            std::mem::take(&mut counter.has_changed).then_some(PartitionId(id))
         })
         .collect()
     }
@@ -429,7 +429,7 @@ impl Journal {
     ) {
         let mut waiting = locked(&self.waiting);
         waiting.skipped = skipped;
-        numbers.for_each(|(partition, number)| waiting.progress(partition).changes = number);
+        numbers.for_each(|(partition, number)| waiting.counter(partition).changes = number);
     }
 
     /// Returns the number of a partition's changes so far.
@@ -443,8 +443,8 @@ impl Journal {
         // A change is numbered even if it is dropped below, so that a replay notices that it is
         // missing.
         let after = waiting.number(partition);
-        let progress = waiting.progress(partition);
-        (progress.changes, progress.has_changed) = (progress.changes.wrapping_add(1), true);
+        let counter = waiting.counter(partition);
+        (counter.changes, counter.has_changed) = (counter.changes.wrapping_add(1), true);
         let count = self.count.fetch_add(1, Ordering::AcqRel) + 1;
         if waiting.is_suspended || waiting.is_closed {
             return;

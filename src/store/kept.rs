@@ -15,9 +15,9 @@ use super::operation::Operation;
 const COMMITTED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Capacity that an empty list keeps. One call can add 1,000 operations, and a node has thousands
 /// of copies, so the rest is freed.
-const IDLE_PLACES_MAX: usize = 8;
+const IDLE_CAPACITY_MAX: usize = 8;
 
-/// An operation with its place in a history.
+/// An operation, and the offset that it follows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeptOperation {
     /// Offset of the operation before this one.
@@ -27,14 +27,14 @@ pub struct KeptOperation {
 
 /// The operations at the end of a copy, without a gap between them. The windows of senders bound the uncommitted ones.
 #[derive(Debug, Default)]
-pub(super) struct Kept {
+pub(super) struct KeptOperations {
     operations: VecDeque<KeptOperation>,
     bytes: usize,
     /// The last operation that is known to be committed.
     pub committed: Offset,
 }
 
-impl Kept {
+impl KeptOperations {
     /// Adds the copy's newest operation.
     pub fn push(&mut self, kept: KeptOperation) {
         self.bytes += kept.operation.size();
@@ -63,7 +63,7 @@ impl Kept {
             self.operations.pop_front();
         }
         if self.operations.is_empty() {
-            self.operations.shrink_to(IDLE_PLACES_MAX);
+            self.operations.shrink_to(IDLE_CAPACITY_MAX);
         }
     }
 }

@@ -204,12 +204,12 @@ pub const PERIODS: usize = 3;
 
 /// Number of messages that came within the time in which repeats are recognised.
 #[derive(Debug, Clone, Default)]
-pub struct Recent {
+pub struct RecentCounts {
     all: [u32; PERIODS],
     by_author: ByAuthor<[u32; PERIODS]>,
 }
 
-impl Recent {
+impl RecentCounts {
     /// Counts a message in the present period.
     pub fn count(&mut self, author: Author) {
         self.all[0] += 1;

@@ -8,7 +8,7 @@ use super::feed::{Feed, FeedEntry};
 use super::feed_event::Consumer;
 use super::history::{CopyExtent, EpochId, History, Offset};
 use super::journal::{Change, Recorder};
-use super::kept::{Kept, KeptOperation};
+use super::kept::{KeptOperation, KeptOperations};
 use super::keyed::{Forgotten, Key, KeyedEntry, MessageName, Value, Versioned, size_of_entry};
 use super::keyed_entries::KeyedEntries;
 use super::limits::{Author, FLOOR_BYTES, ID_BYTES, Millis, shrink};
@@ -71,7 +71,7 @@ pub(super) struct Accepted {
 pub struct PartitionLog {
     /// The history of this copy, and the part of it that the copy has.
     pub extent: CopyExtent,
-    pub(super) kept: Kept,
+    pub(super) kept: KeptOperations,
     /// The streams that have messages.
     pub(super) streams: Streams,
     /// Those of them with open messages, or with changes that are not folded.
@@ -105,7 +105,7 @@ impl PartitionLog {
     pub fn new(budget: &Arc<Budget>) -> Self {
         Self {
             extent: CopyExtent::default(),
-            kept: Kept::default(),
+            kept: KeptOperations::default(),
             streams: Streams::default(),
             changing: BTreeSet::new(),
             floors: HashMap::new(),
@@ -255,9 +255,9 @@ impl PartitionLog {
         self.keyed.members_changed(room)
     }
 
-    /// Checks whether the node has memory for so many bytes of a backend's promised data; see [`Budget::takes`].
-    pub(crate) fn takes(&self, bytes: usize) -> Result<(), Outcome> {
-        self.budget.takes((Author::BACKEND, bytes))
+    /// Checks whether the node has memory for so many bytes of a backend's promised data; see [`Budget::check_fits`].
+    pub(crate) fn check_fits(&self, bytes: usize) -> Result<(), Outcome> {
+        self.budget.check_fits((Author::BACKEND, bytes))
     }
 
     /// Returns the number of keyed entries that are marks of removal.
@@ -271,7 +271,12 @@ impl PartitionLog {
     }
 
     /// Returns the operation that gives a keyed entry this state, or `None` if it has that or a later one.
-    pub fn advancing(&self, stream: StreamKey, key: Key, state: &Versioned) -> Option<Operation> {
+    pub fn put_if_newer_operation(
+        &self,
+        stream: StreamKey,
+        key: Key,
+        state: &Versioned,
+    ) -> Option<Operation> {
         (self.keyed(&stream, &key) < Some(state)).then(|| Operation::Put {
             stream,
             key,
@@ -335,7 +340,7 @@ impl PartitionLog {
     /// Gives the copy another history, or another gap. The kept operations go if the copy no longer ends with them.
     pub(super) fn set_extent(&mut self, extent: CopyExtent) {
         if extent.history.end() != self.end() {
-            self.kept = Kept::default();
+            self.kept = KeptOperations::default();
         }
         self.resume_point.take_if(|_| !extent.has_gap());
         self.kept.trim(extent.has_gap());

@@ -1,6 +1,6 @@
 //! Finds the messages of a stream by name and by version, without reading each of them.
 //!
-//! A stream gets its [`Lookup`] with the first search, so plain messages and replicas pay nothing for it.
+//! A stream gets its [`MessageLookup`] with the first search, so plain messages and replicas pay nothing for it.
 
 use std::hash::BuildHasher as _;
 use std::sync::LazyLock;
@@ -23,7 +23,7 @@ fn hash(from: &str, id: &str) -> u16 {
 /// An index of one stream's messages. It can be computed from them, so it is neither sent to other
 /// nodes nor written to disk.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Lookup {
+pub(super) struct MessageLookup {
     /// A hash of the sender and the id of each message, in their order. Those of 10,000 messages take 20 KB, and are
     /// compared in about a microsecond. A hash table would take ten times the memory.
     names: Vec<u16>,
@@ -34,7 +34,7 @@ pub(super) struct Lookup {
     last: Version,
 }
 
-impl Lookup {
+impl MessageLookup {
     /// Adds the next message.
     pub fn push(&mut self, offset: Offset, message: &Message, version: Version) {
         self.names.push(hash(message.from(), message.id()));
@@ -46,9 +46,9 @@ impl Lookup {
     /// Removes those of the first messages for which `goes` is true. No message has an offset before `first`.
     pub fn remove(&mut self, goes: impl IntoIterator<Item = bool>, first: Offset) {
         let (mut end, mut left) = (0, Vec::new());
-        for (place, goes) in goes.into_iter().enumerate() {
-            end = place + 1;
-            left.extend((!goes).then(|| self.names[place]));
+        for (index, goes) in goes.into_iter().enumerate() {
+            end = index + 1;
+            left.extend((!goes).then(|| self.names[index]));
         }
         self.names.splice(..end, left);
         if self.names.len() < self.names.capacity() / 4 {
@@ -59,15 +59,15 @@ impl Lookup {
 
     /// Returns the indexes of the messages that may have this sender and id, the last one first.
     /// Hashes collide, so the caller has to compare the names.
-    pub fn places(&self, from: &str, id: &str) -> impl Iterator<Item = usize> + use<'_> {
+    pub fn indexes(&self, from: &str, id: &str) -> impl Iterator<Item = usize> + use<'_> {
         let wanted = hash(from, id);
         let blocks = self.names.chunks(BLOCK).enumerate().rev();
         let blocks = blocks.filter(move |(_, block)| block.contains(&wanted));
         blocks.flat_map(move |(number, block)| {
-            let places = (0..block.len())
+            let indexes = (0..block.len())
                 .rev()
                 .filter(move |index| block[*index] == wanted);
-            places.map(move |place| number * BLOCK + place)
+            indexes.map(move |index| number * BLOCK + index)
         })
     }
 

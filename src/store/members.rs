@@ -204,7 +204,7 @@ impl PartitionLog {
     }
 
     /// Returns the operation that drops the [droppable](Self::droppable) messages up to an offset, if there are any.
-    pub(crate) fn dropping(
+    pub(crate) fn drop_operation(
         &self,
         key: &StreamKey,
         through: Offset,
@@ -219,7 +219,7 @@ impl PartitionLog {
 
     /// Returns the operation that brings the history of a stream back within its limits, if that is due; see
     /// [`Stream::surplus`](super::Stream::surplus).
-    pub(crate) fn trimming(
+    pub(crate) fn trim_operation(
         &self,
         key: &StreamKey,
         limits: &StreamLimits,
@@ -245,14 +245,15 @@ impl PartitionLog {
     /// Returns the operations that remove the tallies of rooms that have neither members nor marks
     /// of members. A tally that waits for the members of a restore is removed only if it has not
     /// changed after the offset `abandoned`.
-    pub(super) fn forgetting_tallies(
+    pub(super) fn forget_tallies_operations(
         &self,
         abandoned: Option<Offset>,
     ) -> impl Iterator<Item = Operation> {
         self.keyed.idle().filter_map(move |room| {
             let is_old = Some(self.keyed.offset(room, &Key::Tally)) <= abandoned;
             let mark = Versioned::removed(self.keyed(room, &Key::Tally)?.version);
-            (is_old || !self.is_conversation(room)).then(|| Self::putting(room, Key::Tally, mark))
+            (is_old || !self.is_conversation(room))
+                .then(|| Self::put_operation(room, Key::Tally, mark))
         })
     }
 
@@ -264,7 +265,7 @@ impl PartitionLog {
     }
 
     /// Returns what a new message from a sender does to the counts of its stream.
-    pub fn counting(&self, stream: &StreamKey, message: &Message) -> Count {
+    pub fn next_count(&self, stream: &StreamKey, message: &Message) -> Count {
         if !stream.is_room() {
             return Count::default();
         }
@@ -290,7 +291,7 @@ impl PartitionLog {
     }
 
     /// Returns the operation that sets a keyed entry, and removes no message.
-    pub(super) fn putting(stream: &StreamKey, key: Key, state: Versioned) -> Operation {
+    pub(super) fn put_operation(stream: &StreamKey, key: Key, state: Versioned) -> Operation {
         Operation::Put {
             stream: stream.clone(),
             key,
@@ -306,7 +307,7 @@ impl PartitionLog {
             trail.extend((entry.number > next).then(|| Milestone::before(entry, newest)));
             next = entry.number + 1;
         }
-        tally::tidy(&mut trail);
+        tally::normalize_trail(&mut trail);
         let last = self.last_message(room, Offset::MAX);
         Tally {
             number: self.last_number(room),
@@ -320,7 +321,7 @@ impl PartitionLog {
     pub fn starting_tally(&self, room: &StreamKey, version: Version) -> Option<Operation> {
         self.tally(room).is_none().then(|| {
             let value = Value::Tally(Arc::new(self.first_tally(room, version)));
-            Self::putting(room, Key::Tally, Versioned { version, value })
+            Self::put_operation(room, Key::Tally, Versioned { version, value })
         })
     }
 
@@ -352,16 +353,21 @@ impl PartitionLog {
             is_pending: true,
             ..before
         };
-        Self::putting(room, key, record.at(version))
+        Self::put_operation(room, key, record.at(version))
     }
 
     /// Returns the operation that removes a member, also one that this copy does not know.
-    pub fn removing(room: &StreamKey, user: &UserId, version: Version) -> Operation {
-        Self::putting(room, Key::Member(user.clone()), Versioned::leaving(version))
+    pub fn remove_member_operation(room: &StreamKey, user: &UserId, version: Version) -> Operation {
+        Self::put_operation(room, Key::Member(user.clone()), Versioned::leaving(version))
     }
 
     /// Returns the operation that moves a member's read position to an offset, unless it is there already.
-    pub fn reading(&self, room: &StreamKey, user: &UserId, through: Offset) -> Option<Operation> {
+    pub fn read_operation(
+        &self,
+        room: &StreamKey,
+        user: &UserId,
+        through: Offset,
+    ) -> Option<Operation> {
         let key = Key::Member(user.clone());
         let (before, version) = self.member_record(room, &key)?;
         let read = through.min(self.last_offset(room));
@@ -380,7 +386,7 @@ impl PartitionLog {
             is_notified: before.is_notified && read <= before.read,
             ..before
         };
-        (record != before).then(|| Self::putting(room, key, record.at(version)))
+        (record != before).then(|| Self::put_operation(room, key, record.at(version)))
     }
 
     /// Like [`Self::unread_by`], with the room's present tally.
@@ -464,7 +470,7 @@ impl PartitionLog {
         };
         let is_current = self.index_change(&change.room, &change.user).as_ref() == Some(change);
         let is_new = self.keyed(&room, &key) != Some(&state);
-        (is_current && is_new).then(|| Self::putting(&room, key, state))
+        (is_current && is_new).then(|| Self::put_operation(&room, key, state))
     }
 
     /// Returns the operation that writes a change into its user's index, unless that has it or a later one.
@@ -475,7 +481,7 @@ impl PartitionLog {
             Value::Removed
         };
         let (key, version) = (Key::Room(change.room.clone()), change.version);
-        self.advancing((&change.user).into(), key, &Versioned { version, value })
+        self.put_if_newer_operation((&change.user).into(), key, &Versioned { version, value })
     }
 
     /// Returns the rooms in a user's index by name, each with the version of the membership.
@@ -514,7 +520,7 @@ impl PartitionLog {
     /// Returns the operation that updates a room's tally, if this operation drops, removes or
     /// deletes messages of the room. Call it before `operation` is applied, and apply the result
     /// afterwards.
-    pub(crate) fn recounting(&self, operation: &Operation) -> Option<Operation> {
+    pub(crate) fn recount_operation(&self, operation: &Operation) -> Option<Operation> {
         let (room, through) = match operation {
             Operation::Drop { stream, through }
             | Operation::Put {
@@ -528,7 +534,7 @@ impl PartitionLog {
                 target,
                 change,
                 ..
-            } if change.deletes() => return self.uncounting(stream, *target),
+            } if change.deletes() => return self.uncount_operation(stream, *target),
             Operation::Evict { stream, offsets } => (stream, *offsets.last()?),
             _ => return None,
         };
@@ -586,12 +592,12 @@ impl PartitionLog {
             );
             tally::join(&mut recount.uncounted);
         }
-        tally::tidy(&mut recount.dropped);
+        tally::normalize_trail(&mut recount.dropped);
         (recount != Recount::default()).then(|| self.recount(room, recount))
     }
 
     /// Returns the operation by which the message at this offset stops counting, because it was deleted.
-    pub fn uncounting(&self, room: &StreamKey, offset: Offset) -> Option<Operation> {
+    pub fn uncount_operation(&self, room: &StreamKey, offset: Offset) -> Option<Operation> {
         let entry = self.stream(room)?.through(offset).next_back()?;
         let (first, last) = (entry.number, entry.number);
         let counts = first > 0 && self.tally(room)?.uncounted_at(first).is_none();

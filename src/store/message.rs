@@ -10,7 +10,7 @@ use super::limits::{Author, ENTRY_BYTES, STREAM_BYTES};
 use super::meta::{ChangeKind, MessageChange, MessageState, Meta, Parts};
 use crate::id::{StreamKey, UserId};
 
-/// A stored message, without its place in a stream. A clone copies no text.
+/// A stored message, without its offset and version. A clone copies no text.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Message {
     /// Sender, message id, the packed [`Meta`] and the body, one after the other.
@@ -212,7 +212,7 @@ impl MessageKey {
     }
 }
 
-/// Identifies a stream on all nodes, for places that do not need its name.
+/// Identifies a stream on all nodes, where its name is not needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamHash(pub u64);
 

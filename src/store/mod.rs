@@ -73,7 +73,7 @@ mod version;
 
 pub use self::archive_page::{ArchivePage, Coverage, PageQuery};
 pub use self::backup::{Bookmark, Cursor, Part, SavedEntry, SavedMessage, SavedStream, Skipped};
-pub(crate) use self::backup::{Listing, Moment, SAVED_BYTES};
+pub(crate) use self::backup::{ClockReading, Listing, SAVED_BYTES};
 #[cfg(test)]
 pub(crate) use self::budget::{Account, Shortage};
 pub use self::budget::{Budget, FeedUsage, Usage};
@@ -85,9 +85,9 @@ pub use self::feed_event::{
     Consumer, EventKind, FeedEvent, FeedFilter, Gap, MessageRecord, Payer, SortKey, UnreadCount,
 };
 pub use self::feed_trim::FeedTrim;
-pub(crate) use self::feed_trim::{FeedSurvey, Loss};
+pub(crate) use self::feed_trim::{DroppedEvents, FeedSurvey};
 pub use self::history::{CopyExtent, Epoch, EpochId, History, Offset, Position, Process};
-pub use self::journal::{Change, Changes, CopyId, Journal, Place, Taken};
+pub use self::journal::{Change, Changes, CopyId, Journal, JournalBatch, Place};
 pub use self::kept::KeptOperation;
 pub use self::keyed::{Forgotten, Key, KeyedEntry, MessageName, Value, Versioned};
 pub(crate) use self::keyed::{size_of_entry, size_of_member};

@@ -26,24 +26,24 @@ pub struct Replay {
     journal: Arc<Journal>,
     budget: Arc<Budget>,
     clock: u64,
-    partitions: BTreeMap<PartitionId, Restored>,
+    partitions: BTreeMap<PartitionId, ReplayedPartition>,
     is_damaged: bool,
 }
 
 /// A partition, as far as it is restored.
 #[derive(Debug, Default)]
-struct Restored {
+struct ReplayedPartition {
     copies: Copies,
     /// Number of changes that have led to `copies`.
     applied: u64,
     /// Highest number in any record of the journal. If it is above `applied`, changes are missing.
     seen: u64,
     /// A checkpoint whose last part has not come yet.
-    loading: Option<Loading>,
+    loading: Option<PartialCheckpoint>,
 }
 
 #[derive(Debug)]
-struct Loading {
+struct PartialCheckpoint {
     after: u64,
     next_part: u32,
     copies: Copies,
@@ -88,14 +88,15 @@ impl Replay {
                 part,
                 is_last,
             } => {
-                let first = (part == 0).then(|| Loading {
+                let first = (part == 0).then(|| PartialCheckpoint {
                     after,
                     next_part: 0,
                     copies: Copies::new(),
                 });
                 let loading = first.or(restored.loading.take());
-                let is_next =
-                    |loading: &Loading| (loading.after, loading.next_part) == (after, part);
+                let is_next = |loading: &PartialCheckpoint| {
+                    (loading.after, loading.next_part) == (after, part)
+                };
                 let Some(mut loading) = loading.filter(is_next) else {
                     return;
                 };

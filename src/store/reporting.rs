@@ -19,7 +19,7 @@ use crate::id::{StreamKey, UserId};
 
 impl PartitionLog {
     /// Returns the next operation together with its event, or `None` if it has none. `clock` is the node's wall clock.
-    pub(crate) fn reporting(
+    pub(crate) fn reported_operation(
         &self,
         operation: &Operation,
         filter: FeedFilter,
@@ -104,7 +104,7 @@ impl PartitionLog {
     /// Returns the operations that report open messages as cancelled, if this operation drops them.
     /// They have to precede it. Appends cause no events, so the consumers would otherwise never get
     /// the text of these messages.
-    pub(crate) fn reporting_unfinished(
+    pub(crate) fn report_unfinished_operations(
         &self,
         operation: &Operation,
         filter: FeedFilter,

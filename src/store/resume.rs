@@ -5,7 +5,7 @@ use super::log::PartitionLog;
 use super::stream::Entry;
 use crate::id::StreamKey;
 
-/// The place from which a subscribed client reads on.
+/// Where a subscribed client reads on.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Resumed {
     /// The client gets the messages after this offset.
@@ -14,7 +14,7 @@ pub struct Resumed {
     pub recovered: Option<bool>,
 }
 
-/// The place from which a client asks to read on.
+/// Where a client asks to read on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Resume {
     /// The client gave no position, and gets unread messages.

@@ -53,7 +53,7 @@ pub struct Sweep {
 /// What the owner of a partition remembers from one sweep to the next.
 #[derive(Debug, Default)]
 pub struct Retention {
-    ids: Times,
+    ids: OffsetSamples,
     /// Time of this owner's last [`Operation::Age`], or of its first sweep.
     aged: Option<Millis>,
     /// Time of the next sweep; 0 before the first one.
@@ -82,7 +82,7 @@ impl Retention {
             if let Some(through) = stream.expired(now, &limits(key)) {
                 let unread = stream.read_by(through);
                 expired += if key.is_room() { 0 } else { unread.count() };
-                operations.extend(copy.dropping(key, through, committed));
+                operations.extend(copy.drop_operation(key, through, committed));
             }
         }
         // The order must not depend on the hash map: simulations with the same seed have to run
@@ -100,7 +100,8 @@ impl Retention {
         operations.extend(old_floors(copy, committed, policy).map(Operation::ForgetFloors));
         let marks = old_marks(copy, policy).filter(|_| may_forget_marks);
         operations.extend(marks.map(Operation::ForgetMarks));
-        operations.extend(copy.forgetting_tallies(copy.timeline.older_than(policy.marks_ms)));
+        operations
+            .extend(copy.forget_tallies_operations(copy.timeline.older_than(policy.marks_ms)));
         operations.extend(old_epochs(copy, policy).map(Operation::ForgetEpochs));
         operations.extend(self.age(now, policy));
         Sweep {
@@ -163,9 +164,9 @@ fn old_epochs(copy: &PartitionLog, policy: &RetentionPolicy) -> Option<Offset> {
 /// older than a short age. Unlike the partition's [`super::Timeline`] they need no operations, and
 /// each owner begins anew.
 #[derive(Debug, Default)]
-struct Times(VecDeque<(Millis, Offset)>);
+struct OffsetSamples(VecDeque<(Millis, Offset)>);
 
-impl Times {
+impl OffsetSamples {
     /// Returns the last operation that has reached this age since the previous call. Also records
     /// that the owner has reached `end`, at most four times in each period of `age`, which is
     /// precise enough.

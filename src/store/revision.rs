@@ -37,7 +37,7 @@ impl Step {
 
     /// Returns the sender's id for an edit or a delete, and an empty text for other changes. Only
     /// these two kinds determine the whole new state of their target.
-    pub(super) fn sole_id(&self) -> &str {
+    pub(super) fn edit_or_delete_id(&self) -> &str {
         match self.kind() {
             Some(ChangeKind::Edit | ChangeKind::Delete) => self.change.id(),
             _ => "",

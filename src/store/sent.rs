@@ -36,7 +36,7 @@ pub struct SentMark {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Indexed {
+struct IndexedMark {
     version: Version,
     until_ms: Millis,
 }
@@ -65,7 +65,7 @@ struct OpenSearch {
 /// that counts in the budget of some node.
 #[derive(Debug, Default)]
 pub struct SentMarks {
-    by_sender: Mutex<HashMap<UserId, Indexed>>,
+    by_sender: Mutex<HashMap<UserId, IndexedMark>>,
     /// The open searches, by sender. Each stays for at most [`ABANDONED_MS`] after its last step.
     searches: Mutex<BTreeMap<UserId, OpenSearch>>,
     /// The highest version of all marks so far.
@@ -81,7 +81,7 @@ impl SentMarks {
         let is_new = (all.get(&mark.sender)).is_none_or(|known| known.version < mark.version);
         if is_new {
             let (version, until_ms) = (mark.version, now + mark.left_ms);
-            all.insert(mark.sender.clone(), Indexed { version, until_ms });
+            all.insert(mark.sender.clone(), IndexedMark { version, until_ms });
             self.newest.fetch_max(version.0, Ordering::Relaxed);
         }
         is_new
@@ -148,7 +148,7 @@ impl SentMarks {
 
     /// Returns true if a mark removes a message with this version.
     pub(crate) fn covers(&self, message: &Message, version: Version) -> bool {
-        let covers = |known: &Indexed| version <= known.version;
+        let covers = |known: &IndexedMark| version <= known.version;
         version <= self.newest()
             && locked(&self.by_sender)
                 .get(message.from())
@@ -157,7 +157,7 @@ impl SentMarks {
 
     /// Returns all marks, sorted by sender.
     pub fn all(&self, now: Millis) -> Vec<SentMark> {
-        let mark = |(sender, known): (&UserId, &Indexed)| SentMark {
+        let mark = |(sender, known): (&UserId, &IndexedMark)| SentMark {
             sender: sender.clone(),
             version: known.version,
             left_ms: known.until_ms.saturating_sub(now),

@@ -10,10 +10,10 @@ use hashbrown::HashTable;
 use super::budget::Usage;
 use super::history::Offset;
 use super::limits::{
-    Amount, Author, ByAuthor, ENTRY_BYTES, Millis, Recent, STREAM_BYTES, StreamLimits,
+    Amount, Author, ByAuthor, ENTRY_BYTES, Millis, RecentCounts, STREAM_BYTES, StreamLimits,
     USER_MESSAGES_MIN, WhenFull,
 };
-use super::lookup::Lookup;
+use super::lookup::MessageLookup;
 use super::message::Message;
 use super::revision::{ChangeIndex, Revision};
 use super::tally::Number;
@@ -34,13 +34,13 @@ pub struct Entry {
     /// Given by the owner that accepted the message. A mark of removal covers the messages up to its own version.
     pub version: Version,
     pub number: Number,
-    rare: Option<Box<Rare>>,
+    rare: Option<Box<RareFields>>,
 }
 
 /// Fields that few entries need. They are boxed, so that the other entries pay for only one
 /// pointer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Rare {
+struct RareFields {
     is_restored: bool,
     revision: Option<Box<Revision>>,
     rewritten_at: Offset,
@@ -62,9 +62,9 @@ impl Entry {
             version,
             number: 0,
             rare: is_restored.then(|| {
-                Box::new(Rare {
+                Box::new(RareFields {
                     is_restored,
-                    ..Rare::default()
+                    ..RareFields::default()
                 })
             }),
         }
@@ -137,11 +137,11 @@ pub struct Stream {
     read_bytes: u32,
     /// Counts the recent messages, for the limit on ids. `None` while the stream has few messages
     /// and has dropped none of them: then all stored messages count as recent.
-    pub(super) recent: Option<Box<Recent>>,
+    pub(super) recent: Option<Box<RecentCounts>>,
     /// `None` while no message is open or has changes.
     pub(super) changes: Option<Box<ChangeIndex>>,
     /// Built by the first search. Code that changes the version of a message must clear it.
-    pub(super) lookup: OnceCell<Box<Lookup>>,
+    pub(super) lookup: OnceCell<Box<MessageLookup>>,
 }
 
 impl Stream {
@@ -183,9 +183,9 @@ impl Stream {
         (self.entries.range(start.min(end)..end)).filter(move |entry| entry.version >= visible_from)
     }
 
-    fn lookup(&self) -> &Lookup {
+    fn lookup(&self) -> &MessageLookup {
         self.lookup.get_or_init(|| {
-            let mut lookup = Box::<Lookup>::default();
+            let mut lookup = Box::<MessageLookup>::default();
             for entry in &self.entries {
                 lookup.push(entry.offset, &entry.message, entry.version);
             }
@@ -198,7 +198,7 @@ impl Stream {
     pub(crate) fn named(&self, from: &str, id: &str) -> impl Iterator<Item = &Entry> {
         let entries = self
             .lookup()
-            .places(from, id)
+            .indexes(from, id)
             .map(|index| &self.entries[index]);
         entries.filter(move |entry| entry.message.id() == id && entry.message.from() == from)
     }
@@ -310,7 +310,7 @@ impl Stream {
         let mut fit = |limits: &StreamLimits, ids, counts: &dyn Fn(&Entry) -> bool| {
             let stays =
                 |entry: &&Entry| counts(entry) && displaced.binary_search(&entry.offset).is_err();
-            let mut oldest = self.waits().filter(stays);
+            let mut oldest = self.unread_entries().filter(stays);
             let (mut there, mut more) = (amount(oldest.clone()), Vec::new());
             while limits.when_full == WhenFull::DropOldest
                 && !limits.has_space(there, bytes)
@@ -368,7 +368,7 @@ impl Stream {
         };
         let fits = |limits: &StreamLimits, ids, counts: &dyn Fn(Author) -> bool| {
             let waits = || {
-                self.waits()
+                self.unread_entries()
                     .filter(|entry| counts(author_of(entry)))
                     .map(Entry::size_with_changes)
             };
@@ -412,7 +412,7 @@ impl Stream {
     }
 
     /// Returns the unread messages, the oldest first.
-    fn waits(&self) -> impl Iterator<Item = &Entry> + Clone {
+    fn unread_entries(&self) -> impl Iterator<Item = &Entry> + Clone {
         self.entries.range(self.read_messages as usize..)
     }
 
@@ -455,7 +455,7 @@ impl Stream {
     /// Creates the counters of recent messages from the stored ones, unless they exist.
     fn count_recent(&mut self) {
         self.recent.get_or_insert_with(|| {
-            let mut recent = Box::<Recent>::default();
+            let mut recent = Box::<RecentCounts>::default();
             let entries = self.entries.iter();
             entries.for_each(|entry| recent.count(entry.message.author));
             recent
@@ -465,7 +465,7 @@ impl Stream {
     /// Adds the next message without counting it as recent.
     pub(super) fn push(&mut self, entry: Entry) {
         if self.entries.capacity() == 0 {
-            // Most inboxes have one message, and `VecDeque` would allocate four places at first.
+            // Most inboxes have one message, and `VecDeque` would allocate four slots at first.
             self.entries.reserve_exact(1);
         }
         let bytes = count(entry.message.size());
@@ -507,7 +507,7 @@ impl Stream {
 
     /// Returns the messages that [`Self::mark_read`] would mark.
     pub(crate) fn read_by(&self, through: Offset) -> impl Iterator<Item = &Entry> {
-        self.waits()
+        self.unread_entries()
             .take_while(move |entry| entry.offset <= through)
     }
 
@@ -541,7 +541,7 @@ impl Stream {
         let share = limits.of_one_user(user_percent);
         let is_too_much =
             |all: &Amount| all.messages > limits.read_max || all.bytes > limits.read_bytes_max;
-        let is_greedy = |own: &Amount, all: &Amount| {
+        let exceeds_share = |own: &Amount, all: &Amount| {
             (all.messages > limits.read_max && own.messages > share.read_max)
                 || (all.bytes > limits.read_bytes_max && own.bytes > share.read_bytes_max)
         };
@@ -549,7 +549,7 @@ impl Stream {
             messages: self.read_messages as usize,
             bytes: self.read_bytes as usize,
         };
-        of_users.retain(|_, own| is_greedy(own, &left));
+        of_users.retain(|_, own| exceeds_share(own, &left));
         let oldest = read.take_while(|entry| entry.offset <= droppable);
         let mut offsets = Vec::with_capacity(left.messages.saturating_sub(limits.read_max));
         for entry in oldest.clone() {
@@ -560,15 +560,15 @@ impl Stream {
                 offsets.push(entry.offset);
                 own.subtract(entry.message.size());
                 left.subtract(entry.message.size());
-                of_users.retain(|_, own| is_greedy(own, &left));
+                of_users.retain(|_, own| exceeds_share(own, &left));
             }
         }
-        let of_greedy = offsets.len();
+        let over_share = offsets.len();
         for entry in oldest {
             if !is_too_much(&left) {
                 break;
             }
-            if offsets[..of_greedy].binary_search(&entry.offset).is_err() {
+            if offsets[..over_share].binary_search(&entry.offset).is_err() {
                 offsets.push(entry.offset);
                 left.subtract(entry.message.size());
             }

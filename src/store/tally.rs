@@ -110,18 +110,18 @@ impl Tally {
 
     /// Returns the run of messages that do not count, if it has this number.
     pub(super) fn uncounted_at(&self, number: Number) -> Option<Run> {
-        let place = self.uncounted.partition_point(|run| run.last < number);
-        let run = self.uncounted.get(place).copied();
+        let index = self.uncounted.partition_point(|run| run.last < number);
+        let run = self.uncounted.get(index).copied();
         run.filter(|run| run.first <= number)
     }
 
     /// Returns those of these messages that still count.
-    pub(crate) fn counting(&self, runs: &[Run]) -> Vec<Run> {
+    pub(crate) fn still_counted(&self, runs: &[Run]) -> Vec<Run> {
         subtract(runs, &self.uncounted)
     }
 
     /// Returns the tally in which these messages count again.
-    pub(crate) fn counting_again(&self, mut runs: Vec<Run>) -> Self {
+    pub(crate) fn with_counted_again(&self, mut runs: Vec<Run>) -> Self {
         join(&mut runs);
         Self {
             uncounted: subtract(&self.uncounted, &runs),
@@ -134,7 +134,7 @@ impl Tally {
     pub(super) fn recount(&mut self, recount: &Recount) {
         if !recount.dropped.is_empty() {
             self.trail.extend(&recount.dropped);
-            tidy(&mut self.trail);
+            normalize_trail(&mut self.trail);
         }
         self.uncounted.extend(&recount.uncounted);
         join(&mut self.uncounted);
@@ -177,7 +177,7 @@ pub(super) fn join(runs: &mut Vec<Run>) {
 
 /// Sorts a trail, raises the version of each milestone to the highest before it, and thins the
 /// trail out to [`TRAIL_MAX`] milestones.
-pub(super) fn tidy(trail: &mut Vec<Milestone>) {
+pub(super) fn normalize_trail(trail: &mut Vec<Milestone>) {
     trail.sort();
     trail.dedup_by_key(|point| point.number);
     let mut newest = Version::default();
@@ -186,10 +186,10 @@ pub(super) fn tidy(trail: &mut Vec<Milestone>) {
         point.newest = newest;
     }
     while trail.len() > TRAIL_MAX {
-        let (older, mut place) = (trail.len() - TRAIL_MAX / 2, 0);
+        let (older, mut index) = (trail.len() - TRAIL_MAX / 2, 0);
         trail.retain(|_| {
-            place += 1;
-            place > older || place % 2 == 1
+            index += 1;
+            index > older || index % 2 == 1
         });
     }
     trail.shrink_to_fit();
@@ -239,9 +239,10 @@ mod tests {
         for (first, last) in (1..12).flat_map(|first| (first..12).map(move |last| (first, last))) {
             let mut before = Tally::default();
             uncount(&mut before, [2, 3, 6, 9].into_iter(), 1);
-            let (mut after, counting) = (before.clone(), before.counting(&[Run { first, last }]));
+            let (mut after, counting) =
+                (before.clone(), before.still_counted(&[Run { first, last }]));
             uncount(&mut after, first..=last, 1);
-            assert_eq!(after.counting_again(counting), before);
+            assert_eq!(after.with_counted_again(counting), before);
         }
     }
 
@@ -265,7 +266,7 @@ mod tests {
         let mut trail = Vec::new();
         for number in 1..=2000 {
             trail.push(point(number));
-            tidy(&mut trail);
+            normalize_trail(&mut trail);
             assert!(trail.len() <= TRAIL_MAX);
         }
         assert_eq!(trail[0], point(1));

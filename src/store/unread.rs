@@ -62,7 +62,7 @@ fn unread(stream: &Stream, read: Offset, through: Offset) -> impl Iterator<Item 
 
 /// The result of a scan of a stream for unread messages.
 #[derive(Debug, Default)]
-pub(crate) struct Look {
+pub(crate) struct UnreadScan {
     /// The events, and then the flags of their users. So no copy has a flag without its event.
     pub operations: Vec<Operation>,
     /// Number of memberships that were read, also ended ones.
@@ -76,16 +76,16 @@ impl PartitionLog {
     }
 
     /// Finds the users who have to be notified.
-    pub(crate) fn notifying(&self, key: &StreamKey, overdue: Overdue) -> Look {
+    pub(crate) fn scan_unread(&self, key: &StreamKey, overdue: Overdue) -> UnreadScan {
         let stream = self.stream(key).filter(|_| self.reports_unread(key));
-        let look = stream.and_then(|stream| match key {
-            StreamKey::Inbox(user) => self.notifying_user(user, stream, overdue),
-            StreamKey::Room(_) => self.notifying_members(key, stream, overdue),
+        let scan = stream.and_then(|stream| match key {
+            StreamKey::Inbox(user) => self.scan_inbox(user, stream, overdue),
+            StreamKey::Room(_) => self.scan_room(key, stream, overdue),
         });
-        look.unwrap_or_default()
+        scan.unwrap_or_default()
     }
 
-    fn notifying_user(&self, user: &UserId, inbox: &Stream, overdue: Overdue) -> Option<Look> {
+    fn scan_inbox(&self, user: &UserId, inbox: &Stream, overdue: Overdue) -> Option<UnreadScan> {
         if inbox.is_notified {
             return None;
         }
@@ -100,19 +100,14 @@ impl PartitionLog {
                 inbox: key.clone(),
                 is_notified: true,
             };
-            Look {
-                operations: vec![self.reporting_unread(flag, &key, (first, users), overdue)],
+            UnreadScan {
+                operations: vec![self.unread_event_operation(flag, &key, (first, users), overdue)],
                 members: 0,
             }
         })
     }
 
-    fn notifying_members(
-        &self,
-        room: &StreamKey,
-        stream: &Stream,
-        overdue: Overdue,
-    ) -> Option<Look> {
+    fn scan_room(&self, room: &StreamKey, stream: &Stream, overdue: Overdue) -> Option<UnreadScan> {
         let candidates = overdue.candidates(stream, 0);
         let candidates: Vec<_> = candidates.filter(|entry| entry.number > 0).collect();
         let tally = self.tally(room).filter(|_| !candidates.is_empty())?;
@@ -124,9 +119,9 @@ impl PartitionLog {
             let is_read =
                 |entry: &&Entry| entry.offset <= member.read || entry.number <= member.count;
             // Only a restore puts messages after the read position that are older than the membership.
-            let place = (candidates.partition_point(is_read)..candidates.len())
-                .find(|place| candidates[*place].version >= member.since)?;
-            let first = candidates[place];
+            let index = (candidates.partition_point(is_read)..candidates.len())
+                .find(|index| candidates[*index].version >= member.since)?;
+            let first = candidates[index];
             let has_older = count(member.count, first.number - 1) > 0;
             let is_due =
                 first.offset <= overdue.through || member.read <= overdue.after && has_older;
@@ -145,7 +140,7 @@ impl PartitionLog {
                 },
                 ..member
             };
-            (is_due && !is_notified).then_some((place, notified))
+            (is_due && !is_notified).then_some((index, notified))
         };
         let (mut by_message, mut flags, mut members) =
             (BTreeMap::<_, Vec<_>>::new(), Vec::new(), 0);
@@ -153,38 +148,38 @@ impl PartitionLog {
             let Key::Member(user) = key else { break };
             members += 1;
             if let Some((member, version)) = record(Some(state), erased)
-                && let Some((place, notified)) = notice(member)
+                && let Some((index, notified)) = notice(member)
             {
-                by_message.entry(place).or_default().push(UnreadCount {
+                by_message.entry(index).or_default().push(UnreadCount {
                     user: user.clone(),
                     count: count(member.count, last),
                 });
-                flags.push(Self::setting_member(room, user, notified, version));
+                flags.push(Self::put_member_operation(room, user, notified, version));
             }
         }
-        let events = by_message.into_iter().map(|(place, users)| {
-            self.reporting_unread(
+        let events = by_message.into_iter().map(|(index, users)| {
+            self.unread_event_operation(
                 Operation::Barrier,
                 room,
-                (candidates[place], users),
+                (candidates[index], users),
                 overdue,
             )
         });
         let operations = events.chain(flags).collect();
-        Some(Look {
+        Some(UnreadScan {
             operations,
             members,
         })
     }
 
-    fn setting_member(
+    fn put_member_operation(
         room: &StreamKey,
         user: &UserId,
         member: MembershipRecord,
         version: Version,
     ) -> Operation {
         let value = Value::Member(member);
-        Self::putting(
+        Self::put_operation(
             room,
             Key::Member(user.clone()),
             Versioned { version, value },
@@ -192,7 +187,7 @@ impl PartitionLog {
     }
 
     /// Adds to an operation the one event for all users who have not read a message.
-    fn reporting_unread(
+    fn unread_event_operation(
         &self,
         operation: Operation,
         stream: &StreamKey,
@@ -212,7 +207,7 @@ impl PartitionLog {
 
     /// Returns the operations that clear the flags of the users whose `unread` is among these lost events. Otherwise a sender
     /// whose events are given up could keep its recipients from being notified of anybody's messages.
-    pub(crate) fn withdrawing_notices(
+    pub(crate) fn withdraw_notices_operations(
         &self,
         stream: &StreamKey,
         lost: &[Arc<FeedEvent>],
@@ -226,12 +221,12 @@ impl PartitionLog {
             last_lost.extend(users.map(|unread| (&unread.user, record.position.offset)));
         }
         // The flag of a user who has read the message belongs to a later event.
-        let withdrawing = |(user, message): (&UserId, Offset)| {
+        let withdraw = |(user, message): (&UserId, Offset)| {
             if stream.is_room() {
                 let state = self.keyed(stream, &Key::Member(user.clone()));
                 let (mut member, version) = record(state, self.erased(stream))?;
                 (std::mem::take(&mut member.is_notified) && member.read < message)
-                    .then(|| Self::setting_member(stream, user, member, version))
+                    .then(|| Self::put_member_operation(stream, user, member, version))
             } else {
                 let inbox = self.stream(stream)?;
                 (inbox.is_notified && inbox.read < message).then(|| Operation::Notified {
@@ -240,7 +235,7 @@ impl PartitionLog {
                 })
             }
         };
-        last_lost.into_iter().filter_map(withdrawing).collect()
+        last_lost.into_iter().filter_map(withdraw).collect()
     }
 
     /// Returns the offset from which a stream has to be scanned again after an `unread` was

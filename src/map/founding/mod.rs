@@ -70,7 +70,7 @@ pub trait Log {
 }
 
 /// What a node knows at the moment of a call.
-pub struct Surroundings<'a> {
+pub struct Environment<'a> {
     /// Monotonic time.
     pub now: Duration,
     pub unix_ms: u64,
@@ -105,7 +105,7 @@ pub enum Output {
 
 /// A ballot that this node has begun.
 #[derive(Debug)]
-struct Attempt {
+struct OwnBallot {
     ballot: Ballot,
     phase: Phase,
     /// Those who have not answered in this phase.
@@ -123,7 +123,7 @@ enum Phase {
 
 /// The last report of another node, and when it arrived.
 #[derive(Debug)]
-struct Heard {
+struct LastReport {
     report: Report,
     at: Duration,
 }
@@ -136,7 +136,7 @@ pub struct Founding {
     rng: StdRng,
     outputs: Vec<Output>,
     /// The last reports of live nodes.
-    heard: BTreeMap<NodeId, Heard>,
+    heard: BTreeMap<NodeId, LastReport>,
     greeted_at: BTreeMap<NodeId, Duration>,
     fetched_at: Option<Duration>,
     /// The last time with a coordinator; at least the start of the process, and the last change of the map.
@@ -148,7 +148,7 @@ pub struct Founding {
     majority_since: Option<Duration>,
     due_since: Option<Duration>,
     paused_until: Duration,
-    attempt: Option<Attempt>,
+    attempt: Option<OwnBallot>,
     /// The nodes that an operator has declared to be gone; see [`Self::force`].
     forced: BTreeSet<NodeId>,
     forced_until: Duration,
@@ -189,7 +189,7 @@ impl Founding {
 
     /// Returns the node that has last said that it is the coordinator of this node's generation.
     pub fn coordinator(&self) -> Option<&NodeId> {
-        let leaders = self.fellows().filter(|heard| heard.report.leads);
+        let leaders = self.same_generation().filter(|heard| heard.report.leads);
         let last = leaders.max_by_key(|heard| heard.at);
         last.map(|heard| &heard.report.voter.node)
     }
@@ -229,7 +229,7 @@ impl Founding {
 
     /// Returns the reports of the other nodes that know the same generation as this node. If this
     /// node knows none, these are the nodes that know none either.
-    fn fellows(&self) -> impl Iterator<Item = &Heard> {
+    fn same_generation(&self) -> impl Iterator<Item = &LastReport> {
         let own = self.map_id();
         (self.heard.values()).filter(move |heard| heard.report.map_id() == own)
     }
@@ -237,25 +237,25 @@ impl Founding {
     /// Returns true if this node is the coordinator and can still have a majority. Raft takes a
     /// while to notice that voters have promised a ballot or were replaced, but their reports show
     /// it at once.
-    fn leads(&self, around: &Surroundings) -> bool {
+    fn leads(&self, env: &Environment) -> bool {
         let may_vote = |voter: &Voter| {
             let report = self.heard.get(&voter.node).map(|heard| &heard.report);
             report.is_none_or(|report| report.voter == *voter && report.promised.is_none())
         };
-        let head = around.leads.then(|| around.log.head()).flatten();
+        let head = env.leads.then(|| env.log.head()).flatten();
         head.is_some_and(|head| head.electorate.has_majority(may_vote))
     }
 
-    fn report(&self, around: &Surroundings) -> Report {
-        let map = self.pledge.lineage.clone().zip(around.log.head());
+    fn report(&self, env: &Environment) -> Report {
+        let map = self.pledge.lineage.clone().zip(env.log.head());
         Report {
             voter: self.pledge.voter.clone(),
-            process: around.process,
+            process: env.process,
             map: map.map(|(lineage, head)| KnownMap { lineage, head }),
             promised: self.pledge.promised,
-            leads: self.leads(around),
-            has_coordinator: around.has_coordinator,
-            is_stalled: !around.has_coordinator && around.now >= self.settled_at + PATIENCE,
+            leads: self.leads(env),
+            has_coordinator: env.has_coordinator,
+            is_stalled: !env.has_coordinator && env.now >= self.settled_at + PATIENCE,
         }
     }
 
@@ -266,37 +266,37 @@ impl Founding {
     // ---- answering -------------------------------------------------------------------------------
 
     /// Returns true if the answer to this question will be a promise. The log must no longer change by then.
-    pub fn will_promise(&self, around: &Surroundings, question: &Question) -> bool {
+    pub fn will_promise(&self, env: &Environment, question: &Question) -> bool {
         matches!(question, Question::Prepare { parent, ballot }
-            if *parent == self.map_id() && self.pledge.promised < Some(*ballot) && !self.leads(around))
+            if *parent == self.map_id() && self.pledge.promised < Some(*ballot) && !self.leads(env))
     }
 
     /// Answers a question of another node, or of this one.
-    pub fn answer(&mut self, around: &Surroundings, question: Question) -> Answer {
-        let will_promise = self.will_promise(around, &question);
+    pub fn answer(&mut self, env: &Environment, question: Question) -> Answer {
+        let will_promise = self.will_promise(env, &question);
         match question {
-            Question::Hello(report) => self.hear(around, report),
+            Question::Hello(report) => self.hear(env, report),
             Question::Fetch => {
-                if let Some(committed) = around.log.committed() {
-                    let report = self.report(around);
+                if let Some(committed) = env.log.committed() {
+                    let report = self.report(env);
                     return Answer::Map { report, committed };
                 }
             }
             Question::Prepare { ballot, .. } if will_promise => {
-                (self.pledge.promised, self.promised_at) = (Some(ballot), around.now);
-                self.pause(around.now);
+                (self.pledge.promised, self.promised_at) = (Some(ballot), env.now);
+                self.pause(env.now);
                 return Answer::Promise(Promise {
                     ballot,
                     voter: self.pledge.voter.clone(),
-                    process: around.process,
-                    log: around.log.whole(),
+                    process: env.process,
+                    log: env.log.whole(),
                     accepted: self.pledge.accepted.clone(),
                 });
             }
             Question::Accept(proposed) if self.pledge.promised == Some(proposed.ballot) => {
                 let ballot = proposed.ballot;
                 self.pledge.accepted = Some(proposed);
-                self.pause(around.now);
+                self.pause(env.now);
                 return Answer::Accepted(ballot);
             }
             Question::Begin(ballot) => {
@@ -307,18 +307,18 @@ impl Founding {
                         Some(_) => Succession::Descendant,
                     };
                     let Plan { lineage, first } = Plan::clone(&plan);
-                    self.adopt(around, lineage, first, succession);
+                    self.adopt(env, lineage, first, succession);
                     return Answer::Begun(ballot);
                 }
             }
             Question::Prepare { .. } | Question::Accept(_) => {}
         }
-        self.refusal(around)
+        self.refusal(env)
     }
 
     /// Returns the answer that promises nothing.
-    pub fn refusal(&self, around: &Surroundings) -> Answer {
-        Answer::Report(self.report(around))
+    pub fn refusal(&self, env: &Environment) -> Answer {
+        Answer::Report(self.report(env))
     }
 
     /// Keeps this node from beginning a ballot for a random time; see [`BALLOT_PAUSE`].
@@ -331,14 +331,14 @@ impl Founding {
     // ---- following others ------------------------------------------------------------------------
 
     /// Handles the report of another node, which may have a better map or a higher ballot.
-    fn hear(&mut self, around: &Surroundings, report: Report) {
-        let (node, now) = (report.voter.node.clone(), around.now);
+    fn hear(&mut self, env: &Environment, report: Report) {
+        let (node, now) = (report.voter.node.clone(), env.now);
         // Gossip decides who belongs to the cluster, and has the addresses.
-        if around.live.binary_search(&node).is_err() {
+        if env.live.binary_search(&node).is_err() {
             return;
         }
         let is_fetching = self.fetched_at.is_some_and(|at| now < at + FETCH_TIMEOUT);
-        if !is_fetching && succession(&self.report(around), &report, around.unix_ms).is_some() {
+        if !is_fetching && succession(&self.report(env), &report, env.unix_ms).is_some() {
             self.fetched_at = Some(now);
             self.ask(node.clone(), Question::Fetch);
         }
@@ -347,20 +347,20 @@ impl Founding {
         // has ended its majority.
         let is_working = report.leads && now >= self.promised_at + ELECTION;
         if is_working && self.pledge.promised.is_some() && report.map_id() == self.map_id() {
-            self.become_new_voter(around.unix_ms);
+            self.become_new_voter(env.unix_ms);
         }
-        let is_outbid = |attempt: &mut Attempt| {
+        let is_outbid = |attempt: &mut OwnBallot| {
             attempt.phase != Phase::Begin && report.promised > Some(attempt.ballot)
         };
         if report.map_id() == self.map_id() && self.attempt.take_if(is_outbid).is_some() {
             self.pause(now);
         }
-        self.heard.insert(node, Heard { report, at: now });
+        self.heard.insert(node, LastReport { report, at: now });
     }
 
     fn adopt(
         &mut self,
-        around: &Surroundings,
+        env: &Environment,
         lineage: Lineage,
         snapshot: MapSnapshot,
         succession: Succession,
@@ -368,11 +368,11 @@ impl Founding {
         if succession == Succession::Rival {
             // This node may have been a voter of that generation before. It has dropped that log
             // since, so it must not vote under its old identity.
-            self.become_new_voter(around.unix_ms);
+            self.become_new_voter(env.unix_ms);
         }
         self.pledge.lineage = Some(lineage);
         (self.pledge.promised, self.pledge.accepted) = (None, None);
-        (self.settled_at, self.has_had_coordinator) = (around.now, false);
+        (self.settled_at, self.has_had_coordinator) = (env.now, false);
         (self.majority_since, self.due_since) = (None, None);
         self.greeted_at.clear();
         (self.attempt).take_if(|attempt| attempt.phase != Phase::Begin);
@@ -383,17 +383,17 @@ impl Founding {
     }
 
     /// Takes the answer of a node to a question of this one.
-    pub fn take_answer(&mut self, around: &Surroundings, node: &NodeId, answer: Answer) {
+    pub fn take_answer(&mut self, env: &Environment, node: &NodeId, answer: Answer) {
         match answer {
-            Answer::Report(report) => self.hear(around, report),
+            Answer::Report(report) => self.hear(env, report),
             Answer::Map { report, committed } => {
                 self.fetched_at = None;
                 // Either node may have changed since the question.
-                let succession = succession(&self.report(around), &report, around.unix_ms);
+                let succession = succession(&self.report(env), &report, env.unix_ms);
                 if let Some((succession, map)) = succession.zip(report.map.clone()) {
-                    self.adopt(around, map.lineage, committed, succession);
-                    let at = around.now;
-                    self.heard.insert(node.clone(), Heard { report, at });
+                    self.adopt(env, map.lineage, committed, succession);
+                    let at = env.now;
+                    self.heard.insert(node.clone(), LastReport { report, at });
                 }
             }
             Answer::Promise(promise) => {
@@ -422,78 +422,81 @@ impl Founding {
     // ---- searching and founding ------------------------------------------------------------------
 
     /// Does what is due. Call it after each question, answer and change of the surroundings, and on a tick.
-    pub fn poll(&mut self, around: &Surroundings) {
-        let now = around.now;
-        let is_live = |node: &NodeId| around.live.binary_search(node).is_ok();
+    pub fn poll(&mut self, env: &Environment) {
+        let now = env.now;
+        let is_live = |node: &NodeId| env.live.binary_search(node).is_ok();
         (self.heard).retain(|node, heard| now < heard.at + REPORT_LIFE && is_live(node));
         self.greeted_at.retain(|node, _| is_live(node));
-        if around.has_coordinator {
+        if env.has_coordinator {
             (self.settled_at, self.has_had_coordinator) = (now, true);
         }
         if now >= self.forced_until {
             self.forced.clear();
         }
-        self.greet(around);
+        self.greet(env);
         match self.attempt.take() {
-            Some(attempt) => self.attempt = self.advance(around, attempt),
-            None => self.consider_ballot(around),
+            Some(attempt) => self.attempt = self.advance(env, attempt),
+            None => self.consider_ballot(env),
         }
     }
 
-    fn neighbours<'a>(
-        &self,
-        around: &Surroundings<'a>,
-    ) -> impl Iterator<Item = &'a NodeId> + use<'a> {
-        let lower = (around.live).partition_point(|node| *node < self.pledge.voter.node);
-        let (lower, higher) = around.live.split_at(lower);
+    fn neighbours<'a>(&self, env: &Environment<'a>) -> impl Iterator<Item = &'a NodeId> + use<'a> {
+        let lower = (env.live).partition_point(|node| *node < self.pledge.voter.node);
+        let (lower, higher) = env.live.split_at(lower);
         higher.iter().chain(lower).take(NEIGHBOURS)
     }
 
     /// Sends this node's report to the nodes that may know a better map, or are needed for a
     /// ballot. The interval grows the longer the search takes.
-    fn greet(&mut self, around: &Surroundings) {
-        let searched = around.now.saturating_sub(self.settled_at);
-        let mut nodes = around.strangers.to_vec();
-        if !around.has_coordinator {
-            let best = self.best_head(around);
+    fn greet(&mut self, env: &Environment) {
+        let searched = env.now.saturating_sub(self.settled_at);
+        let mut nodes = env.strangers.to_vec();
+        if !env.has_coordinator {
+            let best = self.best_head(env);
             let voters = best.map(|head| head.electorate.voting_nodes());
             let is_voter = |voters: &Vec<NodeId>| voters.contains(&self.pledge.voter.node);
             let is_patient = self.has_had_coordinator && searched < ELECTION;
             if !is_patient {
-                nodes.extend(self.neighbours(around).cloned());
+                nodes.extend(self.neighbours(env).cloned());
             }
             match voters {
-                None => nodes.extend(around.seeds.iter().flatten().cloned()),
+                None => nodes.extend(env.seeds.iter().flatten().cloned()),
                 Some(voters) if !is_patient || is_voter(&voters) => nodes.extend(voters),
                 Some(_) => {}
             }
         }
         let interval = Duration::from_millis(match searched.as_secs() {
-            _ if around.has_coordinator => 500,
+            _ if env.has_coordinator => 500,
             0 => 100,
             1..5 => 250,
             _ => 1000,
         });
         for node in nodes {
-            let is_due = (self.greeted_at.get(&node)).is_none_or(|at| around.now >= *at + interval);
-            if is_due && around.live.binary_search(&node).is_ok() {
-                self.greeted_at.insert(node.clone(), around.now);
-                self.ask(node, Question::Hello(self.report(around)));
+            let is_due = (self.greeted_at.get(&node)).is_none_or(|at| env.now >= *at + interval);
+            if is_due && env.live.binary_search(&node).is_ok() {
+                self.greeted_at.insert(node.clone(), env.now);
+                self.ask(node, Question::Hello(self.report(env)));
             }
         }
     }
 
     /// Returns the end of the best log of this generation that this node has heard of.
-    fn best_head(&self, around: &Surroundings) -> Option<Head> {
-        let others = self.fellows().filter_map(|heard| heard.report.map.as_ref());
-        let heads = others.map(|map| map.head.clone()).chain(around.log.head());
+    fn best_head(&self, env: &Environment) -> Option<Head> {
+        let others = self
+            .same_generation()
+            .filter_map(|heard| heard.report.map.as_ref());
+        let heads = others.map(|map| map.head.clone()).chain(env.log.head());
         heads.max_by(|one, other| one.position.cmp(&other.position))
     }
 
     /// Returns who would take part in a ballot, or `TooFew` if none is needed.
-    fn turnout(&self, around: &Surroundings) -> Turnout {
-        let own = self.report(around);
-        let reports = || self.fellows().map(|heard| &heard.report).chain([&own]);
+    fn turnout(&self, env: &Environment) -> Turnout {
+        let own = self.report(env);
+        let reports = || {
+            self.same_generation()
+                .map(|heard| &heard.report)
+                .chain([&own])
+        };
         if reports().any(|report| report.leads) {
             return Turnout::TooFew;
         }
@@ -504,14 +507,14 @@ impl Founding {
         let participants = Participants::new(all, &self.forced);
         // No map is known, so this would be the first generation. It must not be founded if any
         // node within reach has a map.
-        let Some(Head { electorate, .. }) = self.best_head(around) else {
-            let has_met = around.live.len() + 1 >= self.min_members;
-            let has_asked = (self.neighbours(around)).all(|node| self.heard.contains_key(node));
+        let Some(Head { electorate, .. }) = self.best_head(env) else {
+            let has_met = env.live.len() + 1 >= self.min_members;
+            let has_asked = (self.neighbours(env)).all(|node| self.heard.contains_key(node));
             let knows_map = self.heard.values().any(|heard| heard.report.map.is_some());
             if !has_met || !has_asked || knows_map {
                 return Turnout::TooFew;
             }
-            return participants.among_seeds(around.seeds);
+            return participants.among_seeds(env.seeds);
         };
         let still_votes = |voter: &Voter| {
             reports().any(|report| report.voter == *voter && report.promised.is_none())
@@ -526,8 +529,8 @@ impl Founding {
     }
 
     /// Begins a ballot if one is needed, enough nodes would take part, and it is this node's turn.
-    fn consider_ballot(&mut self, around: &Surroundings) {
-        let (now, turnout) = (around.now, self.turnout(around));
+    fn consider_ballot(&mut self, env: &Environment) {
+        let (now, turnout) = (env.now, self.turnout(env));
         if turnout == Turnout::TooFew {
             (self.majority_since, self.due_since) = (None, None);
             return;
@@ -538,21 +541,21 @@ impl Founding {
             return;
         }
         let me = &self.pledge.voter.node;
-        let fellows = self.fellows().map(|heard| &heard.report.voter.node);
-        let nodes: BTreeSet<NodeId> = fellows.chain([me]).cloned().collect();
+        let same_generation = self.same_generation().map(|heard| &heard.report.voter.node);
+        let nodes: BTreeSet<NodeId> = same_generation.chain([me]).cloned().collect();
         let before_me = nodes.iter().take(5).take_while(|node| *node != me);
         let delay: Duration = before_me.map(|_| TURN).sum();
         if now < (*self.due_since.get_or_insert(now) + delay).max(self.paused_until) {
             return;
         }
-        let promised = self.fellows().map(|heard| heard.report.promised);
+        let promised = self.same_generation().map(|heard| heard.report.promised);
         let highest = promised.chain([self.pledge.promised]).max().flatten();
         let ballot = Ballot {
             round: highest.map_or(1, |ballot| ballot.round + 1),
             name: self.rng.random(),
         };
         let parent = self.map_id();
-        let mut attempt = Attempt {
+        let mut attempt = OwnBallot {
             ballot,
             phase: Phase::Prepare,
             awaited: nodes,
@@ -564,7 +567,7 @@ impl Founding {
     }
 
     /// Begins a phase.
-    fn ask_all(&mut self, now: Duration, attempt: &mut Attempt, question: &Question) {
+    fn ask_all(&mut self, now: Duration, attempt: &mut OwnBallot, question: &Question) {
         attempt.deadline = now + PHASE_TIMEOUT;
         for node in &attempt.awaited {
             self.ask(node.clone(), question.clone());
@@ -572,12 +575,12 @@ impl Founding {
     }
 
     /// Goes on with a ballot. Returns it unless it has ended.
-    fn advance(&mut self, around: &Surroundings, mut attempt: Attempt) -> Option<Attempt> {
-        let (now, ballot) = (around.now, attempt.ballot);
+    fn advance(&mut self, env: &Environment, mut attempt: OwnBallot) -> Option<OwnBallot> {
+        let (now, ballot) = (env.now, attempt.ballot);
         let is_complete = attempt.awaited.is_empty();
         if attempt.phase == Phase::Begin {
             let has_begun = |voter: &Voter| !attempt.awaited.contains(&voter.node);
-            let electorate = around.log.head().map(|head| head.electorate);
+            let electorate = env.log.head().map(|head| head.electorate);
             if has_begun(&self.pledge.voter) && electorate?.has_majority(has_begun) {
                 self.outputs.push(Output::Campaign);
                 return None;
@@ -592,9 +595,9 @@ impl Founding {
                 let founder = Founder {
                     node: &self.pledge.voter.node,
                     parent: self.pledge.lineage.as_ref(),
-                    seeds: around.seeds,
+                    seeds: env.seeds,
                     forced: &self.forced,
-                    unix_ms: around.unix_ms,
+                    unix_ms: env.unix_ms,
                 };
                 let plan = quorum::plan(&founder, &attempt.promises)?;
                 attempt.phase = Phase::Accept;

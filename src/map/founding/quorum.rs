@@ -32,16 +32,20 @@ pub(super) struct Participant<'a> {
 
 impl<'a> Participants<'a> {
     pub fn new(all: impl Iterator<Item = Participant<'a>>, forced: &'a BTreeSet<NodeId>) -> Self {
-        let by_node = all.map(|one| (&one.voter.node, one)).collect();
+        let by_node = all
+            .map(|participant| (&participant.voter.node, participant))
+            .collect();
         Self { by_node, forced }
     }
 
     fn is_survivor(&self, voter: &Voter) -> bool {
-        (self.by_node.get(&voter.node)).is_some_and(|one| one.voter == voter)
+        (self.by_node.get(&voter.node)).is_some_and(|participant| participant.voter == voter)
     }
 
     fn has_successor(&self, voter: &Voter) -> bool {
-        let is_later = |one: &Participant| one.voter.since.max(one.process) > voter.since;
+        let is_later = |participant: &Participant| {
+            participant.voter.since.max(participant.process) > voter.since
+        };
         self.forced.contains(&voter.node) || self.by_node.get(&voter.node).is_some_and(is_later)
     }
 

@@ -155,11 +155,11 @@ impl World {
     }
 
     /// Calls a node, and carries out its outputs.
-    fn call<T>(&mut self, number: usize, act: impl FnOnce(&mut Founding, &Surroundings) -> T) -> T {
+    fn call<T>(&mut self, number: usize, act: impl FnOnce(&mut Founding, &Environment) -> T) -> T {
         let others = (0..self.nodes.len()).filter(|to| *to != number && self.reaches(number, *to));
         let live: Vec<NodeId> = others.map(|other| self.nodes[other].id.clone()).collect();
         let (unix_ms, node) = (self.unix_ms(), &mut self.nodes[number]);
-        let around = Surroundings {
+        let env = Environment {
             now: self.now,
             unix_ms,
             process: node.process,
@@ -170,7 +170,7 @@ impl World {
             has_coordinator: node.has_coordinator,
             strangers: if node.leads { &live } else { &[] },
         };
-        let result = act(&mut node.founding, &around);
+        let result = act(&mut node.founding, &env);
         for output in node.founding.take_outputs() {
             match output {
                 Output::Ask { node, question } => {
@@ -274,11 +274,11 @@ impl World {
         let sender = self.nodes[from].id.clone();
         match message.content {
             Content::Question(question) => {
-                let answer = self.call(to, |node, around| node.answer(around, question));
+                let answer = self.call(to, |node, env| node.answer(env, question));
                 self.send(to, from, Content::Answer(answer));
             }
             Content::Answer(answer) => {
-                self.call(to, |node, around| node.take_answer(around, &sender, answer));
+                self.call(to, |node, env| node.take_answer(env, &sender, answer));
             }
         }
     }

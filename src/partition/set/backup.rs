@@ -16,7 +16,7 @@ impl<T> PartitionSet<T> {
     /// for a commit. [`Outcome::Unreachable`] if the partition waits for absent nodes.
     pub fn save(&mut self, ctx: &Context<'_>, cursor: &Cursor) -> Result<Part, Outcome> {
         let partition = cursor.partition;
-        let machine = &self.all[self.place(partition)];
+        let machine = &self.all[self.index_of(partition)];
         let served = machine.served().filter(|_| ctx.has_majority);
         let (copy, committed) = served.ok_or_else(|| refusal(ctx, partition))?;
         self.listings.read(ctx, copy, committed, cursor)
@@ -24,7 +24,7 @@ impl<T> PartitionSet<T> {
 
     /// Like [`Self::save`], for a partition without an owner: returns a part of this node's best copy, which may lack data.
     pub fn save_unserved(&mut self, ctx: &Context<'_>, cursor: &Cursor) -> Result<Part, Outcome> {
-        match self.all[self.place(cursor.partition)].copy() {
+        match self.all[self.index_of(cursor.partition)].copy() {
             Some(copy) => Ok(Part {
                 may_lack: true,
                 ..self.listings.read(ctx, copy, copy.end(), cursor)?
@@ -62,7 +62,7 @@ impl<T> PartitionSet<T> {
                 let is_conversation = saved.has_tally() || copy.is_conversation(&saved.stream);
                 let age_max_ms = ctx.limits_as(&saved.stream, is_conversation).age_max_ms;
                 let (operations, more) =
-                    copy.restoring(saved, ctx.unix_ms(), age_max_ms, ctx.sent)?;
+                    copy.restore_operations(saved, ctx.unix_ms(), age_max_ms, ctx.sent)?;
                 skipped += more;
                 machine.append_all(step, &operations);
                 // A repeat adds nothing, but has to wait for the copies of the first attempt.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::upkeep::Urgent;
+use super::upkeep::UrgentFold;
 use super::{Effect, PartitionSet};
 use crate::config::millis;
 use crate::error::Outcome;
@@ -19,7 +19,7 @@ const STEP_BYTES_MAX: usize = 1024 * 1024;
 
 /// The message that an accepted change is about.
 #[derive(Debug)]
-pub(super) struct Target {
+pub(super) struct ChangeTarget {
     pub offset: Offset,
     /// Offset of its last change so far.
     pub after: Offset,
@@ -30,7 +30,7 @@ pub(super) struct Target {
     pub namesakes: Vec<(Offset, Operation)>,
 }
 
-impl Target {
+impl ChangeTarget {
     /// Appends the operation of an accepted change, and returns its offset. Adds what is to be folded soon to `urgent`.
     pub(super) fn apply<T>(
         self,
@@ -38,14 +38,14 @@ impl Target {
         step: &mut Step<'_, T>,
         stream: &StreamKey,
         operation: Operation,
-        urgent: &mut Vec<Urgent>,
+        urgent: &mut Vec<UrgentFold>,
     ) -> Option<Offset> {
         // The sender's change comes last, because it has the id. So a repeat is recognised only if
         // the older messages are deleted, too.
         let mut last = None;
         for (target, operation) in self.namesakes.into_iter().chain([(self.offset, operation)]) {
             last = machine.append(step, &operation);
-            urgent.extend(last.filter(|_| self.is_urgent).map(|offset| Urgent {
+            urgent.extend(last.filter(|_| self.is_urgent).map(|offset| UrgentFold {
                 offset,
                 target,
                 stream: stream.clone(),
@@ -64,7 +64,7 @@ impl<T> PartitionSet<T> {
             .iter()
             .filter(|(_, upkeep)| upkeep.due_ms <= now);
         for partition in due.map(|(id, _)| *id).collect::<Vec<_>>() {
-            let served = self.all[self.place(partition)].served();
+            let served = self.all[self.index_of(partition)].served();
             let served = served.filter(|(copy, _)| copy.is_changing());
             let Some(((copy, committed), upkeep)) = served.zip(self.changing.get_mut(&partition))
             else {
@@ -82,11 +82,11 @@ impl<T> PartitionSet<T> {
 
     /// Folds the urgent changes of a partition that are committed.
     pub(super) fn fold_urgent(&mut self, ctx: &Context<'_>, partition: PartitionId) {
-        let place = self.place(partition);
+        let index = self.index_of(partition);
         let Some(upkeep) = self.changing.get_mut(&partition) else {
             return;
         };
-        let Some((copy, through)) = self.all[place].served() else {
+        let Some((copy, through)) = self.all[index].served() else {
             return;
         };
         let count = upkeep
@@ -125,7 +125,7 @@ pub(super) fn check(
     key: &StreamKey,
     (change, version): (&Message, Version),
     is_next: bool,
-) -> Result<Target, Outcome> {
+) -> Result<ChangeTarget, Outcome> {
     let found = copy
         .stream(key)
         .ok_or(Outcome::NotFound)
@@ -141,7 +141,9 @@ pub(super) fn check(
     let mut namesakes = Vec::new();
     if kind == Some(ChangeKind::Delete) {
         let older = stream.namesakes(entry);
-        namesakes.extend(older.map(|namesake| (namesake.offset, namesake.deleting(key, version))));
+        namesakes.extend(
+            older.map(|namesake| (namesake.offset, namesake.delete_operation(key, version))),
+        );
     }
     if stream.step_bytes() >= STEP_BYTES_MAX {
         return Err(Outcome::Busy);
@@ -154,11 +156,11 @@ pub(super) fn check(
         // So these changes need no limit, and text can be deleted even in a full node.
         Some(ChangeKind::Delete | ChangeKind::Cancel) => {}
         _ => {
-            copy.budget.takes(entry.charge_of(change))?;
+            copy.budget.check_fits(entry.charge_of(change))?;
             stream.admit_change(key, entry, change, &ctx.limits(key), ctx.config.shares)?;
         }
     }
-    Ok(Target {
+    Ok(ChangeTarget {
         offset: entry.offset,
         after: entry.last_change(),
         is_urgent: matches!(kind, Some(ChangeKind::Edit | ChangeKind::Delete))

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Effect, PartitionSet, Unwritten};
+use super::{DiskWait, Effect, PartitionSet};
 use crate::partition::context::Context;
 use crate::partition::message::ReplicaMessage;
 use crate::ring::PartitionId;
@@ -24,8 +24,8 @@ impl<T> PartitionSet<T> {
             journal.count() > journal.written() && (is_just_filled || journal.delays_acks())
         });
         // No acknowledgement overtakes another one of its partition.
-        let is_before = |(_, id, step): &(_, _, Unwritten)| {
-            *id == partition && matches!(step, Unwritten::Ack(..))
+        let is_before = |(_, id, step): &(_, _, DiskWait)| {
+            *id == partition && matches!(step, DiskWait::Ack(..))
         };
         if !needs_disk && !self.unwritten.iter().rev().any(is_before) {
             return self.effects.push_back(Effect::Send(to, partition, ack));
@@ -38,20 +38,20 @@ impl<T> PartitionSet<T> {
                 return;
             }
             (self.unwritten)
-                .retain(|(_, id, step)| *id != partition || matches!(step, Unwritten::Own(_)));
+                .retain(|(_, id, step)| *id != partition || matches!(step, DiskWait::Own(_)));
         }
         if needs_disk {
-            self.await_disk(partition, Unwritten::Ack(to, ack));
+            self.await_disk(partition, DiskWait::Ack(to, ack));
         } else {
             // This acknowledgement only keeps its order. If it waited for a write of its own, it
             // would hold back the next one in turn, and so on for as long as operations come.
             self.unwritten
-                .push_back((0, partition, Unwritten::Ack(to, ack)));
+                .push_back((0, partition, DiskWait::Ack(to, ack)));
         }
     }
 
     /// Lets an action wait until all changes so far are on disk.
-    pub(super) fn await_disk(&mut self, partition: PartitionId, step: Unwritten) {
+    pub(super) fn await_disk(&mut self, partition: PartitionId, step: DiskWait) {
         if let Some(journal) = &self.journal {
             journal.hurry();
             self.unwritten.push_back((journal.count(), partition, step));
@@ -66,11 +66,11 @@ impl<T> PartitionSet<T> {
         let mut owned = BTreeMap::new();
         for (_, partition, waiting) in self.unwritten.drain(..done).collect::<Vec<_>>() {
             match waiting {
-                Unwritten::Ack(to, ack) => self.effects.push_back(Effect::Send(to, partition, ack)),
-                Unwritten::Own(position) => _ = owned.insert(partition, position),
-                Unwritten::Flushed(..)
+                DiskWait::Ack(to, ack) => self.effects.push_back(Effect::Send(to, partition, ack)),
+                DiskWait::Own(position) => _ = owned.insert(partition, position),
+                DiskWait::Flushed(..)
                     if self.journal.iter().any(|journal| journal.has_failed()) => {}
-                Unwritten::Flushed(to, message) => self.confirm_flush(ctx, partition, to, message),
+                DiskWait::Flushed(to, message) => self.confirm_flush(ctx, partition, to, message),
             }
         }
         for (partition, through) in owned {
@@ -91,7 +91,7 @@ impl<T> PartitionSet<T> {
         match &self.journal {
             Some(journal) if journal.has_failed() => {}
             Some(journal) if journal.count() > journal.written() => {
-                self.await_disk(partition, Unwritten::Flushed(to, answer));
+                self.await_disk(partition, DiskWait::Flushed(to, answer));
             }
             _ => self.confirm_flush(ctx, partition, to, answer),
         }

@@ -7,8 +7,8 @@ use crate::id::StreamKey;
 use crate::partition::context::Context;
 use crate::ring::PartitionId;
 use crate::store::{
-    Consumer, EpochId, FeedEvent, FeedTrim, Lane, Loss, Millis, Offset, Operation, PartitionLog,
-    Position,
+    Consumer, DroppedEvents, EpochId, FeedEvent, FeedTrim, Lane, Millis, Offset, Operation,
+    PartitionLog, Position,
 };
 
 /// Time for which an owner keeps events that it sends nowhere: those for readers, and those for a
@@ -132,7 +132,7 @@ impl<T> PartitionSet<T> {
                 vec![event.part(part)],
                 Vec::from_iter(is_last.then_some(offset)),
             );
-            self.lose(ctx, consumer, stream, &Loss { events, settled });
+            self.drop_events(ctx, consumer, stream, &DroppedEvents { events, settled });
         }
     }
 
@@ -148,20 +148,31 @@ impl<T> PartitionSet<T> {
         let events: Vec<_> = settled.iter().filter_map(stored).cloned().collect();
         let partition = ctx.partition(stream);
         if let Some(copy) = self.of(partition).copy() {
-            self.apply(ctx, partition, copy.withdrawing_notices(stream, &events));
+            self.apply(
+                ctx,
+                partition,
+                copy.withdraw_notices_operations(stream, &events),
+            );
         }
         self.await_reads_again(ctx, stream, &events);
-        self.lose(ctx, consumer, stream, &Loss { events, settled });
+        self.drop_events(ctx, consumer, stream, &DroppedEvents { events, settled });
     }
 
     /// Drops events and adds their gap, if this node owns the stream.
-    fn lose(&mut self, ctx: &Context<'_>, consumer: Consumer, stream: &StreamKey, loss: &Loss) {
+    fn drop_events(
+        &mut self,
+        ctx: &Context<'_>,
+        consumer: Consumer,
+        stream: &StreamKey,
+        dropped: &DroppedEvents,
+    ) {
         let partition = ctx.partition(stream);
         let machine = self.of(partition);
         if let Some(copy) = machine.copy().filter(|_| machine.is_owner()) {
-            let operations = copy.giving_up(consumer, stream, loss, ctx.config.feed.bytes_max);
+            let operations =
+                copy.give_up_operations(consumer, stream, dropped, ctx.config.feed.bytes_max);
             self.apply(ctx, partition, operations);
-            let count = loss.events.iter().map(|event| event.parts()).sum();
+            let count = dropped.events.iter().map(|event| event.parts()).sum();
             let given_up = Effect::GivenUp(consumer, stream.clone(), count);
             (self.effects).extend((consumer != Consumer::Readers).then_some(given_up));
         }

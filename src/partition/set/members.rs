@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::removal::{conclude, is_repeat};
+use super::removal::{finish_removal, is_repeat};
 use super::{PartitionSet, refusal, writable};
 use crate::error::Outcome;
 use crate::id::{RoomName, StreamKey, UserId};
@@ -90,12 +90,12 @@ impl<'a> UserIndex<'a> {
 
     /// Returns true if the node has memory for this room in the index.
     pub fn has_space_for(&self, room: &RoomName) -> bool {
-        self.copy.takes(size_of_member(room.as_str())).is_ok()
+        self.copy.check_fits(size_of_member(room.as_str())).is_ok()
     }
 }
 
 /// Returns the copy of a partition that [`writable`] has accepted in this step.
-fn own<T>(machine: &Partition<T>) -> &PartitionLog {
+fn owner_copy<T>(machine: &Partition<T>) -> &PartitionLog {
     machine.copy().expect("an owner has a copy")
 }
 
@@ -116,7 +116,7 @@ fn admit(
     let unknown = all.filter(|user| copy.keyed(room, &Key::Member((*user).clone())).is_none());
     match unknown.map(|user| size_of_member(user.as_str())).sum() {
         0 => Ok(()),
-        bytes => copy.takes(bytes),
+        bytes => copy.check_fits(bytes),
     }
 }
 
@@ -192,7 +192,7 @@ impl<T> PartitionSet<T> {
                     let bound = update
                         .only_up_to
                         .map(|bound| bound.max(known.unwrap_or(bound)));
-                    PartitionLog::removing(&stream, user, bound.unwrap_or(version))
+                    PartitionLog::remove_member_operation(&stream, user, bound.unwrap_or(version))
                 }
             };
             let mut operations: Vec<_> = update.remove.iter().map(removal).collect();
@@ -200,10 +200,10 @@ impl<T> PartitionSet<T> {
                 operations.extend(copy.starting_tally(&stream, version));
             }
             machine.append_all(step, &operations);
-            let addition = |user| own(machine).adding(&stream, user, update.grant, version);
+            let addition = |user| owner_copy(machine).adding(&stream, user, update.grant, version);
             let operations: Vec<_> = update.add.iter().map(addition).collect();
             machine.append_all(step, &operations);
-            let (copy, users) = (own(machine), update.add.iter().chain(&update.remove));
+            let (copy, users) = (owner_copy(machine), update.add.iter().chain(&update.remove));
             let changes = users.filter_map(|user| copy.index_change(room, user));
             let (to, end) = (waiter(changes.collect()), copy.end());
             if update.remove.is_empty() {
@@ -233,7 +233,7 @@ impl<T> PartitionSet<T> {
         self.change(ctx, partition, |machine, step| {
             let (copy, committed) = writable(ctx, partition, machine)?;
             if is_repeat(machine, id) {
-                let end = conclude(machine, step, id)?;
+                let end = finish_removal(machine, step, id)?;
                 machine.wait_for_disks(step, waiter(0, 0), end);
                 return Ok(());
             }
@@ -243,11 +243,11 @@ impl<T> PartitionSet<T> {
                 .count();
             let members = copy.count_live(&stream);
             if messages + members == 0 && copy.erased(&stream).is_none() {
-                copy.takes(2 * size_of_member(room.as_str()))?;
+                copy.check_fits(2 * size_of_member(room.as_str()))?;
             }
             machine.put(step, &stream, Key::Members, Value::Removed);
             machine.put(step, &stream, Key::Messages, Value::Removed);
-            let end = conclude(machine, step, id)?;
+            let end = finish_removal(machine, step, id)?;
             machine.wait_for_disks(step, waiter(messages as u64, members as u64), end);
             Ok(())
         })
@@ -271,10 +271,10 @@ impl<T> PartitionSet<T> {
             let before = copy.member(&stream, user).ok_or(ReadError::NotMember)?;
             let through = copy.read_at(copy.with_epoch(position), committed);
             let through = through.ok_or(ReadError::UnknownPosition)?;
-            if let Some(operation) = copy.reading(&stream, user, through) {
+            if let Some(operation) = copy.read_operation(&stream, user, through) {
                 machine.append(step, &operation);
             }
-            let copy = own(machine);
+            let copy = owner_copy(machine);
             let read = copy.member(&stream, user).unwrap_or(before).read;
             let offset = copy.keyed_offset(&stream, &Key::Member(user.clone()));
             // Do not wait for an operation that is committed already. A replica that is being
@@ -365,12 +365,12 @@ impl<T> PartitionSet<T> {
                 return Err(Outcome::NotOwner);
             }
             for change in changes {
-                if let Some(operation) = own(machine).indexing(change) {
+                if let Some(operation) = owner_copy(machine).indexing(change) {
                     machine.append(step, &operation);
                 }
             }
             // A repeat adds nothing, but has to wait for the commit of the first attempt.
-            let end = Some(own(machine).end()).filter(|end| *end > committed);
+            let end = Some(owner_copy(machine).end()).filter(|end| *end > committed);
             machine.wait(step, waiter(), vec![(end.unwrap_or(0), Outcome::Done)]);
             Ok(())
         })
@@ -394,13 +394,13 @@ impl<T> PartitionSet<T> {
             let (copy, _) = writable(ctx, partition, machine)?;
             if !is_repeat(machine, id) {
                 if copy.count_live(&inbox) == 0 && copy.erased(&inbox).is_none() {
-                    copy.takes(size_of_member(user.as_str()))?;
+                    copy.check_fits(size_of_member(user.as_str()))?;
                 }
                 let put = machine.put(step, &inbox, Key::Rooms, Value::Removed);
                 put.ok_or(Outcome::Busy)?;
             }
-            let offset = conclude(machine, step, id)?;
-            let copy = own(machine);
+            let offset = finish_removal(machine, step, id)?;
+            let copy = owner_copy(machine);
             let to = waiter(UserIndex { user, copy }.covered().collect());
             machine.wait_for_disks(step, to, offset);
             Ok(())

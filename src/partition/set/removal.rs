@@ -45,7 +45,7 @@ pub(super) fn is_repeat<T>(machine: &Partition<T>, id: Option<MessageKey>) -> bo
 
 /// Appends the id of a removal after its marks, and returns the offset for which the answer has to
 /// wait. So every later owner recognises the repeat of a removal that has been answered.
-pub(super) fn conclude<T>(
+pub(super) fn finish_removal<T>(
     machine: &mut Partition<T>,
     step: &mut Step<'_, T>,
     id: Option<MessageKey>,
@@ -86,7 +86,7 @@ impl<T> PartitionSet<T> {
                 // Answer with the version of the present mark. If that is from a later removal,
                 // that removal has asked for all that it covers anyway.
                 let version = copy.keyed(stream, &key).map(|mark| mark.version);
-                let offset = conclude(machine, step, id)?;
+                let offset = finish_removal(machine, step, id)?;
                 machine.wait_for_disks(step, waiter(0, version.unwrap_or_default()), offset);
                 return Ok(());
             }
@@ -120,13 +120,14 @@ impl<T> PartitionSet<T> {
                     (version, mark)
                 }
                 MarkScope::UpTo(version) => {
-                    let mark = copy.advancing(stream, key, &Versioned::removed(version));
+                    let mark =
+                        copy.put_if_newer_operation(stream, key, &Versioned::removed(version));
                     // If the stream has the mark already, that may not be on enough disks yet.
                     (version, mark.unwrap_or(Operation::Barrier))
                 }
             };
             machine.append(step, &operation).ok_or(Outcome::Busy)?;
-            let offset = conclude(machine, step, id)?;
+            let offset = finish_removal(machine, step, id)?;
             machine.wait_for_disks(step, waiter(count as u64, version), offset);
             Ok(())
         })
@@ -152,8 +153,9 @@ impl<T> PartitionSet<T> {
             return;
         };
         let needed = ctx.sent.needed_by(copy).into_iter();
-        let mark =
-            |((stream, key), version)| copy.advancing(stream, key, &Versioned::removed(version));
+        let mark = |((stream, key), version)| {
+            copy.put_if_newer_operation(stream, key, &Versioned::removed(version))
+        };
         let operations = needed.filter_map(mark).collect();
         self.apply(ctx, partition, operations);
     }

@@ -30,7 +30,7 @@ pub struct Lookup {
 
 /// A lookup that was started.
 #[derive(Debug)]
-struct Started {
+struct PendingLookup {
     at_ms: Millis,
     target: MessageName,
     /// The account of [`Lookup::user`]. The anonymous clients of one address share one.
@@ -41,7 +41,7 @@ struct Started {
 /// The lookups of a shard.
 #[derive(Debug, Default)]
 pub struct ArchivedTargets {
-    by_change: BTreeMap<MessageKey, Started>,
+    by_change: BTreeMap<MessageKey, PendingLookup>,
     /// Those that the archive has not been asked for yet.
     pub(super) new: Vec<Lookup>,
 }
@@ -57,7 +57,7 @@ impl ArchivedTargets {
         let account = lookup.user.as_ref().map(UserId::account);
         let own = (self.by_change.values()).filter(|started| started.account == account);
         if own.count() < SENDER_LOOKUPS_MAX / if is_next { 1 } else { 2 } {
-            let started = Started {
+            let started = PendingLookup {
                 at_ms: now,
                 target: lookup.target.clone(),
                 account,

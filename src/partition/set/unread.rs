@@ -11,7 +11,7 @@ use crate::ring::PartitionId;
 use crate::store::{FeedEvent, Millis, Offset, Overdue, WhenFull};
 
 /// Minimum time between two scans of a stream, each of which reads all its members.
-const LOOK_MS: Millis = 250;
+const SCAN_MS: Millis = 250;
 /// Pause after a scan, for each unit of work that it took. A sender can have all members notified
 /// again and again, by deleting what they have not read. This bounds that to 500 notices a second
 /// in one room.
@@ -40,7 +40,7 @@ impl<T> PartitionSet<T> {
 
     /// Sets the timers of a partition that this node begins to serve.
     pub(super) fn await_all_reads(&mut self, ctx: &Context<'_>, partition: PartitionId) {
-        let copy = self.all[self.place(partition)].copy();
+        let copy = self.all[self.index_of(partition)].copy();
         let Some(copy) = copy.filter(|_| ctx.config.feed.filter.posts(WebhookEvent::Unread)) else {
             return;
         };
@@ -67,7 +67,7 @@ impl<T> PartitionSet<T> {
             && let Some((copy, notice)) = self.of(ctx.partition(stream)).copy().zip(notice)
             && let first @ Some(_) = copy.after_lost_notice(notice)
         {
-            let due_ms = millis(ctx.now) + LOOK_MS;
+            let due_ms = millis(ctx.now) + SCAN_MS;
             self.unread.bring_forward(stream, Timer { due_ms, first });
         }
     }
@@ -83,19 +83,14 @@ impl<T> PartitionSet<T> {
         while work < WORK_MAX
             && let Some((stream, timer)) = self.unread.pop(millis(ctx.now))
         {
-            work += 1 + self.look_for_unread(ctx, &stream, timer.first);
+            work += 1 + self.scan_stream(ctx, &stream, timer.first);
         }
     }
 
     /// Adds the events of one stream, and sets its next timer. Returns the work that it took.
-    fn look_for_unread(
-        &mut self,
-        ctx: &Context<'_>,
-        key: &StreamKey,
-        first: Option<Offset>,
-    ) -> usize {
+    fn scan_stream(&mut self, ctx: &Context<'_>, key: &StreamKey, first: Option<Offset>) -> usize {
         let (now, partition) = (millis(ctx.now), ctx.partition(key));
-        let (machine, soon) = (&self.all[self.place(partition)], now + LOOK_MS);
+        let (machine, soon) = (&self.all[self.index_of(partition)], now + SCAN_MS);
         let Some((copy, committed)) = machine.accepting().and(machine.served()) else {
             // An owner that is stalled or hands over tries again soon. Any other node drops the
             // timer, because a new owner sets its own.
@@ -133,14 +128,14 @@ impl<T> PartitionSet<T> {
             committed,
             clock: ctx.clock(),
         };
-        let look = copy.notifying(key, overdue);
-        let work = look.operations.len() + look.members / MEMBERS_PER_WORK;
+        let scan = copy.scan_unread(key, overdue);
+        let work = scan.operations.len() + scan.members / MEMBERS_PER_WORK;
         if let Some(entry) = next {
             let rested = soon.max(now + work as Millis * WORK_MS);
             let (due_ms, first) = (rested.max(entry.at_ms + wait_ms), Some(entry.offset));
             self.unread.set(key, Timer { due_ms, first });
         }
-        self.apply(ctx, partition, look.operations);
+        self.apply(ctx, partition, scan.operations);
         work
     }
 }

@@ -13,7 +13,7 @@ const VISIT_MS: Millis = 1000;
 
 /// A change that is folded as soon as it is committed.
 #[derive(Debug)]
-pub(super) struct Urgent {
+pub(super) struct UrgentFold {
     pub offset: Offset,
     pub target: Offset,
     pub stream: StreamKey,
@@ -37,7 +37,7 @@ pub(super) struct Upkeep {
     /// The open messages, by offset.
     open: BTreeMap<Offset, Silence>,
     /// By rising offset. Each is a step in its stream, so `STEP_BYTES_MAX` in `changes` bounds them.
-    pub urgent: VecDeque<Urgent>,
+    pub urgent: VecDeque<UrgentFold>,
 }
 
 impl Upkeep {
@@ -72,7 +72,7 @@ impl Upkeep {
                 if now < since_ms + OPEN_MS {
                     self.open.insert(entry.offset, Silence { after, since_ms });
                 } else {
-                    operations.push(entry.cancelling(key));
+                    operations.push(entry.cancel_operation(key));
                 }
             }
         }

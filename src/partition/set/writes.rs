@@ -1,6 +1,6 @@
 //! Accepts messages and read positions, and drops what is too old or too much.
 
-use super::changes::{self, Target};
+use super::changes::{self, ChangeTarget};
 use super::targets::{ArchivedTargets, Lookup};
 use super::{Effect, PartitionSet, can_age, check_copies, refusal};
 use crate::config::millis;
@@ -72,7 +72,7 @@ impl<T> PartitionSet<T> {
                             let stream = stream.clone();
                             machine.append(step, &Operation::Evict { stream, offsets });
                         }
-                        let count = machine.copy().map(|copy| copy.counting(stream, &message));
+                        let count = machine.copy().map(|copy| copy.next_count(stream, &message));
                         let operation = Operation::Append {
                             count: count.unwrap_or_default(),
                             stream: stream.clone(),
@@ -89,7 +89,7 @@ impl<T> PartitionSet<T> {
                     Ok(Admission::Amendment(amendment)) => {
                         let limiting = machine
                             .copy()
-                            .and_then(|copy| copy.limiting_amendments(stream));
+                            .and_then(|copy| copy.limit_amendments_operation(stream));
                         machine.append_all(step, limiting.as_slice());
                         appended(machine.append(step, &amendment))
                     }
@@ -165,8 +165,8 @@ impl<T> PartitionSet<T> {
     /// Records that every node with members has a room's messages up to `through`. From now on they are history.
     pub fn delivered(&mut self, ctx: &Context<'_>, room: &StreamKey, through: Offset) {
         let partition = ctx.partition(room);
-        let place = self.place(partition);
-        if self.all[place].mark_delivered(room, through) {
+        let index = self.index_of(partition);
+        if self.all[index].mark_delivered(room, through) {
             self.trim(ctx, partition, room);
         }
     }
@@ -175,7 +175,7 @@ impl<T> PartitionSet<T> {
     pub(super) fn trim(&mut self, ctx: &Context<'_>, partition: PartitionId, key: &StreamKey) {
         let operation = self.of(partition).served().and_then(|(copy, committed)| {
             let limits = ctx.limits_as(key, copy.is_conversation(key));
-            copy.trimming(key, &limits, ctx.config.shares.user_of_inbox, committed)
+            copy.trim_operation(key, &limits, ctx.config.shares.user_of_inbox, committed)
         });
         if let Some(operation) = operation {
             self.apply(ctx, partition, vec![operation]);
@@ -184,7 +184,7 @@ impl<T> PartitionSet<T> {
 
     /// Drops what is too old.
     pub(super) fn sweep(&mut self, ctx: &Context<'_>, partition: PartitionId) {
-        let machine = &self.all[self.place(partition)];
+        let machine = &self.all[self.index_of(partition)];
         let may_forget = machine.may_forget_marks();
         let served = machine.served();
         let Some((copy, committed)) = served.filter(|(copy, _)| can_age(copy)) else {
@@ -244,7 +244,10 @@ enum Admission {
         displaced: Vec<Offset>,
     },
     /// The message is a change of this one.
-    Change { version: Version, target: Target },
+    Change {
+        version: Version,
+        target: ChangeTarget,
+    },
     /// The message is a change of an archived one, which this operation makes.
     Amendment(Box<Operation>),
 }
@@ -295,7 +298,7 @@ fn check<T>(
         copy.admit_amendment(stream, both, ctx.sent, config.message_bytes_max)?;
         copy.admit_among_amendments(stream, message, config.shares.user_of_inbox)?;
         Admission::Amendment(
-            PartitionLog::amending(stream, both, key, version, config.feed.filter).into(),
+            PartitionLog::amend_operation(stream, both, key, version, config.feed.filter).into(),
         )
     } else if message.is_change() {
         let target = changes::check(ctx, copy, stream, (message, version), is_next)?;
@@ -303,7 +306,7 @@ fn check<T>(
     } else {
         let there = copy.stream(stream);
         let last = there.and_then(Stream::kept);
-        copy.budget.takes_instead(message.charge(), last)?;
+        copy.budget.check_fits_replacing(message.charge(), last)?;
         let (mut displaced, shares) = (Vec::new(), ctx.config.shares);
         if let Some(there) = there {
             displaced = there.admit(message, stream.is_room(), &ctx.limits(stream), shares)?;

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 
 use super::node::{INTERVAL, Node, Scratch};
-use crate::storage::recovery::Loss;
+use crate::storage::recovery::LossReason;
 
 const PARTITIONS: [u16; 4] = [0, 1, 64, 65];
 
@@ -141,7 +141,10 @@ fn a_flipped_bit_costs_one_partition_and_its_file_is_set_aside_for_a_while() {
         let mut node = Node::start(&directory);
         expected.get_mut(&64).unwrap().truncate(left);
         expected.retain(|_, bodies| !bodies.is_empty());
-        assert_eq!((node.bodies(), node.loss), (expected, Some(Loss::Damage)));
+        assert_eq!(
+            (node.bodies(), node.loss),
+            (expected, Some(LossReason::Damage))
+        );
         node.settle();
         assert_eq!(directory.names("damaged"), [format!("damaged-0-{name}")]);
         drop(node);
@@ -223,9 +226,9 @@ fn a_crash_is_a_loss_unless_every_write_was_synced() {
     };
     start(false).stop();
     assert_eq!(start(false).loss, None);
-    assert_eq!(start(true).loss, Some(Loss::Unfinished));
+    assert_eq!(start(true).loss, Some(LossReason::Unfinished));
     assert_eq!(start(false).loss, None);
-    assert_eq!(start(false).loss, Some(Loss::Unfinished));
+    assert_eq!(start(false).loss, Some(LossReason::Unfinished));
 }
 
 #[test]
@@ -236,10 +239,13 @@ fn a_directory_that_was_copied_or_is_marked_as_restored_has_a_loss_once() {
     assert_eq!(Node::start(&original).loss, None);
     fs::write(original.0.join("restored"), "").unwrap();
     for directory in [copy, original] {
-        assert_eq!(Node::start(&directory).loss, Some(Loss::Restored));
+        assert_eq!(Node::start(&directory).loss, Some(LossReason::Restored));
         // That process has died before its first commit.
         let mut node = Node::start(&directory);
-        assert_eq!((node.loss, node.damaged.len()), (Some(Loss::Unfinished), 0));
+        assert_eq!(
+            (node.loss, node.damaged.len()),
+            (Some(LossReason::Unfinished), 0)
+        );
         node.settle();
         drop(node);
         let node = Node::start(&directory);

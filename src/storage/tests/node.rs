@@ -13,7 +13,7 @@ use crate::router::Compactions;
 use crate::storage::data_dir::Lock;
 use crate::storage::disk::{Disk, Settings, Source};
 use crate::storage::error::FORMAT;
-use crate::storage::recovery::{self, Loss};
+use crate::storage::recovery::{self, LossReason};
 use crate::store::{
     Changes, Count, EpochId, Journal, Message, Operation, PartitionLog, Replay, Version,
 };
@@ -120,7 +120,7 @@ pub struct Node {
     pub copies: Copies,
     pub disk: Disk,
     requests: Arc<Compactions>,
-    pub loss: Option<Loss>,
+    pub loss: Option<LossReason>,
     pub damaged: Vec<String>,
 }
 

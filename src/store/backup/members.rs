@@ -65,7 +65,7 @@ impl PartitionLog {
     /// Returns the empty tally that a backup saves with the messages of a conversation, to announce
     /// that members follow. Without it a restore would trim the messages to the limits of a room
     /// without members.
-    pub(super) fn announcing(&self, room: &StreamKey) -> Option<Versioned> {
+    pub(super) fn opening_tally(&self, room: &StreamKey) -> Option<Versioned> {
         let state = self.keyed(room, &Key::Tally);
         let version = state.filter(|_| self.is_conversation(room))?.version;
         let tally = Tally {
@@ -77,7 +77,7 @@ impl PartitionLog {
 
     /// Returns the empty tally that a backup saves after the last entry of a room. It says that no
     /// more members follow.
-    pub(super) fn concluding(&self, room: &StreamKey) -> Option<Versioned> {
+    pub(super) fn closing_tally(&self, room: &StreamKey) -> Option<Versioned> {
         let (_, state) = self.tally(room).zip(self.keyed(room, &Key::Tally))?;
         Some(state_of(state.version, Tally::default()))
     }
@@ -96,7 +96,11 @@ impl PartitionLog {
     }
 
     /// Returns the operation that restores a tally. It has to precede the messages of its part.
-    pub(super) fn restoring_tally(&self, room: &StreamKey, saved: &Versioned) -> Option<Operation> {
+    pub(super) fn restore_tally_operation(
+        &self,
+        room: &StreamKey,
+        saved: &Versioned,
+    ) -> Option<Operation> {
         let Value::Tally(theirs) = &saved.value else {
             return None;
         };
@@ -120,11 +124,11 @@ impl PartitionLog {
         });
         tally.awaits_members = theirs.awaits_members && self.count_live(room) == 0;
         let is_new = own.is_none_or(|(own, _)| *own != tally);
-        is_new.then(|| Self::putting(room, Key::Tally, state_of(version, tally)))
+        is_new.then(|| Self::put_operation(room, Key::Tally, state_of(version, tally)))
     }
 
     /// Returns the operations that restore a membership or its removal, after the messages and the tally of its room.
-    pub(super) fn restoring_member(
+    pub(super) fn restore_member_operations(
         &self,
         room: &StreamKey,
         key: Key,
@@ -143,7 +147,7 @@ impl PartitionLog {
             }
         }
         if own != Some(&state) {
-            operations.push(Self::putting(room, key, state));
+            operations.push(Self::put_operation(room, key, state));
         }
         operations
     }

@@ -6,11 +6,11 @@ use crate::store::{Budget, Count, EpochId, Resume, SentMark};
 
 const HOUR_MS: Millis = 3_600_000;
 /// The node that saves, and the one that restores a minute later. Their own clocks have nothing in common.
-const SAVED: Moment = Moment {
+const SAVED: ClockReading = ClockReading {
     own_ms: 10 * HOUR_MS,
     unix_ms: 1000 * HOUR_MS,
 };
-const RESTORED: Moment = Moment {
+const RESTORED: ClockReading = ClockReading {
     own_ms: 50 * HOUR_MS,
     unix_ms: SAVED.unix_ms + 60_000,
 };
@@ -50,7 +50,7 @@ fn ack(copy: &mut PartitionLog, stream: &StreamKey, through: Offset) {
 
 fn remove(copy: &mut PartitionLog, stream: &StreamKey) {
     let mark = Versioned::removed(copy.next_version(Version(0)));
-    let put = copy.advancing(stream.clone(), Key::Messages, &mark);
+    let put = copy.put_if_newer_operation(stream.clone(), Key::Messages, &mark);
     copy.apply(0, &put.unwrap());
 }
 
@@ -76,7 +76,8 @@ fn restore(copy: &mut PartitionLog, streams: &[SavedStream]) -> Result<Skipped, 
     let mut all = Skipped::default();
     for saved in streams.iter().cloned() {
         let sent = SentMarks::default();
-        let (operations, skipped) = copy.restoring(saved, RESTORED.unix_ms, HOUR_MS, &sent)?;
+        let (operations, skipped) =
+            copy.restore_operations(saved, RESTORED.unix_ms, HOUR_MS, &sent)?;
         for operation in &operations {
             copy.apply(RESTORED.own_ms, operation);
         }
@@ -190,7 +191,8 @@ fn a_restore_that_was_cut_off_after_any_operation_is_completed_by_a_repeat() {
     let streams = saved(&copy);
     for done in 0..=5 {
         let (mut restored, sent) = (open(1, Budget::default()), SentMarks::default());
-        let first = restored.restoring(streams[0].clone(), RESTORED.unix_ms, HOUR_MS, &sent);
+        let first =
+            restored.restore_operations(streams[0].clone(), RESTORED.unix_ms, HOUR_MS, &sent);
         for operation in &first.unwrap().0[..done] {
             restored.apply(0, operation);
         }
@@ -290,7 +292,9 @@ fn expired_and_removed_messages_are_counted_and_not_restored() {
         );
     }
     let (empty, sent) = (open(1, Budget::default()), SentMarks::default());
-    let plan = |age_max_ms| empty.restoring(before[0].clone(), RESTORED.unix_ms, age_max_ms, &sent);
+    let plan = |age_max_ms| {
+        empty.restore_operations(before[0].clone(), RESTORED.unix_ms, age_max_ms, &sent)
+    };
     assert_eq!(plan(61_000).unwrap().1.expired, 1);
     assert_eq!(plan(61_001).unwrap().0.len(), 1);
     let mark = SentMark {

@@ -129,7 +129,7 @@ fn the_oldest_history_of_all_partitions_goes_first_and_unread_messages_stay() {
     node.append(0, &inbox(99), of_backend("shop", 0));
     for number in 1..=400 {
         let next = of_backend("shop", number);
-        assert_eq!(node.budget.takes(next.charge()), Ok(()), "{number}");
+        assert_eq!(node.budget.check_fits(next.charge()), Ok(()), "{number}");
         node.deliver(number % 3, &inbox(number % 6), next);
         node.tick();
     }
@@ -148,7 +148,7 @@ fn a_full_share_evicts_only_the_history_of_that_user() {
     node.append(0, &inbox(1), message("eve", 2));
     for number in 3..200 {
         let next = message("eve", number);
-        assert_eq!(node.budget.takes(next.charge()), Ok(()), "{number}");
+        assert_eq!(node.budget.check_fits(next.charge()), Ok(()), "{number}");
         node.deliver(0, &inbox(0), next);
         node.tick();
     }
@@ -166,9 +166,9 @@ fn only_promised_data_refuses_a_message_and_history_makes_it_wait() {
     let mut fill = |is_read: bool, first: usize| {
         for number in first.. {
             let next = of_backend("shop", number);
-            if let Err(outcome) = node.budget.takes(next.charge()) {
+            if let Err(outcome) = node.budget.check_fits(next.charge()) {
                 node.tick();
-                let again = node.budget.takes(next.charge());
+                let again = node.budget.check_fits(next.charge());
                 if is_read || outcome != Outcome::Busy {
                     return (outcome, again, node.budget.usage().history);
                 }

@@ -230,11 +230,11 @@ fn the_mark_of_a_delete_goes_with_its_id_and_no_copy_keeps_the_text_in_an_event(
     let filter = FeedFilter::new(&[WebhookEvent::Message], false);
     let mut owner = PartitionLog::new(&Arc::default());
     owner.open(EpochId::numbered(1), false);
-    let reported = owner.reporting(&appending(message("1")), filter, Version(1));
+    let reported = owner.reported_operation(&appending(message("1")), filter, Version(1));
     owner.apply(0, &reported.unwrap());
     let mut behind = owner.duplicate();
     let entry = owner.messages(&room("a")).next().unwrap();
-    let delete = entry.deleting(&room("a"), Version(2));
+    let delete = entry.delete_operation(&room("a"), Version(2));
     let at = owner.apply(0, &delete);
     let promised = owner.budget.usage().promised;
     assert_eq!(owner.marks(), 1);

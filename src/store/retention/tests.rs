@@ -83,7 +83,9 @@ impl Aging {
 
     fn remove(&mut self) {
         let mark = Versioned::removed(self.copy.next_version(Version(0)));
-        let operation = self.copy.advancing(inbox(), Key::Messages, &mark);
+        let operation = self
+            .copy
+            .put_if_newer_operation(inbox(), Key::Messages, &mark);
         self.copy.apply(self.now, &operation.unwrap());
     }
 

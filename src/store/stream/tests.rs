@@ -153,7 +153,7 @@ fn a_search_in_a_long_stream_looks_at_few_messages() {
     let mut stream = Stream::default();
     (1..=10_000).for_each(|number| stream.push(entry_of(number, &number.to_string(), number)));
     for id in ["unknown", "1"] {
-        assert!(stream.lookup().places("ann", id).count() < 10);
+        assert!(stream.lookup().indexes("ann", id).count() < 10);
     }
     let hidden = [9_000, 10_001].map(|version| stream.hidden_through(Version(version)));
     assert_eq!(hidden, [8_999, Offset::MAX]);

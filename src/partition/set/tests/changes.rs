@@ -317,7 +317,9 @@ fn a_delete_and_its_mark_take_all_messages_with_a_reused_id() {
     assert!(!format!("{:?}", node.copy()).contains("secret"));
     let mark = node.copy().keyed_entries(None).next().unwrap();
     let saved = SavedStream::of_entry(mark.stream, mark.key, mark.state);
-    let (operations, _) = other.restoring(saved, 0, 1, &SentMarks::default()).unwrap();
+    let (operations, _) = other
+        .restore_operations(saved, 0, 1, &SentMarks::default())
+        .unwrap();
     for operation in &operations {
         other.apply(1, operation);
     }

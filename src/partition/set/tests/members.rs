@@ -437,8 +437,8 @@ fn a_message_counts_until_its_delete_is_committed() {
     let tally: *const _ = copy.tally(&stream()).unwrap();
     for index in 0..2 {
         let entry = copy.messages(&stream()).nth(index).unwrap();
-        let delete = entry.deleting(&stream(), entry.version);
-        let recount = copy.recounting(&delete).unwrap();
+        let delete = entry.delete_operation(&stream(), entry.version);
+        let recount = copy.recount_operation(&delete).unwrap();
         for operation in [delete, recount] {
             log.note(0, &copy, &operation);
             copy.apply(0, &operation);

@@ -289,7 +289,7 @@ fn time_of_look(members: usize, messages: usize) -> Duration {
     };
     let time = |_| {
         let start = Instant::now();
-        let look = node.copy(&room()).notifying(&room(), overdue);
+        let look = node.copy(&room()).scan_unread(&room(), overdue);
         assert_eq!(look.operations.len(), 1 + members);
         start.elapsed()
     };

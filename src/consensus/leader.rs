@@ -10,11 +10,11 @@ use openraft::{ChangeMembers, Instant as _, ServerState};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use super::instance::{LeaseClient, RaftInstance};
 use super::raft_types::{Vote, quietly};
-use super::replica::{Attendee, Replica};
 use crate::id::NodeId;
 use crate::map::founding::MapSnapshot;
-use crate::map::voters::{Candidate, Electorate, Health, Prospect, Voter, choose_voters};
+use crate::map::voters::{Candidate, Electorate, Eligibility, Health, Voter, choose_voters};
 use crate::map::{Coordinator, PartitionMap};
 use crate::ring::view::{MemberState, View};
 use crate::router::Router;
@@ -25,7 +25,7 @@ const TICK: Duration = Duration::from_millis(250);
 const RETRY: Duration = Duration::from_millis(50);
 /// A node counts as answering if it has answered within this time. A learner gets a heartbeat each
 /// second.
-const JUST: Duration = Duration::from_millis(1500);
+const ANSWERED_WITHIN: Duration = Duration::from_millis(1500);
 /// A voter that is silent for so long is dead, whatever gossip says.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// A learner gets a vote only if it lacks at most so many entries.
@@ -35,8 +35,12 @@ const LAG_MAX: u64 = 16;
 const HAND_OVER: Duration = Duration::from_millis(500);
 
 /// Does the coordinator's work in each term in which this node leads. Never returns.
-pub(super) async fn run(replica: &Replica, router: &Router, views: watch::Receiver<Arc<View>>) {
-    let mut states = replica.raft.server_metrics();
+pub(super) async fn run(
+    instance: &RaftInstance,
+    router: &Router,
+    views: watch::Receiver<Arc<View>>,
+) {
+    let mut states = instance.raft.server_metrics();
     let mut term_after = async |before: &Option<Vote>| loop {
         let term = {
             let state = states.borrow_and_update();
@@ -51,16 +55,16 @@ pub(super) async fn run(replica: &Replica, router: &Router, views: watch::Receiv
     };
     let mut term = None;
     loop {
-        let office = term.clone().map(|vote| Office {
-            replica,
+        let leader_term = term.clone().map(|vote| LeaderTerm {
+            instance,
             router,
             views: views.clone(),
             vote,
             since: Instant::now(),
         });
         let working = async {
-            match &office {
-                Some(office) => office.work().await,
+            match &leader_term {
+                Some(leader_term) => leader_term.work().await,
                 None => std::future::pending().await,
             }
         };
@@ -72,18 +76,18 @@ pub(super) async fn run(replica: &Replica, router: &Router, views: watch::Receiv
 }
 
 /// One term of this node as the coordinator.
-struct Office<'a> {
-    replica: &'a Replica,
+struct LeaderTerm<'a> {
+    instance: &'a RaftInstance,
     router: &'a Router,
     views: watch::Receiver<Arc<View>>,
     vote: Vote,
     since: Instant,
 }
 
-impl Office<'_> {
+impl LeaderTerm<'_> {
     async fn work(&self) {
         // The first entry of a term commits all earlier ones. Until then the map may be old.
-        let mut applied = self.replica.store.applied().subscribe();
+        let mut applied = self.instance.store.applied().subscribe();
         let is_current = |state: &MapSnapshot| {
             let (position, leader) = (&state.head.position, &self.vote.leader_id);
             position.term == leader.term && position.leader == leader.node_id
@@ -96,24 +100,24 @@ impl Office<'_> {
     async fn keep_deciding(&self) {
         let new = || Coordinator::new(self.router.config.node.max_absence);
         let (mut coordinator, mut views) = (new(), self.views.clone());
-        let mut applied = self.replica.store.applied().subscribe();
+        let mut applied = self.instance.store.applied().subscribe();
         loop {
             let map = Arc::clone(&applied.borrow_and_update().map);
             let view = Arc::clone(&views.borrow_and_update());
-            if self.replica.sight().coordinator.is_none() {
+            if self.instance.leadership().coordinator.is_none() {
                 // Without a majority, this node may be the one that is cut off. So forget for how
                 // long the others have been absent.
                 coordinator = new();
             }
             let records = {
-                let attendees = self.replica.attendees.borrow();
+                let lease_clients = self.instance.lease_clients.borrow();
                 let has_lease =
-                    |node: &NodeId| attendees.get(node).is_some_and(Attendee::has_lease);
+                    |node: &NodeId| lease_clients.get(node).is_some_and(LeaseClient::has_lease);
                 let clock = self.router.clock();
                 coordinator.decide(clock.since_start(), clock.unix_us(), &map, &view, has_lease)
             };
-            self.replica.log_entries_if_due();
-            if !self.replica.write(records).await {
+            self.instance.log_entries_if_due();
+            if !self.instance.write(records).await {
                 sleep(RETRY).await;
                 continue;
             }
@@ -128,12 +132,12 @@ impl Office<'_> {
     /// Keeps the voters and learners up to date, and hands the leadership over if this node leaves.
     /// Never returns.
     async fn keep_electorate(&self) {
-        let mut applied = self.replica.store.applied().subscribe();
-        let mut attendees = self.replica.attendees.subscribe();
+        let mut applied = self.instance.store.applied().subscribe();
+        let mut lease_clients = self.instance.lease_clients.subscribe();
         let mut has_handed_over = false;
         loop {
             let state = applied.borrow_and_update().clone();
-            let present = attendees.borrow_and_update().clone();
+            let present = lease_clients.borrow_and_update().clone();
             let view = Arc::clone(&self.views.borrow());
             let electorate = &state.head.electorate;
             let candidates = self.candidates(electorate, &state.map, &view, &present);
@@ -141,7 +145,7 @@ impl Office<'_> {
             if let Some(successor) = self.successor(electorate, &candidates)
                 && !std::mem::replace(&mut has_handed_over, true)
             {
-                let _ = quietly(self.replica.raft.trigger().transfer_leader(successor)).await;
+                let _ = quietly(self.instance.raft.trigger().transfer_leader(successor)).await;
                 sleep(HAND_OVER).await;
                 continue;
             } else if let Some(change) = next_change(electorate, &candidates, &view, &present) {
@@ -150,14 +154,16 @@ impl Office<'_> {
                 }
                 continue;
             } else if applied.borrow().head.position != state.head.position
-                || candidates.iter().any(|one| one.health == Health::Late)
+                || candidates
+                    .iter()
+                    .any(|candidate| candidate.health == Health::Late)
             {
                 // No event tells that a learner has caught up, so check again soon.
                 pause = RETRY;
             }
             tokio::select! {
                 Ok(()) = applied.changed() => {}
-                Ok(()) = attendees.changed() => {}
+                Ok(()) = lease_clients.changed() => {}
                 () = sleep(pause) => {}
             }
         }
@@ -169,35 +175,40 @@ impl Office<'_> {
         electorate: &Electorate,
         map: &PartitionMap,
         view: &View,
-        attendees: &BTreeMap<NodeId, Attendee>,
+        lease_clients: &BTreeMap<NodeId, LeaseClient>,
     ) -> Vec<Candidate> {
         let all: BTreeSet<&Voter> = electorate.voters().chain(&electorate.learners).collect();
         let judge = |voter: &Voter| {
             let (seen, member) = (view.member(&voter.node), map.members.get(&voter.node));
-            let attendance = attendees.get(&voter.node).map(|one| &one.attendance);
-            let is_replaced = attendance.is_some_and(|attendance| attendance.voter != *voter);
+            let lease_request = lease_clients
+                .get(&voter.node)
+                .map(|client| &client.lease_request);
+            let is_replaced =
+                lease_request.is_some_and(|lease_request| lease_request.voter != *voter);
             let is_down = seen.is_none_or(|seen| seen.state == MemberState::Down);
             let health = match self.health(voter) {
                 _ if is_replaced => Health::Dead,
                 Health::Late if is_down => Health::Dead,
                 health => health,
             };
-            let stays = attendance.zip(member).is_some_and(|(attendance, member)| {
-                member.token == attendance.token && member.has_joined && !member.is_leaving
-            });
-            let resigns = attendance.is_some_and(|attendance| attendance.resigns);
-            let prospect = if resigns || (health == Health::Dead && member.is_none()) {
-                Prospect::Retires
+            let stays = lease_request
+                .zip(member)
+                .is_some_and(|(lease_request, member)| {
+                    member.token == lease_request.token && member.has_joined && !member.is_leaving
+                });
+            let resigns = lease_request.is_some_and(|lease_request| lease_request.resigns);
+            let eligibility = if resigns || (health == Health::Dead && member.is_none()) {
+                Eligibility::Retires
             } else if stays && seen.is_some_and(|seen| !seen.draining) {
-                Prospect::Stays
+                Eligibility::Stays
             } else {
-                Prospect::Uncertain
+                Eligibility::Uncertain
             };
             Candidate {
                 voter: voter.clone(),
                 zone: seen.and_then(|seen| seen.zone.clone()),
                 health,
-                prospect,
+                eligibility,
             }
         };
         all.into_iter().map(judge).collect()
@@ -205,10 +216,10 @@ impl Office<'_> {
 
     /// Returns what Raft's own calls say about a node.
     fn health(&self, voter: &Voter) -> Health {
-        if *voter == self.replica.voter {
+        if *voter == self.instance.voter {
             return Health::Answering;
         }
-        self.replica.metrics(|metrics| {
+        self.instance.metrics(|metrics| {
             let answered = metrics
                 .heartbeat
                 .as_ref()
@@ -220,7 +231,7 @@ impl Office<'_> {
             let last = metrics.last_log_index.unwrap_or(0);
             let has_log = matched.is_some_and(|matched| matched.index + LAG_MAX >= last);
             match answered.map(|at| at.elapsed()) {
-                Some(silence) if silence < JUST && has_log => Health::Answering,
+                Some(silence) if silence < ANSWERED_WITHIN && has_log => Health::Answering,
                 silence if silence.unwrap_or(self.since.elapsed()) < SILENCE_MAX => Health::Late,
                 _ => Health::Dead,
             }
@@ -231,12 +242,17 @@ impl Office<'_> {
     fn successor(&self, electorate: &Electorate, candidates: &[Candidate]) -> Option<Voter> {
         let own = candidates
             .iter()
-            .find(|one| one.voter == self.replica.voter)?;
-        let fit = candidates.iter().find(|one| {
-            let votes = electorate.sets.iter().all(|set| set.contains(&one.voter));
-            votes && one.health == Health::Answering && one.prospect == Prospect::Stays
+            .find(|candidate| candidate.voter == self.instance.voter)?;
+        let fit = candidates.iter().find(|candidate| {
+            let votes = electorate
+                .sets
+                .iter()
+                .all(|set| set.contains(&candidate.voter));
+            votes
+                && candidate.health == Health::Answering
+                && candidate.eligibility == Eligibility::Stays
         })?;
-        (own.prospect == Prospect::Retires).then(|| fit.voter.clone())
+        (own.eligibility == Eligibility::Retires).then(|| fit.voter.clone())
     }
 
     /// Changes Raft's membership, and logs a change of the voters. Returns false if Raft has
@@ -253,7 +269,7 @@ impl Office<'_> {
         };
         // A node that loses its vote stays a learner, so that it still gets the log and learns of
         // the change.
-        let changing = self.replica.raft.change_membership(change, true);
+        let changing = self.instance.raft.change_membership(change, true);
         let is_done = quietly(Box::pin(changing)).await.is_ok();
         if let Some(line) = line.filter(|_| is_done) {
             self.router.counters().voter_changes.add();
@@ -268,24 +284,29 @@ fn next_change(
     electorate: &Electorate,
     candidates: &[Candidate],
     view: &View,
-    attendees: &BTreeMap<NodeId, Attendee>,
+    lease_clients: &BTreeMap<NodeId, LeaseClient>,
 ) -> Option<ChangeMembers<Voter, ()>> {
     let (voters, earlier) = electorate.sets.split_last()?;
     if !earlier.is_empty() {
         // The last coordinator has left a change half done.
         return Some(ChangeMembers::ReplaceAllVoters(voters.clone()));
     }
-    let is_there = |attendee: &&Attendee| {
-        let seen = view.member(&attendee.attendance.voter.node);
-        attendee.at.elapsed() < JUST || seen.is_some_and(|seen| seen.state != MemberState::Down)
+    let is_there = |client: &&LeaseClient| {
+        let seen = view.member(&client.lease_request.voter.node);
+        client.at.elapsed() < ANSWERED_WITHIN
+            || seen.is_some_and(|seen| seen.state != MemberState::Down)
     };
-    let wanted = attendees.values().filter(is_there);
-    let wanted: BTreeSet<_> = wanted.map(|one| one.attendance.voter.clone()).collect();
+    let wanted = lease_clients.values().filter(is_there);
+    let wanted: BTreeSet<_> = wanted
+        .map(|client| client.lease_request.voter.clone())
+        .collect();
     let is_new = |voter: &&Voter| !voters.contains(voter) && !electorate.learners.contains(voter);
     let added: Vec<_> = wanted.iter().filter(is_new).cloned().collect();
     // Dropping a dead learner is safe: if it comes back, it asks for the log again.
-    let dead = candidates.iter().filter(|one| one.health == Health::Dead);
-    let dead = dead.map(|one| one.voter.clone());
+    let dead = candidates
+        .iter()
+        .filter(|candidate| candidate.health == Health::Dead);
+    let dead = dead.map(|candidate| candidate.voter.clone());
     let is_needless = |voter: &Voter| !voters.contains(voter) && !wanted.contains(voter);
     let dropped: BTreeSet<_> = dead.filter(is_needless).collect();
     if added.is_empty() && dropped.is_empty() {
@@ -300,19 +321,19 @@ fn next_change(
 
 /// Returns the line of the log for a change of the voters.
 fn describe(before: &Electorate, voters: &BTreeSet<Voter>, candidates: &[Candidate]) -> String {
-    let reasons = candidates.iter().filter_map(|one| {
+    let reasons = candidates.iter().filter_map(|candidate| {
         let has_voted = before
             .sets
             .first()
-            .is_some_and(|set| set.contains(&one.voter));
-        let reason = match (has_voted, voters.contains(&one.voter)) {
+            .is_some_and(|set| set.contains(&candidate.voter));
+        let reason = match (has_voted, voters.contains(&candidate.voter)) {
             (false, true) => "gets a vote",
-            (true, false) if one.health == Health::Dead => "has lost its log or is down",
-            (true, false) if one.prospect == Prospect::Retires => "leaves",
+            (true, false) if candidate.health == Health::Dead => "has lost its log or is down",
+            (true, false) if candidate.eligibility == Eligibility::Retires => "leaves",
             (true, false) => "makes room for another zone",
             (true, true) | (false, false) => return None,
         };
-        Some(format!("{} {reason}", one.voter.node))
+        Some(format!("{} {reason}", candidate.voter.node))
     });
     let names: Vec<&str> = voters.iter().map(|voter| voter.node.as_str()).collect();
     let reasons: Vec<String> = reasons.collect();

@@ -11,21 +11,21 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
-use super::messages::{Attendance, RaftCall, Reply};
+use super::messages::{LeaseRequest, RaftCall, Reply};
 use super::network::{CALL_TIMEOUT, Network, RaftNetwork};
 use super::raft_types::{Payload, Types, quietly, raft_snapshot};
 use super::store::Store;
 use crate::config::millis;
 use crate::id::NodeId;
 use crate::map::voters::Voter;
-use crate::map::{Change, LEASE, MEMBERS_MAX, MapId, Reason, Record, Summary};
+use crate::map::{Change, EntriesSummary, LEASE, MEMBERS_MAX, MapId, Reason, Record};
 use crate::util::lock::locked;
 
 /// Time between two heartbeats to a voter, in milliseconds.
 const HEARTBEAT_MS: u64 = 250;
 /// For this time after it has heard from the coordinator, a voter supports no election. The next
 /// coordinator is elected within another half second, which is before gossip reports the death.
-pub(super) const LOYALTY: Duration = Duration::from_millis(1100);
+pub(super) const LEADER_STICKINESS: Duration = Duration::from_millis(1100);
 /// The time for which Raft itself refuses to vote after it has heard from its leader. `election`
 /// ends it earlier if the coordinator seems dead. It is long because a coordinator also accepts
 /// records only while a majority has answered a call within this time, and on a busy machine calls
@@ -43,13 +43,13 @@ const SUMMARY_TIME: Duration = Duration::from_secs(1);
 
 /// A node's last request for a lease, as the coordinator remembers it.
 #[derive(Debug, Clone)]
-pub(super) struct Attendee {
-    pub attendance: Attendance,
+pub(super) struct LeaseClient {
+    pub lease_request: LeaseRequest,
     pub at: Instant,
     pub leased_at: Option<Instant>,
 }
 
-impl Attendee {
+impl LeaseClient {
     /// Returns true if the last lease that this coordinator has given to the node still lasts.
     pub fn has_lease(&self) -> bool {
         self.leased_at.is_some_and(|at| at.elapsed() < LEASE)
@@ -58,7 +58,7 @@ impl Attendee {
 
 /// Who leads, as far as this node can tell.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Sight {
+pub(super) struct Leadership {
     pub coordinator: Option<NodeId>,
     /// This node is the coordinator, and has lately heard from a majority.
     pub leads: bool,
@@ -67,7 +67,7 @@ pub(super) struct Sight {
 }
 
 /// A running Raft, and what this node remembers while it is the coordinator.
-pub(super) struct Replica {
+pub(super) struct RaftInstance {
     pub map: MapId,
     pub voter: Voter,
     /// A number that identifies the data directory, if the log is in one. It is the voter's tag, so
@@ -79,10 +79,10 @@ pub(super) struct Replica {
     pub store: Store,
     /// The nodes that have asked for a lease, at most [`MEMBERS_MAX`]. Receivers are woken only if
     /// a request differs from the last one.
-    pub attendees: watch::Sender<BTreeMap<NodeId, Attendee>>,
+    pub lease_clients: watch::Sender<BTreeMap<NodeId, LeaseClient>>,
     /// The changes of entries that have not been logged for the operator yet, and the time at which
     /// they will be.
-    pub unlogged: Mutex<Option<(Summary, Instant)>>,
+    pub unlogged: Mutex<Option<(EntriesSummary, Instant)>>,
 }
 
 /// Starts Raft. Returns `None` if it refuses the log.
@@ -126,7 +126,7 @@ fn stopped<E>(_: E) -> Status {
     Status::unavailable("Raft has stopped")
 }
 
-impl Replica {
+impl RaftInstance {
     /// Reads the present state of Raft.
     pub fn metrics<T>(&self, read: impl FnOnce(&RaftMetrics<Types>) -> T) -> T {
         read(&self.raft.metrics().borrow_watched())
@@ -139,7 +139,7 @@ impl Replica {
     }
 
     /// Returns who leads, by Raft's state and the time since the last contact.
-    pub fn sight(&self) -> Sight {
+    pub fn leadership(&self) -> Leadership {
         self.metrics(|metrics| {
             let is_leader = metrics.state == ServerState::Leader;
             let contact = if is_leader {
@@ -154,7 +154,7 @@ impl Replica {
                     .as_ref()
                     .is_some_and(|at| at.elapsed() < CONTACT_LIFE);
             let leader = metrics.current_leader.as_ref().filter(|_| is_recent);
-            Sight {
+            Leadership {
                 coordinator: leader.map(|leader| leader.node.clone()),
                 leads: is_leader && is_recent,
                 has_failed: metrics.running_state.is_err(),
@@ -175,7 +175,7 @@ impl Replica {
                 }
                 // `election` may have ended Raft's own refusal to vote, and a later heartbeat does
                 // not restore that. So refuse here.
-                RaftCall::PreVote(_) if self.silence() < LOYALTY => {
+                RaftCall::PreVote(_) if self.silence() < LEADER_STICKINESS => {
                     return Err(Status::unavailable("this node has a coordinator"));
                 }
                 RaftCall::PreVote(request) => {
@@ -197,17 +197,17 @@ impl Replica {
 
     /// As the coordinator, handles a request for a lease. It gives one only after it has confirmed
     /// that a majority still follows it (rule 11).
-    pub async fn attend(&self, attendance: Attendance) -> Result<Reply, Status> {
+    pub async fn grant_lease(&self, lease_request: LeaseRequest) -> Result<Reply, Status> {
         if !self.raft.is_leader() {
             return Err(Status::failed_precondition(
                 "this node is not the coordinator",
             ));
         }
-        let node = &attendance.voter.node;
-        if self.note(&attendance) {
+        let node = &lease_request.voter.node;
+        if self.note(&lease_request) {
             // The process has probably just started. Send it the log now, without the backoff that
             // Raft has for a dead node.
-            let voter = [attendance.voter.clone()];
+            let voter = [lease_request.voter.clone()];
             let _ = quietly(self.raft.trigger().reset_backoff(voter)).await;
         }
         // After this, the map has each record that was committed when the request came.
@@ -220,48 +220,51 @@ impl Replica {
             .ok_or_else(unconfirmed)?;
         let map = Arc::clone(&self.store.applied().borrow().map);
         let has_lease = map.members.get(node).is_some_and(|member| {
-            let is_same = member.token == attendance.token && member.has_joined;
-            is_same && Some(member.holder) == attendance.holder
+            let is_same = member.token == lease_request.token && member.has_joined;
+            is_same && Some(member.holder) == lease_request.holder
         });
-        self.attendees.send_if_modified(|attendees| {
-            if let Some(attendee) = attendees.get_mut(node).filter(|_| has_lease) {
-                attendee.leased_at = Some(Instant::now());
+        self.lease_clients.send_if_modified(|lease_clients| {
+            if let Some(client) = lease_clients.get_mut(node).filter(|_| has_lease) {
+                client.leased_at = Some(Instant::now());
             }
             false
         });
-        Ok(Reply::Attended { has_lease })
+        Ok(Reply::Lease { has_lease })
     }
 
     /// Records a request for a lease. Returns true if it differs from the node's last one.
-    fn note(&self, attendance: &Attendance) -> bool {
-        self.attendees.send_if_modified(|attendees| {
-            attendees.retain(|_, attendee| attendee.at.elapsed() < LEASE);
-            let (node, is_full) = (&attendance.voter.node, attendees.len() >= MEMBERS_MAX);
-            let before = attendees.get(node);
+    fn note(&self, lease_request: &LeaseRequest) -> bool {
+        self.lease_clients.send_if_modified(|lease_clients| {
+            lease_clients.retain(|_, client| client.at.elapsed() < LEASE);
+            let (node, is_full) = (
+                &lease_request.voter.node,
+                lease_clients.len() >= MEMBERS_MAX,
+            );
+            let before = lease_clients.get(node);
             // Two processes may have one id until gossip ends the older one.
             if before.map_or(is_full, |before| {
-                before.attendance.process > attendance.process
+                before.lease_request.process > lease_request.process
             }) {
                 return false;
             }
-            let is_news = before.is_none_or(|before| before.attendance != *attendance);
-            let attendee = Attendee {
-                attendance: attendance.clone(),
+            let is_news = before.is_none_or(|before| before.lease_request != *lease_request);
+            let client = LeaseClient {
+                lease_request: lease_request.clone(),
                 at: Instant::now(),
                 leased_at: before.and_then(|before| before.leased_at),
             };
-            attendees.insert(node.clone(), attendee);
+            lease_clients.insert(node.clone(), client);
             is_news
         })
     }
 
     /// Adds changes of entries to the next line of the log. A failover is logged at once.
-    fn note_entries(&self, summary: Summary) {
+    fn note_entries(&self, summary: EntriesSummary) {
         let is_failover = (summary.elected.keys()).any(|reason| matches!(reason, Reason::Down(_)));
         {
             let mut unlogged = locked(&self.unlogged);
-            let (sum, due) =
-                unlogged.get_or_insert_with(|| (Summary::default(), Instant::now() + SUMMARY_TIME));
+            let (sum, due) = unlogged
+                .get_or_insert_with(|| (EntriesSummary::default(), Instant::now() + SUMMARY_TIME));
             sum.extend(summary);
             if is_failover {
                 *due = Instant::now();
