@@ -68,7 +68,8 @@ pub(super) struct Context {
     pub instance: watch::Sender<Option<Arc<RaftInstance>>>,
     /// The coordinator of the instance's generation, as far as this node knows.
     pub coordinator: watch::Sender<Option<NodeId>>,
-    /// When a coordinator has last confirmed its majority to this node. `None` once it has failed to.
+    /// When a coordinator has last confirmed its majority to this node. `None` once it has failed
+    /// to.
     pub confirmed_at: watch::Sender<Option<Duration>>,
     /// True if the last node that answered a renewal of the lease was the coordinator. A renewal
     /// without an answer leaves it unchanged, because the coordinator may only be busy.

@@ -1,4 +1,5 @@
-//! Drives the founding: keeps its pledge on disk, and runs Raft while this node votes in a generation.
+//! Drives the founding: keeps its pledge on disk, and runs Raft while this node votes in a
+//! generation.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};

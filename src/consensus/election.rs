@@ -22,7 +22,8 @@ const STEP: Duration = Duration::from_millis(50);
 /// Voters that miss their coordinator call the election at random times within this span, so that
 /// they do not split the vote.
 const SPREAD: Duration = Duration::from_millis(400);
-/// An election gets one to two times this. That doubles after each one that fails, at most [`DOUBLINGS_MAX`] times.
+/// An election gets one to two times this. That doubles after each one that fails, at most
+/// [`DOUBLINGS_MAX`] times.
 const ELECTION: Duration = Duration::from_millis(400);
 const DOUBLINGS_MAX: u32 = 2;
 

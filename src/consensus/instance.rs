@@ -34,11 +34,13 @@ pub(super) const RAFT_LEASE: Duration = Duration::from_secs(5);
 /// A node counts as having a coordinator for this time after the last contact. A learner has a
 /// contact each second.
 const CONTACT_LIFE: Duration = Duration::from_millis(2500);
-/// Entries after which the log gets a new snapshot, and entries that it keeps for nodes that are a little behind.
+/// Entries after which the log gets a new snapshot, and entries that it keeps for nodes that are a
+/// little behind.
 const SNAPSHOT_AFTER: u64 = 128;
 const ENTRIES_KEPT: u64 = 32;
 
-/// Time for which changes of entries are added up for one line of the log. Owners propose them in many records.
+/// Time for which changes of entries are added up for one line of the log. Owners propose them in
+/// many records.
 const SUMMARY_TIME: Duration = Duration::from_secs(1);
 
 /// A node's last request for a lease, as the coordinator remembers it.
@@ -273,7 +275,8 @@ impl RaftInstance {
         self.log_entries_if_due();
     }
 
-    /// Logs the changes of entries that this node has made as the coordinator, if they have waited long enough.
+    /// Logs the changes of entries that this node has made as the coordinator, if they have waited
+    /// long enough.
     pub fn log_entries_if_due(&self) {
         let Some((summary, _)) = locked(&self.unlogged).take_if(|(_, due)| *due <= Instant::now())
         else {

@@ -1,5 +1,5 @@
-//! What a node does while it is the coordinator: it writes the records that follow from the map and the view, sends the log
-//! to each node that asks for it, and chooses the voters.
+//! What a node does while it is the coordinator: it writes the records that follow from the map and
+//! the view, sends the log to each node that asks for it, and chooses the voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! One voter's log of one generation, in memory: a snapshot, the entries around it, and the map that they have led to.
+//! One voter's log of one generation, in memory: a snapshot, the entries around it, and the map
+//! that they have led to.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -41,7 +42,8 @@ impl RaftLog {
         }
     }
 
-    /// Returns the same log with all that is applied in its snapshot, as the next run of Raft needs it.
+    /// Returns the same log with all that is applied in its snapshot, as the next run of Raft needs
+    /// it.
     pub fn compacted(&self) -> Self {
         let mut log = Self::from_snapshot(self.applied.clone());
         log.entries = self.after(&self.applied).cloned().collect();
@@ -51,7 +53,8 @@ impl RaftLog {
         log
     }
 
-    /// Returns the entries that continue a state. Right after a leader's snapshot, the log may still have others.
+    /// Returns the entries that continue a state. Right after a leader's snapshot, the log may
+    /// still have others.
     fn after(&self, state: &MapSnapshot) -> impl DoubleEndedIterator<Item = &Entry> + use<'_> {
         let last = log_id(state.head.position.clone());
         (self.entries.iter())

@@ -1,5 +1,5 @@
-//! This process as a member: it joins the map, keeps its lease, sends records to the coordinator, and publishes its
-//! [`Standing`].
+//! This process as a member: it joins the map, keeps its lease, sends records to the coordinator,
+//! and publishes its [`Standing`].
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -249,7 +249,8 @@ async fn ask(
     }
 }
 
-/// Writes submitted records if this node is the coordinator, and sends them there otherwise. Never returns.
+/// Writes submitted records if this node is the coordinator, and sends them there otherwise. Never
+/// returns.
 pub(super) async fn pass_on(context: Arc<Context>, mut queue: mpsc::Receiver<Submission>) {
     let mut coordinators: watch::Receiver<Option<NodeId>> = context.coordinator.subscribe();
     let mut batch = Vec::new();

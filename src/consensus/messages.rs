@@ -1,5 +1,5 @@
-//! The calls between nodes as types, and the conversions of `consensus.proto`. They are not in `wire`, because they have
-//! openraft's types.
+//! The calls between nodes as types, and the conversions of `consensus.proto`. They are not in
+//! `wire`, because they have openraft's types.
 
 use std::sync::Arc;
 

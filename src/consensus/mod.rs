@@ -1,7 +1,9 @@
-//! Keeps the partition map among the nodes, by Raft (openraft). `docs/replication.md` has the rules, and `map` the decisions.
+//! Keeps the partition map among the nodes, by Raft (openraft). `docs/replication.md` has the
+//! rules, and `map` the decisions.
 //!
-//! The rest of a node knows only a [`MapHandle`]: it submits records, and watches its [`Standing`]. All tasks here run on
-//! one thread of their own, so that neither messages nor ticks delay a heartbeat. Syncs run on other threads.
+//! The rest of a node knows only a [`MapHandle`]: it submits records, and watches its [`Standing`].
+//! All tasks here run on one thread of their own, so that neither messages nor ticks delay a
+//! heartbeat. Syncs run on other threads.
 //!
 //! | | |
 //! | --- | --- |
@@ -168,8 +170,8 @@ impl MapHandle {
         self.0.standing.subscribe()
     }
 
-    /// Sends a record to the coordinator of the present standing's generation, without waiting. It may get lost, so repeat
-    /// it until the map shows its result.
+    /// Sends a record to the coordinator of the present standing's generation, without waiting. It
+    /// may get lost, so repeat it until the map shows its result.
     pub fn submit(&self, record: Record) {
         let map = self.0.standing.borrow().map.stamp.map;
         self.0.submit(map, record, false);
@@ -193,8 +195,9 @@ impl MapHandle {
         self.depart(Departure::Drains);
     }
 
-    /// At the end of a drain that has begun at `since`, gives up this node's vote, and removes it from the map unless it
-    /// `restarts`. Does neither if no other member stays, or if there is no majority.
+    /// At the end of a drain that has begun at `since`, gives up this node's vote, and removes it
+    /// from the map unless it `restarts`. Does neither if no other member stays, or if there is no
+    /// majority.
     pub async fn leave(
         &self,
         since: std::time::Instant,

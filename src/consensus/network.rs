@@ -24,7 +24,8 @@ use crate::ring::view::View;
 use crate::runtime::supervisor::propagate_panic;
 use crate::wire::Wire as _;
 
-/// Maximum time for a call. After a timeout the connection is opened anew, so this allows for a busy machine.
+/// Maximum time for a call. After a timeout the connection is opened anew, so this allows for a
+/// busy machine.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum time for a call that carries a whole map.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,4 +1,5 @@
-//! Raft's storage and its state machine: a [`RaftLog`] in memory, each change of which also goes to the disk, if there is one.
+//! Raft's storage and its state machine: a [`RaftLog`] in memory, each change of which also goes to
+//! the disk, if there is one.
 
 use std::fmt::Debug;
 use std::io;

@@ -15,7 +15,8 @@ pub const TOKENS_MAX: usize = 64;
 pub struct Place {
     /// `host:port` for other nodes.
     pub peer: Arc<str>,
-    /// A random number in the data directory, which a process locks. A copy of the directory gets another one.
+    /// A random number in the data directory, which a process locks. A copy of the directory gets
+    /// another one.
     pub directory: Option<u64>,
 }
 
@@ -59,7 +60,8 @@ impl Applicant {
         member.map(|member| member.holder)
     }
 
-    /// Returns the record that this process must submit, again and again, until the map shows its result.
+    /// Returns the record that this process must submit, again and again, until the map shows its
+    /// result.
     pub fn next_record(&self, map: &PartitionMap) -> Option<Record> {
         let Some(member) = self.member(map) else {
             // A process that was removed joins again, unless it is about to stop.
@@ -90,7 +92,8 @@ impl Applicant {
         })
     }
 
-    /// Returns the tokens that the data directory should have: each one that the map may have for this node.
+    /// Returns the tokens that the data directory should have: each one that the map may have for
+    /// this node.
     pub fn tokens(&self) -> Vec<Token> {
         let mut tokens = self.inherited.clone();
         if tokens.len() >= TOKENS_MAX {

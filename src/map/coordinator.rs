@@ -1,4 +1,5 @@
-//! The decisions of the coordinator: the records that follow from the map, the live nodes and the time.
+//! The decisions of the coordinator: the records that follow from the map, the live nodes and the
+//! time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +15,8 @@ pub const LEASE: Duration = Duration::from_secs(10);
 /// After this time all leases from before have ended, even on a node whose clock is a third slower.
 pub const LEASES_OVER: Duration = Duration::from_secs(15);
 
-/// The default of `--max-absence` for a node without a data directory, which has nothing to come back with after a crash.
+/// The default of `--max-absence` for a node without a data directory, which has nothing to come
+/// back with after a crash.
 const ABSENCE_WITHOUT_DISK: Duration = Duration::from_secs(5 * 60);
 /// An absence is recorded in the map in this many steps, and at least once in [`STEP_MAX`]. A new
 /// coordinator counts on from the last record, so a change of coordinator delays a removal by at
@@ -27,7 +29,8 @@ const STEP_MAX: Duration = Duration::from_secs(6 * 3600);
 const JOIN_PATIENCE: Duration = Duration::from_secs(2);
 const JOINS_MAX: Duration = Duration::from_secs(20);
 
-/// What a coordinator remembers between its decisions. Each term as the Raft leader begins with a new one.
+/// What a coordinator remembers between its decisions. Each term as the Raft leader begins with a
+/// new one.
 #[derive(Debug)]
 pub struct Coordinator {
     /// `--max-absence`, if it is given.
@@ -70,9 +73,10 @@ impl Coordinator {
         }
     }
 
-    /// Returns the next records. Call it after each change of the map or the view, and on a tick, but not while earlier
-    /// records are neither applied nor lost. `has_lease` says whether this coordinator has given a member a lease that
-    /// still lasts. `unix_us` is the wall clock, in microseconds since the Unix epoch.
+    /// Returns the next records. Call it after each change of the map or the view, and on a tick,
+    /// but not while earlier records are neither applied nor lost. `has_lease` says whether this
+    /// coordinator has given a member a lease that still lasts. `unix_us` is the wall clock, in
+    /// microseconds since the Unix epoch.
     pub fn decide(
         &mut self,
         now: Duration,
@@ -116,7 +120,8 @@ impl Coordinator {
                 .entry(node.clone())
                 .or_insert((member.version, now));
         }
-        // A member may still have the lease of an earlier coordinator, or be about to ask for its first one.
+        // A member may still have the lease of an earlier coordinator, or be about to ask for its
+        // first one.
         let may_have_lease = |node: &NodeId| {
             has_lease(node)
                 || self

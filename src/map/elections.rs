@@ -64,10 +64,12 @@ impl ElectionSearch {
     }
 }
 
-/// Returns the elections that are due. `has_lease` says whether a member is in touch with the coordinator.
+/// Returns the elections that are due. `has_lease` says whether a member is in touch with the
+/// coordinator.
 ///
-/// While `awaits_joins`, a partition without an owner in this generation waits for the ring's first node. Nodes that start
-/// together join one after the other, and the partitions would otherwise move at once, together with their clients.
+/// While `awaits_joins`, a partition without an owner in this generation waits for the ring's first
+/// node. Nodes that start together join one after the other, and the partitions would otherwise
+/// move at once, together with their clients.
 pub fn elections(
     map: &PartitionMap,
     view: &View,
@@ -111,7 +113,8 @@ fn candidates<'a>(
     candidates.collect()
 }
 
-/// Returns the holder that should replace the owner of a partition, if one should. `candidates` come in the order of preference.
+/// Returns the holder that should replace the owner of a partition, if one should. `candidates`
+/// come in the order of preference.
 fn successor<'a>(
     map: &PartitionMap,
     entry: &Entry,

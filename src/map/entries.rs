@@ -1,4 +1,5 @@
-//! What the map says about each partition: its epoch, its owner, and the copies that have every committed operation.
+//! What the map says about each partition: its epoch, its owner, and the copies that have every
+//! committed operation.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -48,12 +49,13 @@ pub struct Entry {
     pub epoch: EpochId,
     /// The index of the record that has begun the epoch.
     pub elected: u64,
-    /// `None` until the first election of a generation. An owner that is not in sync only tries to rebuild the partition.
+    /// `None` until the first election of a generation. An owner that is not in sync only tries to
+    /// rebuild the partition.
     pub owner: Option<Owner>,
     /// The in-sync copies and the stand-ins. Their holders may be gone.
     pub named: Vec<NamedCopy>,
-    /// Nodes that may have the partition although they are not named: those that have left the entry while it has a stand-in,
-    /// and all that a map in doubt has named.
+    /// Nodes that may have the partition although they are not named: those that have left the
+    /// entry while it has a stand-in, and all that a map in doubt has named.
     pub former: Vec<NodeId>,
     /// False until the partition has had its first copy.
     pub has_past: bool,
@@ -116,14 +118,17 @@ pub enum EntryChangeKind {
     HandOver(Holder),
     /// The owner replaces the named copies. It stays in sync itself.
     Name(Vec<ProposedCopy>),
-    /// An owner that was not in sync has all that is left of the partition, and becomes its only named copy.
+    /// An owner that was not in sync has all that is left of the partition, and becomes its only
+    /// named copy.
     Rebuilt { is_loss: bool },
 }
 
-/// The changes of entries in one record: at most one for each partition, unless a node repeats itself.
+/// The changes of entries in one record: at most one for each partition, unless a node repeats
+/// itself.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct EntryChanges {
-    /// The wall clock of the node that submits them, in microseconds since the Unix epoch. It becomes a part of new epochs.
+    /// The wall clock of the node that submits them, in microseconds since the Unix epoch. It
+    /// becomes a part of new epochs.
     pub unix_us: u64,
     pub all: Vec<EntryChange>,
 }
@@ -371,7 +376,8 @@ impl EntriesSummary {
     }
 }
 
-/// Writes the first count as a sentence, and the others briefly: "n1 takes over 683 partitions, n3 681".
+/// Writes the first count as a sentence, and the others briefly: "n1 takes over 683 partitions, n3
+/// 681".
 fn sentence(counts: &BTreeMap<NodeId, usize>, verb: &str) -> String {
     let part = |(index, (node, count)): (usize, (&NodeId, &usize))| match (index, count) {
         (0, 1) => format!("{node} {verb} 1 partition"),

@@ -1,4 +1,5 @@
-//! A partition map for the tests of the layers above: each record is applied at once, and no lease ends.
+//! A partition map for the tests of the layers above: each record is applied at once, and no lease
+//! ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +10,8 @@ use super::{Change, EntryChange, EntryChangeKind, EntryChanges, PartitionMap, Re
 use crate::id::NodeId;
 use crate::ring::view::View;
 
-/// Returns a new map that all members of a view have joined, after its first elections. No owner has a copy yet.
+/// Returns a new map that all members of a view have joined, after its first elections. No owner
+/// has a copy yet.
 pub(crate) fn elected(view: &View) -> PartitionMap {
     let names: Vec<&str> = view
         .members

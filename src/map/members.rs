@@ -1,4 +1,5 @@
-//! The records about members, and what they do to the map. Each function returns `None` if it has changed nothing.
+//! The records about members, and what they do to the map. Each function returns `None` if it has
+//! changed nothing.
 
 use std::fmt;
 use std::time::Duration;
@@ -90,7 +91,8 @@ pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MapMemberChang
     if join.seen.map != map.stamp.map || join.seen.index < version {
         return None;
     }
-    // The index is a part of the number, so that a holder that is gone never returns, even if its process does.
+    // The index is a part of the number, so that a holder that is gone never returns, even if its
+    // process does.
     let new_holder = Holder(xxh3_64_with_seed(&index.to_le_bytes(), join.token.0));
     let (holder, change) = match before {
         None if map.members.len() >= MEMBERS_MAX => return None,

@@ -1,4 +1,5 @@
-//! The partition map: what a majority of the nodes has agreed on. `docs/replication.md` has the rules.
+//! The partition map: what a majority of the nodes has agreed on. `docs/replication.md` has the
+//! rules.
 //!
 //! The map changes only by [`Record`]s, which all nodes apply in the same order. A node *submits* a
 //! record, and repeats that until its own map shows the result. So a record may come late, twice or
@@ -57,11 +58,13 @@ pub struct Stamp {
     pub index: u64,
 }
 
-/// What the map names in place of a node: one process without a disk, or an intact data directory. A random number.
+/// What the map names in place of a node: one process without a disk, or an intact data directory.
+/// A random number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Holder(pub u64);
 
-/// A random number by which the map knows one process. A data directory has those of its last processes.
+/// A random number by which the map knows one process. A data directory has those of its last
+/// processes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Token(pub u64);
 
@@ -84,7 +87,8 @@ pub struct MapMember {
     pub place: Place,
     /// For how long the process has been absent, as far as coordinators have recorded it.
     pub absent: Duration,
-    /// The index of the last record that has changed this member. A record that was made before that is late.
+    /// The index of the last record that has changed this member. A record that was made before
+    /// that is late.
     pub version: u64,
 }
 
@@ -101,13 +105,15 @@ pub enum Record {
         version: u64,
         reason: Removal,
     },
-    /// A member has been absent for so long, or is back if the time is zero. The next coordinator counts on from there.
+    /// A member has been absent for so long, or is back if the time is zero. The next coordinator
+    /// counts on from there.
     Absence {
         node: NodeId,
         version: u64,
         absent: Duration,
     },
-    /// No holder that was gone at this value of [`PartitionMap::awaits_leases`] can still have a lease.
+    /// No holder that was gone at this value of [`PartitionMap::awaits_leases`] can still have a
+    /// lease.
     LeasesOver { index: u64 },
     /// The elections of the coordinator, or the proposals of an owner.
     Entries(EntryChanges),
@@ -145,7 +151,8 @@ pub struct PartitionMap {
     /// The index of the last record that has ended a holder which may still have a lease. `None`
     /// when all such leases are over.
     pub awaits_leases: Option<u64>,
-    /// The index of the last record that has removed a member. It stands for the version of each node that is no member.
+    /// The index of the last record that has removed a member. It stands for the version of each
+    /// node that is no member.
     pub last_removal: u64,
     pub entries: Entries,
 }
@@ -164,8 +171,8 @@ impl PartitionMap {
         }
     }
 
-    /// Returns the first map of the generation `id`, which is founded from this map. Without `is_exact`, this map may lack
-    /// records that its generation has committed.
+    /// Returns the first map of the generation `id`, which is founded from this map. Without
+    /// `is_exact`, this map may lack records that its generation has committed.
     #[must_use]
     pub fn refounded(&self, id: MapId, is_exact: bool) -> Self {
         let mut map = self.clone();
@@ -184,7 +191,8 @@ impl PartitionMap {
         map
     }
 
-    /// Applies the next record. Returns `None` if it is late or repeated, and so has changed nothing but the index.
+    /// Applies the next record. Returns `None` if it is late or repeated, and so has changed
+    /// nothing but the index.
     pub fn apply(&mut self, record: &Record) -> Option<Change> {
         self.stamp.index += 1;
         let (node, change) = match record {
@@ -252,7 +260,8 @@ impl PartitionMap {
         })
     }
 
-    /// Returns true if the cluster goes on without `node`: another member has joined, and does not drain.
+    /// Returns true if the cluster goes on without `node`: another member has joined, and does not
+    /// drain.
     pub fn goes_on_without(&self, node: &NodeId) -> bool {
         let mut others = self.members.iter().filter(|(id, _)| *id != node);
         others.any(|(_, member)| member.has_joined && !member.is_leaving)
@@ -265,7 +274,8 @@ pub struct Standing {
     pub map: Arc<PartitionMap>,
     /// This node's holder, once this process has joined this generation of the map.
     pub holder: Option<Holder>,
-    /// The end of this node's lease, as time since the start of the node. Until then it counts as having a majority.
+    /// The end of this node's lease, as time since the start of the node. Until then it counts as
+    /// having a majority.
     pub lease_until: Duration,
     pub coordinator: Option<NodeId>,
     /// Sorted.

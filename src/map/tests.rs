@@ -67,7 +67,8 @@ pub(super) fn view(live: &[&str]) -> View {
     View::new(node(live[0]), seed, Partitions::DEFAULT, members.collect())
 }
 
-/// Lets a coordinator work once a second, in a view with only `a`. Returns the second of the first change that is `wanted`.
+/// Lets a coordinator work once a second, in a view with only `a`. Returns the second of the first
+/// change that is `wanted`.
 fn coordinate(
     map: &mut PartitionMap,
     seconds: u32,

@@ -100,9 +100,11 @@ pub enum Eligibility {
     Retires,
 }
 
-/// Returns the next voters, or `None` if the `present` ones should stay. `candidates` has all of these, too.
+/// Returns the next voters, or `None` if the `present` ones should stay. `candidates` has all of
+/// these, too.
 ///
-/// A new set has only nodes that have just answered, because a change cannot be taken back until its set has committed it.
+/// A new set has only nodes that have just answered, because a change cannot be taken back until
+/// its set has committed it.
 pub fn choose_voters(
     present: &BTreeSet<Voter>,
     candidates: &[Candidate],
@@ -143,7 +145,8 @@ pub fn choose_voters(
 mod tests {
     use super::*;
 
-    /// A name begins with its zone, or with `n`. After it, `?` is late, `+` dead, `~` uncertain and `!` retires.
+    /// A name begins with its zone, or with `n`. After it, `?` is late, `+` dead, `~` uncertain and
+    /// `!` retires.
     fn candidate(text: &str) -> Candidate {
         Candidate {
             voter: Voter {

@@ -1,9 +1,10 @@
 //! The health of this node: how long it waits before it suspects others, and whether it should give
 //! up its partitions.
 //!
-//! A node that is late, or that others suspect, waits longer before it suspects anybody. That is the *local health* of
-//! Lifeguard (A. Dadgar et al., "Lifeguard", DSN-W 2018). Unlike there, a probe without an answer does not count: in a
-//! cluster of three, a real death fails every second probe, and would be noticed late.
+//! A node that is late, or that others suspect, waits longer before it suspects anybody. That is
+//! the *local health* of Lifeguard (A. Dadgar et al., "Lifeguard", DSN-W 2018). Unlike there, a
+//! probe without an answer does not count: in a cluster of three, a real death fails every second
+//! probe, and would be noticed late.
 //!
 //! A node cannot tell alone whether it is the one that is unsteady. If it is late, all nodes may be
 //! late. If it has lost contact with the others, they may be the ones that were cut off. If it has
@@ -20,7 +21,8 @@ use crate::ring::view::{Member, MemberState, Unsteady, View};
 
 /// Lateness and refutations lose about two thirds of their weight in this time.
 const FADE: Duration = Duration::from_secs(5);
-/// One stall counts for at most this time. So a single pause, however long, does not make a node slow.
+/// One stall counts for at most this time. So a single pause, however long, does not make a node
+/// slow.
 const STALL_MAX: Duration = Duration::from_secs(1);
 /// A node that loses all of its time in stalls adds this many times the configured timeouts.
 const STRETCH_BY_LATENESS: f64 = 6.0;
@@ -33,7 +35,8 @@ const STRETCH_MAX: f64 = 6.0;
 /// others. The share is far below [`SLOW_SHARE`], so that in an overload of all nodes each one is
 /// late before the first one is slow.
 const LATE_SHARE: f64 = 0.08;
-/// A node is slow if it has lost this share of its time for [`SLOW_AFTER`]. One that stands still for 400 ms of each 500 ms has about 0.4.
+/// A node is slow if it has lost this share of its time for [`SLOW_AFTER`]. One that stands still
+/// for 400 ms of each 500 ms has about 0.4.
 const SLOW_SHARE: f64 = 0.25;
 const SLOW_AFTER: Duration = Duration::from_secs(5);
 /// A member is *flapping* from this number of falls on. A *fall* is a crash, or a time in which the
@@ -47,12 +50,14 @@ pub(super) const WITNESSES: usize = 4;
 /// An opinion counts for this time. It is shorter than [`SLOW_AFTER`], so a slow node never goes by
 /// an opinion from before it became slow.
 const OPINION_LASTS: Duration = Duration::from_secs(4);
-/// Time for which a node must be steady before it gets its partitions back. It doubles with each repeat. The first one is
-/// shorter than the default of `--repair-after` for a node with a disk, so that a short trouble copies no old data. For a node
-/// that flaps it begins when the others stop telling it of its falls.
+/// Time for which a node must be steady before it gets its partitions back. It doubles with each
+/// repeat. The first one is shorter than the default of `--repair-after` for a node with a disk, so
+/// that a short trouble copies no old data. For a node that flaps it begins when the others stop
+/// telling it of its falls.
 const STEADY_FOR: Duration = Duration::from_secs(30);
 const DOUBLINGS_MAX: u32 = 3;
-/// Falls and repeats are forgotten after this time without trouble. It is the longest time that a node must be steady for.
+/// Falls and repeats are forgotten after this time without trouble. It is the longest time that a
+/// node must be steady for.
 const FORGIVE_AFTER: Duration = Duration::from_secs(STEADY_FOR.as_secs() << DOUBLINGS_MAX);
 
 /// What a node that answers an exchange tells the one that has asked.
@@ -60,7 +65,8 @@ const FORGIVE_AFTER: Duration = Duration::from_secs(STEADY_FOR.as_secs() << DOUB
 pub struct Opinion {
     /// The answering node is late itself.
     pub is_late: bool,
-    /// Number of falls in a row that it has seen of the asking node, if that has just returned. Otherwise 0.
+    /// Number of falls in a row that it has seen of the asking node, if that has just returned.
+    /// Otherwise 0.
     pub falls: u32,
 }
 
@@ -110,7 +116,8 @@ struct Episode {
     until: Duration,
 }
 
-/// The health of this node, and the falls of the others. Its maps have at most one entry for each member.
+/// The health of this node, and the falls of the others. Its maps have at most one entry for each
+/// member.
 #[derive(Debug, Default)]
 pub(super) struct Health {
     /// The share of recent time that this node has lost in stalls, 0 to about 1.
@@ -143,7 +150,8 @@ impl Health {
         (1.0 + by_lateness + STRETCH_BY_REFUTATION * self.refutations.get(now)).min(STRETCH_MAX)
     }
 
-    /// Counts the falls and notes the returns between two views. The end of a member that drains is no fall.
+    /// Counts the falls and notes the returns between two views. The end of a member that drains is
+    /// no fall.
     pub fn note_view(&mut self, now: Duration, before: &View, after: &View) {
         (self.falls).retain(|node, falls| {
             falls.is_within(FORGIVE_AFTER, now) && after.member(node).is_some()
@@ -166,7 +174,8 @@ impl Health {
 
     /// Returns what this node tells a member that asks it.
     pub fn opinion_of(&self, now: Duration, node: &NodeId, view: &View) -> Opinion {
-        // If many members fall again and again, the cause is this node, the network, or the load on all.
+        // If many members fall again and again, the cause is this node, the network, or the load on
+        // all.
         let repeaters = (self.falls.values())
             .filter(|falls| falls.count > 1 && falls.is_within(FORGIVE_AFTER, now));
         let are_few = 2 * repeaters.count() < view.members.len();
@@ -272,7 +281,8 @@ mod tests {
     }
 
     impl Run {
-        /// Lets time pass, with this stall and these opinions of `n2` and `n3` at each tick. Returns the last verdict.
+        /// Lets time pass, with this stall and these opinions of `n2` and `n3` at each tick.
+        /// Returns the last verdict.
         fn pass(&mut self, secs: u32, stall: Duration, heard: [Opinion; 2]) -> Option<Unsteady> {
             let (view, mut verdict) = (view(|_| {}), None);
             for _ in 0..2 * secs {

@@ -2,15 +2,18 @@
 //!
 //! foca is the failure detector. This module adds:
 //!
-//! - **Exchanges**: a node asks others for all their records. Nodes join this way, catch up on gossip that they have
-//!   missed, and find each other again after a network partition.
+//! - **Exchanges**: a node asks others for all their records. Nodes join this way, catch up on
+//!   gossip that they have missed, and find each other again after a network partition.
 //! - **Generations**: a restarted node is a new member that replaces the old one at once.
-//! - **Stale verdicts**: a member that was cut off has taken the others for dead, and says so when it returns. So for a
-//!   while after its return it is not believed about deaths. Otherwise each heal would make healthy nodes drop each other.
-//! - **Health**: a node that is late waits longer for others, and one that is slow or flaps says so. See `health.rs`.
+//! - **Stale verdicts**: a member that was cut off has taken the others for dead, and says so when
+//!   it returns. So for a while after its return it is not believed about deaths. Otherwise each
+//!   heal would make healthy nodes drop each other.
+//! - **Health**: a node that is late waits longer for others, and one that is slow or flaps says
+//!   so. See `health.rs`.
 //! - **Views**: every change becomes an immutable [`View`] with its ring.
-//! - **Checks**: a member may be malicious, so a record that would break others or could not be replaced never reaches
-//!   foca. Other processes with this node's name do not either: foca would spread that they are down, even a later one.
+//! - **Checks**: a member may be malicious, so a record that would break others or could not be
+//!   replaced never reaches foca. Other processes with this node's name do not either: foca would
+//!   spread that they are down, even a later one.
 //!
 //! Gossip says only who lives. Who belongs to the cluster is in the partition map.
 //!
@@ -52,18 +55,20 @@ use crate::util::networks::permits;
 
 pub use self::health::Opinion;
 
-/// Maximum size of a gossip packet, in bytes. gRPC has no MTU. With foca's default of 1,400, 100 nodes that join
-/// together took 67 s instead of 1.2 s (measured).
+/// Maximum size of a gossip packet, in bytes. gRPC has no MTU. With foca's default of 1,400, 100
+/// nodes that join together took 67 s instead of 1.2 s (measured).
 const PACKET_BYTES_MAX: NonZeroUsize = NonZeroUsize::new(32 * 1024).expect("a bound");
-/// Members that probe a silent one indirectly, and that get each round of gossip. foca and memberlist use 3.
+/// Members that probe a silent one indirectly, and that get each round of gossip. foca and
+/// memberlist use 3.
 const FANOUT: NonZeroUsize = NonZeroUsize::new(3).expect("a bound");
-/// Number of times that a node forwards an update. foca advises 5 for small clusters and 15 for very large ones.
+/// Number of times that a node forwards an update. foca advises 5 for small clusters and 15 for
+/// very large ones.
 const TRANSMISSIONS: NonZeroU8 = NonZeroU8::new(12).expect("a bound");
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(200);
 /// A member that is down is kept and contacted for this time.
 const FORGET_DOWN_AFTER: Duration = Duration::from_secs(3600);
-/// Interval of exchanges while others may be about to start: a node has no other members, or it is young and misses a seed,
-/// or it is young and its members have changed since the last round.
+/// Interval of exchanges while others may be about to start: a node has no other members, or it is
+/// young and misses a seed, or it is young and its members have changed since the last round.
 const EAGER_INTERVAL: Duration = Duration::from_millis(400);
 const YOUNG: Duration = Duration::from_secs(10);
 /// Number of seeds, and of members that are suspect or down, in each round of exchanges.
@@ -77,7 +82,8 @@ const LATE: Duration = Duration::from_millis(100);
 /// For this time after a member has returned, its reports that others are down are ignored. A
 /// network partition heals within this time, and then the member has heard from the others itself.
 const DOUBT_RETURNED_FOR: Duration = Duration::from_secs(10);
-/// Maximum difference of two clocks, in milliseconds. A node could not replace a generation that is further ahead.
+/// Maximum difference of two clocks, in milliseconds. A node could not replace a generation that is
+/// further ahead.
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// The identity of a node for foca, which includes all its properties. If one of them changes, foca
@@ -92,7 +98,8 @@ impl Identity {
         Self(Arc::new(Member { state, ..node }))
     }
 
-    /// Returns whether this is a later process of the same name. If both started together, the greater address wins.
+    /// Returns whether this is a later process of the same name. If both started together, the
+    /// greater address wins.
     pub fn supersedes(&self, other: &Self) -> bool {
         (self.generation, &self.peer) > (other.generation, &other.peer)
     }
@@ -118,7 +125,8 @@ impl std::ops::Deref for Identity {
 impl foca::Identity for Identity {
     type Addr = NodeId;
 
-    /// A node that counted as dead rejoins with the next revision. It is the same process, so the generation stays.
+    /// A node that counted as dead rejoins with the next revision. It is the same process, so the
+    /// generation stays.
     fn renew(&self) -> Option<Self> {
         Some(self.revised(|_| {}))
     }
@@ -190,7 +198,8 @@ struct RecordFilter {
     /// The wall clock, in milliseconds since 1970, if it is known.
     unix_ms: Option<u64>,
     refused: Option<Refused>,
-    /// The processes that are down or have just returned, each with the last time at which it was down.
+    /// The processes that are down or have just returned, each with the last time at which it was
+    /// down.
     away: BTreeMap<(NodeId, Generation), Duration>,
     /// The members that are suspect.
     suspects: BTreeSet<NodeId>,
@@ -225,8 +234,9 @@ impl RecordFilter {
         changed
     }
 
-    /// Returns whether foca may see a record: one of this very identity, or a valid one of another node. Other records
-    /// with this node's name become the [`Rival`]. `first_hand` means that the node itself has sent the record.
+    /// Returns whether foca may see a record: one of this very identity, or a valid one of another
+    /// node. Other records with this node's name become the [`Rival`]. `first_hand` means that the
+    /// node itself has sent the record.
     fn admits(&mut self, record: &Record, first_hand: bool) -> bool {
         let identity = record.id();
         if *identity == self.identity {
@@ -247,7 +257,8 @@ impl RecordFilter {
         false
     }
 
-    /// Notes which members are suspect or down now, and forgets those that have been back for [`DOUBT_RETURNED_FOR`].
+    /// Notes which members are suspect or down now, and forgets those that have been back for
+    /// [`DOUBT_RETURNED_FOR`].
     fn observe(&mut self, now: Duration, members: &[Member]) {
         let in_state = |state| members.iter().filter(move |member| member.state == state);
         self.away
@@ -435,17 +446,18 @@ pub struct Exchange {
     pub from: Record,
     /// Fingerprint of all live members that the sender knows.
     pub digest: u64,
-    /// All records of the sender. An answer has none if the fingerprints are equal, and a request of a node that has
-    /// other members has at most the record of the receiver.
+    /// All records of the sender. An answer has none if the fingerprints are equal, and a request
+    /// of a node that has other members has at most the record of the receiver.
     pub members: Vec<Record>,
-    /// What the sender of an answer thinks of the node that has asked. It means nothing in a request.
+    /// What the sender of an answer thinks of the node that has asked. It means nothing in a
+    /// request.
     pub opinion: Opinion,
 }
 
 /// The state machine of membership on one node. `C` encodes foca's packets.
 ///
-/// The caller passes events to [`Self::handle`], calls [`Self::on_timeout`] at [`Self::next_deadline`], and after each call
-/// takes all outputs with [`Self::poll_output`].
+/// The caller passes events to [`Self::handle`], calls [`Self::on_timeout`] at
+/// [`Self::next_deadline`], and after each call takes all outputs with [`Self::poll_output`].
 pub struct Membership<C: foca::Codec<Identity>> {
     foca: Foca<Identity, FilteringCodec<C>, StdRng, NoCustomBroadcast>,
     record_filter: Arc<Mutex<RecordFilter>>,
@@ -529,7 +541,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         self
     }
 
-    /// Sets the wall clock, in milliseconds since 1970. Generations that are far ahead of it are refused.
+    /// Sets the wall clock, in milliseconds since 1970. Generations that are far ahead of it are
+    /// refused.
     pub fn set_wall_clock(&mut self, unix_ms: u64) {
         self.record_filter().set_clock(unix_ms);
         let own = self.foca.identity();
@@ -690,7 +703,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         self.check_health();
         let own = self.foca.identity().clone();
         if self.record_filter().set_identity(own) && !self.left {
-            // After a change of identity foca probes nobody until it hears from somebody. An empty update ends that.
+            // After a change of identity foca probes nobody until it hears from somebody. An empty
+            // update ends that.
             let none = std::iter::empty();
             let _ = self.foca.apply_many(none, false, &mut self.runtime);
         }
@@ -712,9 +726,10 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
 
     /// Handles a later identity with this node's name.
     ///
-    /// If it has the same address or is down, or if this node has not joined yet, it is a former process of this node
-    /// and the clock was set back. Then this node takes a later generation. Otherwise a newer process runs elsewhere,
-    /// and this one must stop. Only that process itself can say so, since other nodes may be malicious.
+    /// If it has the same address or is down, or if this node has not joined yet, it is a former
+    /// process of this node and the clock was set back. Then this node takes a later generation.
+    /// Otherwise a newer process runs elsewhere, and this one must stop. Only that process itself
+    /// can say so, since other nodes may be malicious.
     fn handle_rival(&mut self) {
         let Some(Rival { record, first_hand }) = self.record_filter().rival.take() else {
             return;
@@ -736,7 +751,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             self.left = true;
             (self.runtime.outputs).push_back(Output::Replaced { by, peer });
         } else if self.runtime.now >= self.ask_rival_at {
-            // If that process does not answer, other nodes will find it down, and this node takes its name back.
+            // If that process does not answer, other nodes will find it down, and this node takes
+            // its name back.
             self.ask_rival_at = self.runtime.now + ASK_RIVAL_EVERY;
             self.ask(Target::Peer(peer), Vec::new());
         }
@@ -747,23 +763,26 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         let _ = self.foca.change_identity(identity, &mut self.runtime);
     }
 
-    /// Spreads news of this node at once. foca would tell a few members, and leave the rest to them.
+    /// Spreads news of this node at once. foca would tell a few members, and leave the rest to
+    /// them.
     fn gossip(&mut self) {
         for _ in 0..FANOUT.get() {
             let _ = self.foca.gossip(&mut self.runtime);
         }
     }
 
-    /// Asks a live member, some that are suspect or down, and some seeds, or all seeds if there is no other member.
-    /// A node that may be unsteady asks several live members.
+    /// Asks a live member, some that are suspect or down, and some seeds, or all seeds if there is
+    /// no other member. A node that may be unsteady asks several live members.
     ///
-    /// A node never stops asking its seeds: after a network partition only they know members of the other side.
+    /// A node never stops asking its seeds: after a network partition only they know members of the
+    /// other side.
     fn exchange(&mut self) {
         let alone = self.foca.num_members() == 0;
         let mut pause = self.exchange_interval;
         let (digest, members) = (self.digest(), &self.view.members);
         let has_changed = std::mem::replace(&mut self.exchanged, digest) != digest;
-        // Compares texts. So a seed counts as missing if it is a name for several nodes, or not the advertised address.
+        // Compares texts. So a seed counts as missing if it is a name for several nodes, or not the
+        // advertised address.
         let is_member = |seed: &String| {
             (members.iter())
                 .any(|member| *member.peer == **seed && member.state == MemberState::Alive)
@@ -869,8 +888,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         Record::new(self.foca.identity().clone(), incarnation, state)
     }
 
-    /// Fingerprint of all live members, including this node. It ignores suspicion, which changes too fast, and
-    /// members that are down, which each node forgets at another time.
+    /// Fingerprint of all live members, including this node. It ignores suspicion, which changes
+    /// too fast, and members that are down, which each node forgets at another time.
     pub fn digest(&self) -> u64 {
         let live = self.foca.iter_members().map(Record::id);
         let hashes = live.chain([self.foca.identity()]).map(|node| {
@@ -910,9 +929,9 @@ impl FocaRuntime {
         self.timers.pop().map(|Reverse((_, timer))| timer)
     }
 
-    /// Postpones all timers by the delay of the earliest one, if that is long. A process that was stopped finds all
-    /// timers due and its packets unread. It must read the packets before it suspects members. The delay also
-    /// counts against its health.
+    /// Postpones all timers by the delay of the earliest one, if that is long. A process that was
+    /// stopped finds all timers due and its packets unread. It must read the packets before it
+    /// suspects members. The delay also counts against its health.
     pub fn postpone_late_timers(&mut self) {
         let earliest = self.next_timer().unwrap_or(self.now);
         let missed = self.now.saturating_sub(earliest);

@@ -24,7 +24,8 @@ pub struct Availability {
 }
 
 impl Availability {
-    /// Counts the partitions. `placement` must be that of this view and of the map with these entries.
+    /// Counts the partitions. `placement` must be that of this view and of the map with these
+    /// entries.
     pub fn new(view: &View, placement: &Placement, entries: &Entries) -> Self {
         let mut counts = Self::default();
         let members = &placement.holders;
@@ -58,7 +59,8 @@ fn is_served(entry: &Entry, members: &[Holding]) -> bool {
     })
 }
 
-/// Returns the members for which an unavailable partition waits. There are none if it only waits for an election.
+/// Returns the members for which an unavailable partition waits. There are none if it only waits
+/// for an election.
 fn awaited<'a>(entry: &Entry, members: &'a [Holding]) -> Vec<&'a Holding> {
     let (live, away): (Vec<&Holding>, Vec<&Holding>) = (members.iter())
         .filter(|member| entry.is_in_sync(member.holder))
@@ -69,7 +71,8 @@ fn awaited<'a>(entry: &Entry, members: &'a [Holding]) -> Vec<&'a Holding> {
     if !away.is_empty() {
         return away;
     }
-    // All in-sync copies are gone. The partition begins again once each node that may have a part of it has answered.
+    // All in-sync copies are gone. The partition begins again once each node that may have a part
+    // of it has answered.
     (members.iter())
         .filter(|member| !member.is_live && entry.mentions(&member.node))
         .collect()

@@ -23,7 +23,8 @@ struct CachedListing {
     listing: Listing,
 }
 
-/// The listings of the backups that are within a partition of one shard, the least recently used first.
+/// The listings of the backups that are within a partition of one shard, the least recently used
+/// first.
 #[derive(Debug, Default)]
 pub(super) struct Listings(VecDeque<CachedListing>);
 

@@ -16,7 +16,8 @@ use crate::store::{
 /// The settings that all partitions of a node share.
 #[derive(Debug, Clone, Copy)]
 pub struct PartitionConfig {
-    /// Number of copies below which new messages are refused. `Context::min_copies` has the number in force.
+    /// Number of copies below which new messages are refused. `Context::min_copies` has the number
+    /// in force.
     pub min_copies: MinCopies,
     /// Limits of an inbox.
     pub inboxes: StreamLimits,
@@ -52,14 +53,16 @@ pub struct FeedConfig {
 }
 
 impl PartitionConfig {
-    /// Returns the time after which the messages of every stream have expired, except in conversations.
+    /// Returns the time after which the messages of every stream have expired, except in
+    /// conversations.
     pub(super) fn age_max_ms(&self, rules: &dyn LimitRules) -> Millis {
         let defaults = self.inboxes.age_max_ms.max(self.rooms.age_max_ms);
         defaults.max(rules.longest_age_ms())
     }
 
-    /// Returns the time for which a node's index keeps a mark about a sender. Only the partition of the sender's inbox
-    /// knows when it is forgotten, so in the others it has to outlast the messages.
+    /// Returns the time for which a node's index keeps a mark about a sender. Only the partition of
+    /// the sender's inbox knows when it is forgotten, so in the others it has to outlast the
+    /// messages.
     pub(crate) fn sent_marks_ms(&self, rules: &dyn LimitRules) -> Millis {
         let age_ms = self.age_max_ms(rules).max(self.conversations.age_max_ms);
         self.absence_ms.max(age_ms)
@@ -71,7 +74,8 @@ impl PartitionConfig {
 pub struct Context<'a> {
     /// Time of the node's own clock.
     pub now: Duration,
-    /// The wall clock, in microseconds since the Unix epoch. Only this orders the messages of different partitions.
+    /// The wall clock, in microseconds since the Unix epoch. Only this orders the messages of
+    /// different partitions.
     pub unix_us: u64,
     /// The node's index of the marks that remove all messages of a sender.
     pub sent: &'a SentMarks,
@@ -124,7 +128,8 @@ impl<'a> Context<'a> {
         self.limits_as(key, false)
     }
 
-    /// Like [`Self::limits`], for a room that may have members. That changes only how much history it keeps.
+    /// Like [`Self::limits`], for a room that may have members. That changes only how much history
+    /// it keeps.
     pub(super) fn limits_as(&self, key: &StreamKey, is_conversation: bool) -> StreamLimits {
         let config = self.config;
         let defaults = if is_conversation {
@@ -147,7 +152,8 @@ impl<'a> Context<'a> {
         self.unix_us / 1000
     }
 
-    /// Returns the time after which a client's position may be too old, even if its stream has had no message since.
+    /// Returns the time after which a client's position may be too old, even if its stream has had
+    /// no message since.
     pub fn position_ms(&self) -> u64 {
         (self.config.inboxes.age_max_ms).max(self.config.rooms.age_max_ms)
     }
@@ -183,7 +189,8 @@ impl<'a> Context<'a> {
         owner.filter(|owner| owner.id != self.view.me)
     }
 
-    /// Returns the nodes that know the members of a room: its owner, and the next nodes on the ring.
+    /// Returns the nodes that know the members of a room: its owner, and the next nodes on the
+    /// ring.
     pub fn holders(&self, name: &str) -> impl Iterator<Item = &'a Member> {
         let partition = self.view.partition(name);
         let owner = (self.placement).owner(self.view, self.owners, partition);
@@ -193,7 +200,8 @@ impl<'a> Context<'a> {
         all.take(self.placement.replicas)
     }
 
-    /// Returns true if this node owns the stream, or is the ring's first node while the map gives no owner that lives.
+    /// Returns true if this node owns the stream, or is the ring's first node while the map gives
+    /// no owner that lives.
     pub fn is_mine(&self, key: &StreamKey) -> bool {
         self.owner_elsewhere(self.partition(key)).is_none()
     }

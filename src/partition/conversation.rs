@@ -9,8 +9,9 @@ use crate::store::{
 
 /// A room that this node serves. It may have no members.
 ///
-/// It shows only committed messages, changes and memberships. The exception is a removal of messages: its mark takes them
-/// from the stream at once, so the last message of a summary may be an older one, or none, before the mark is committed.
+/// It shows only committed messages, changes and memberships. The exception is a removal of
+/// messages: its mark takes them from the stream at once, so the last message of a summary may be
+/// an older one, or none, before the mark is committed.
 #[derive(Debug, Clone)]
 pub struct Conversation<'a> {
     pub(super) room: StreamKey,
@@ -64,7 +65,8 @@ impl Conversation<'_> {
         (state.is_some() || self.erased().is_some()) && self.member(user).is_none()
     }
 
-    /// Returns the position before the first message whose version is after this one, or the last position.
+    /// Returns the position before the first message whose version is after this one, or the last
+    /// position.
     pub fn start_after(&self, version: Version) -> Position {
         let entries = self.copy.stream(&self.room).into_iter();
         let newest_first = entries
@@ -119,7 +121,8 @@ impl Conversation<'_> {
         (self.copy).unread_by(tally, &self.room, count, self.committed)
     }
 
-    /// Returns what a member's list shows of this room, or `None` if the user is no member. It copies no text, unless the last message is changing.
+    /// Returns what a member's list shows of this room, or `None` if the user is no member. It
+    /// copies no text, unless the last message is changing.
     pub fn summary(&self, user: &UserId) -> Option<Summary> {
         let state = self.state(&Key::Member(user.clone()));
         let (record, _) = record(state, self.erased())?;

@@ -14,7 +14,8 @@ struct FlushWaiter<T> {
     offset: Offset,
     to: T,
     since: Millis,
-    /// The nodes that were asked, each with the attempt under which it follows. `None` is the owner.
+    /// The nodes that were asked, each with the attempt under which it follows. `None` is the
+    /// owner.
     asked: Vec<(Option<Process>, Attempt)>,
     /// The nodes that have the operation on disk.
     flushed: Vec<Option<Process>>,

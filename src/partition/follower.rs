@@ -86,7 +86,8 @@ impl Follower {
         }
     }
 
-    /// Returns true if the replica has the operation at this offset, or gets it before any later message.
+    /// Returns true if the replica has the operation at this offset, or gets it before any later
+    /// message.
     pub(super) fn gets(&self, offset: Offset) -> bool {
         self.tail().is_some_and(|tail| offset >= tail)
     }
@@ -105,7 +106,8 @@ impl Follower {
         }
     }
 
-    /// Returns true if another node should take the place of this one. Call [`Self::reset_timeout_if_idle`] first.
+    /// Returns true if another node should take the place of this one. Call
+    /// [`Self::reset_timeout_if_idle`] first.
     pub(super) fn is_failing(&self, members: &Members<'_>) -> bool {
         self.progress == Progress::Unfit
             || members.is_silent(self.process, self.heard_ms, SILENT_MS)

@@ -1,4 +1,5 @@
-//! A node's part in one partition. The partition's entry in the map gives it its role: replica, owner, or rebuilding owner.
+//! A node's part in one partition. The partition's entry in the map gives it its role: replica,
+//! owner, or rebuilding owner.
 
 use std::sync::Arc;
 
@@ -45,8 +46,9 @@ struct Proposal {
 
 /// The state machine of one node for one partition.
 ///
-/// It reads no clock and sends nothing. Each call that can change it gets a [`Step`], which has the time and the members,
-/// and collects the [`Output`]s. `T` identifies a sender that waits for the outcome of its messages.
+/// It reads no clock and sends nothing. Each call that can change it gets a [`Step`], which has the
+/// time and the members, and collects the [`Output`]s. `T` identifies a sender that waits for the
+/// outcome of its messages.
 #[derive(Debug)]
 pub struct Partition<T> {
     id: PartitionId,
@@ -76,7 +78,8 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Keeps all copies on disk from now on. `copies` are those of an earlier process, the oldest first.
+    /// Keeps all copies on disk from now on. `copies` are those of an earlier process, the oldest
+    /// first.
     pub fn attach_journal(&mut self, journal: &Arc<Journal>, mut copies: Vec<PartitionLog>) {
         self.replica.journal = Some((Arc::clone(journal), self.id));
         self.replica.copy = copies.pop().map(Box::new);
@@ -97,8 +100,8 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Returns the partition's copies as records of about `part_bytes` each, which replace all its earlier records; see
-    /// [`Journal::checkpoint`].
+    /// Returns the partition's copies as records of about `part_bytes` each, which replace all its
+    /// earlier records; see [`Journal::checkpoint`].
     pub fn checkpoint(&self, now: Millis, clock: u64, part_bytes: usize) -> Vec<Changes> {
         let Some((journal, id)) = &self.replica.journal else {
             return Vec::new();
@@ -159,7 +162,8 @@ impl<T> Partition<T> {
         self.as_owner().is_some()
     }
 
-    /// Returns true if this node has asked the map for another owner, and has not seen the result yet.
+    /// Returns true if this node has asked the map for another owner, and has not seen the result
+    /// yet.
     pub fn has_proposed_hand_over(&self) -> bool {
         let kind = self.proposal.as_ref().map(|proposal| &proposal.kind);
         matches!(kind, Some(EntryChangeKind::HandOver(_)))
@@ -170,7 +174,8 @@ impl<T> Partition<T> {
         self.entry.owner.map(|owner| owner.process)
     }
 
-    /// Returns true if the partition has no live owner that is in sync, or this node owns it and lacks in-sync copies.
+    /// Returns true if the partition has no live owner that is in sync, or this node owns it and
+    /// lacks in-sync copies.
     pub fn lacks_copies(&self, members: &Members<'_>) -> bool {
         let live = self
             .entry
@@ -186,7 +191,8 @@ impl<T> Partition<T> {
         })
     }
 
-    /// Returns true if nothing is due until a message, a connection, or a change of the members or the map arrives.
+    /// Returns true if nothing is due until a message, a connection, or a change of the members or
+    /// the map arrives.
     pub fn is_settled(&self, members: &Members<'_>) -> bool {
         match &self.role {
             Role::Owner(owner) => self.proposal.is_none() && owner.is_settled(members, &self.entry),
@@ -212,7 +218,8 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Returns true if the partition is served with a stand-in, and this node has nothing to catch up on now.
+    /// Returns true if the partition is served with a stand-in, and this node has nothing to catch
+    /// up on now.
     pub fn awaits_repair(&self, members: &Members<'_>) -> bool {
         let has_done_its_part = if members.me.is_some_and(|me| self.entry.is_in_sync(me)) {
             !self.is_owner() || self.served().is_some()
@@ -264,7 +271,8 @@ impl<T> Partition<T> {
             .then(|| copy.resume(stream, from, committed, is_reader))
     }
 
-    /// Asks the replicas whether this node is still the owner, so that [`Self::subscribe`] can soon judge a position of a later epoch.
+    /// Asks the replicas whether this node is still the owner, so that [`Self::subscribe`] can soon
+    /// judge a position of a later epoch.
     pub fn refresh(&mut self, step: &mut Step<'_, T>) {
         if let Some(owner) = self
             .as_owner_mut()
@@ -274,13 +282,15 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Returns the copy and the number of copies that a new message will have, if this node accepts messages now.
+    /// Returns the copy and the number of copies that a new message will have, if this node accepts
+    /// messages now.
     pub fn accepting(&self) -> Option<(&PartitionLog, usize)> {
         let owner = self.as_owner()?;
         Some((&owner.copy, owner.accepting()?))
     }
 
-    /// Applies an operation and sends it to the replicas. Returns its offset, or `None` if this node does not serve the partition.
+    /// Applies an operation and sends it to the replicas. Returns its offset, or `None` if this
+    /// node does not serve the partition.
     pub fn append(&mut self, step: &mut Step<'_, T>, operation: &Operation) -> Option<Offset> {
         let owner = self.opened_mut()?;
         let offset = owner.append(step, operation);
@@ -348,8 +358,9 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Tells `to` one outcome: [`Outcome::Done`] once all awaited copies have said that they know no later owner, or else
-    /// [`Outcome::Busy`]. After `Done`, the state that this node has served at any time since this call was up to date (rule 7).
+    /// Tells `to` one outcome: [`Outcome::Done`] once all awaited copies have said that they know
+    /// no later owner, or else [`Outcome::Busy`]. After `Done`, the state that this node has served
+    /// at any time since this call was up to date (rule 7).
     pub fn confirm(&mut self, step: &mut Step<'_, T>, to: T) {
         let mut waiter = Waiter {
             last: 0,
@@ -370,8 +381,9 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Changes a keyed entry under a new version. A mark also removes the committed messages that it is about. Returns the
-    /// offset of the operation and the version, or `None` if this node does not serve the partition.
+    /// Changes a keyed entry under a new version. A mark also removes the committed messages that
+    /// it is about. Returns the offset of the operation and the version, or `None` if this node
+    /// does not serve the partition.
     pub fn put(
         &mut self,
         step: &mut Step<'_, T>,
@@ -390,8 +402,9 @@ impl<T> Partition<T> {
         Some((self.append(step, &operation)?, version))
     }
 
-    /// Tells `to` one outcome: [`Outcome::Done`] once the operation at `offset` is committed and on the disks of
-    /// [`Members::min_copies`] nodes, or [`Outcome::Unknown`] after 5 s. A node without a disk counts as having it there.
+    /// Tells `to` one outcome: [`Outcome::Done`] once the operation at `offset` is committed and on
+    /// the disks of [`Members::min_copies`] nodes, or [`Outcome::Unknown`] after 5 s. A node
+    /// without a disk counts as having it there.
     pub fn wait_for_disks(&mut self, step: &mut Step<'_, T>, to: T, offset: Offset) {
         if let Some(owner) = self.opened_mut() {
             owner.flushes.add(step.now, to, offset);
@@ -407,7 +420,8 @@ impl<T> Partition<T> {
         self.as_owner().is_some_and(Owner::are_replicas_complete)
     }
 
-    /// Records that every node with members of this room has its messages up to `through`. Returns true if this is new.
+    /// Records that every node with members of this room has its messages up to `through`. Returns
+    /// true if this is new.
     pub fn mark_delivered(&mut self, room: &StreamKey, through: Offset) -> bool {
         let owner = self.as_owner_mut();
         owner.is_some_and(|owner| owner.copy.mark_delivered(room, through))
@@ -415,8 +429,8 @@ impl<T> Partition<T> {
 
     // ---- the map, time and members -------------------------------------------------------------
 
-    /// Takes the partition's entry from this node's newest map, and does the work that is due. Call it when the entry, the
-    /// members or the ring have changed.
+    /// Takes the partition's entry from this node's newest map, and does the work that is due. Call
+    /// it when the entry, the members or the ring have changed.
     pub fn update(&mut self, step: &mut Step<'_, T>, entry: &Arc<Entry>) {
         // A proposal names the version of the entry, so the map ignores it once the entry has
         // changed.
@@ -462,7 +476,8 @@ impl<T> Partition<T> {
         self.tick(step);
     }
 
-    /// Does the work that is due. Call it every 250 ms, unless the partition [is settled](Self::is_settled).
+    /// Does the work that is due. Call it every 250 ms, unless the partition [is
+    /// settled](Self::is_settled).
     pub fn tick(&mut self, step: &mut Step<'_, T>) {
         if matches!(self.role, Role::Replica) {
             self.replica.fetch_missing(step, &self.entry);
@@ -481,12 +496,14 @@ impl<T> Partition<T> {
         self.advance(step);
     }
 
-    /// Requests the next chunk of what the copy lacks. Returns false if none is wanted from this node any more.
+    /// Requests the next chunk of what the copy lacks. Returns false if none is wanted from this
+    /// node any more.
     pub fn next_chunk(&mut self, step: &mut Step<'_, T>, from: Process) -> bool {
         self.replica.next_chunk(step, from)
     }
 
-    /// Ends the transfer from a node that sends no chunks. A later tick begins another one if it is still needed.
+    /// Ends the transfer from a node that sends no chunks. A later tick begins another one if it is
+    /// still needed.
     pub fn give_up_transfer(&mut self, from: Process) {
         self.replica.give_up_transfer(from);
     }
@@ -554,7 +571,8 @@ impl<T> Partition<T> {
 
     // ---- other nodes ---------------------------------------------------------------------------
 
-    /// Handles a message from another node. Messages from one node must come in the order in which it sent them.
+    /// Handles a message from another node. Messages from one node must come in the order in which
+    /// it sent them.
     pub fn receive(&mut self, step: &mut Step<'_, T>, from: Process, message: ReplicaMessage) {
         match message {
             ReplicaMessage::Follow(follow) => {

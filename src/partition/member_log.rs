@@ -24,7 +24,8 @@ pub struct MemberChange {
     pub kind: MemberChangeKind,
 }
 
-/// How a membership has changed. A member's own message is no such change, nor is a repeat that changes nothing.
+/// How a membership has changed. A member's own message is no such change, nor is a repeat that
+/// changes nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberChangeKind {
     /// The user was no member before.
@@ -253,13 +254,15 @@ impl MemberLog {
         own.flat_map(|uncounted| &uncounted.runs).copied().collect()
     }
 
-    /// Returns the committed number of a room's members, if an uncommitted operation may have changed it.
+    /// Returns the committed number of a room's members, if an uncommitted operation may have
+    /// changed it.
     pub fn committed_members(&self, room: &StreamKey) -> Option<usize> {
         let first = self.replaced.iter().find(|replaced| replaced.room == *room);
         first.map(|replaced| replaced.members)
     }
 
-    /// Returns the changes of a room after one offset and up to another, or `None` if some may be forgotten.
+    /// Returns the changes of a room after one offset and up to another, or `None` if some may be
+    /// forgotten.
     pub fn between(
         &self,
         room: &StreamKey,
@@ -285,7 +288,8 @@ mod tests {
     use crate::id::RoomName;
     use crate::store::EpochId;
 
-    /// Returns the number of changes that readers get for a removal which the owner of an empty copy makes.
+    /// Returns the number of changes that readers get for a removal which the owner of an empty
+    /// copy makes.
     fn changes_for(key: Key, is_after_loss: bool) -> Option<usize> {
         let room = StreamKey::Room(RoomName::new("r").unwrap());
         let mut copy = PartitionLog::new(&Arc::default());

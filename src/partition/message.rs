@@ -13,7 +13,8 @@ pub type Attempt = u32;
 /// latest order that it knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Order {
-    /// The name of the generation of the map that has chosen the owner. The epochs of two clusters cannot be compared.
+    /// The name of the generation of the map that has chosen the owner. The epochs of two clusters
+    /// cannot be compared.
     pub map: u64,
     pub epoch: EpochId,
     /// Rises with each order of a process for this partition.
@@ -39,7 +40,8 @@ pub struct Follow {
     /// The owner's history, which ends with its own epoch.
     pub history: History,
     pub start: Offset,
-    /// The operations after `start` that are of earlier epochs. The others come by [`ReplicaMessage::Append`].
+    /// The operations after `start` that are of earlier epochs. The others come by
+    /// [`ReplicaMessage::Append`].
     pub earlier: Vec<KeptOperation>,
     /// A copy without the operations up to here has missed marks that the owner has forgotten.
     pub forgotten: Offset,
@@ -63,7 +65,8 @@ pub struct Report {
 /// Messages between nodes about one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplicaMessage {
-    /// Begins replication, also after each new connection. The answer is `Acked`, or a `Report` if the copy does not fit.
+    /// Begins replication, also after each new connection. The answer is `Acked`, or a `Report` if
+    /// the copy does not fit.
     Follow(Box<Follow>),
     /// Replicates the next operations.
     Append {
@@ -87,7 +90,8 @@ pub enum ReplicaMessage {
     Confirm { attempt: Attempt, question: u64 },
     /// Answers `Confirm`, with its fields.
     Confirmed { attempt: Attempt, question: u64 },
-    /// Asks a replica to write its copy to disk now, because the operation at `offset` must survive a power failure.
+    /// Asks a replica to write its copy to disk now, because the operation at `offset` must survive
+    /// a power failure.
     Flush { attempt: Attempt, offset: Offset },
     /// Answers `Flush`, with its fields.
     Flushed { attempt: Attempt, offset: Offset },

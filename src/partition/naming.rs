@@ -1,4 +1,5 @@
-//! Decides which copies an owner's entry should name: rule 2 of `docs/replication.md`, as a pure function.
+//! Decides which copies an owner's entry should name: rule 2 of `docs/replication.md`, as a pure
+//! function.
 
 use super::follower::Follower;
 use super::step::Members;

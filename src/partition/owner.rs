@@ -1,4 +1,5 @@
-//! The work of an in-sync owner: orders operations, commits them, brings replicas up to date, and hands the partition over.
+//! The work of an in-sync owner: orders operations, commits them, brings replicas up to date, and
+//! hands the partition over.
 
 use std::collections::VecDeque;
 
@@ -29,7 +30,8 @@ const SHORT_MS: Millis = 500;
 const SETTLED_MS: Millis = 1000;
 /// Time after which an owner takes operations again although its hand-over has not ended.
 const HAND_OVER_MS: Millis = 1000;
-/// Time without a commit after which senders and readers no longer wait, although a copy still has to be replaced.
+/// Time without a commit after which senders and readers no longer wait, although a copy still has
+/// to be replaced.
 const STALLED_MS: Millis = 5000;
 /// For this long after a confirmation, no other owner can have opened the partition, because
 /// replacing this one takes a longer silence.
@@ -38,7 +40,8 @@ const FRESH_MS: Millis = 1000;
 /// separately once it keeps more committed operations than this.
 const UNTOLD_MAX: Offset = 8;
 
-/// The disk of the owner's node under `--sync always`. Operations are committed only when they are on it.
+/// The disk of the owner's node under `--sync always`. Operations are committed only when they are
+/// on it.
 #[derive(Debug, Default)]
 struct StrictDisk {
     /// Last operation that is on it.
@@ -64,7 +67,8 @@ pub(super) struct Owner<T> {
     awaited: Vec<Holder>,
     /// Nodes that have failed as replicas, each with the time from which it is tried again.
     passed_over: Vec<(Process, Millis)>,
-    /// Time since which an awaited copy fails, or this node has no majority. Meanwhile the owner takes no request.
+    /// Time since which an awaited copy fails, or this node has no majority. Meanwhile the owner
+    /// takes no request.
     stalled_since: Option<Millis>,
     /// The number of the last [`ReplicaMessage::Confirm`].
     question: u64,
@@ -139,7 +143,8 @@ impl<T> Owner<T> {
         step.out.extend(std::mem::take(&mut self.flushes).abandon());
     }
 
-    /// Sets the copies without which nothing is committed: those of the entry, and those of the open proposal.
+    /// Sets the copies without which nothing is committed: those of the entry, and those of the
+    /// open proposal.
     pub(super) fn await_copies(&mut self, entry: &Entry, proposal: Option<&EntryChangeKind>) {
         let named = entry.named.iter().map(|copy| copy.holder);
         self.named = named.filter(|holder| *holder != self.me).collect();
@@ -189,7 +194,8 @@ impl<T> Owner<T> {
         self.awaited.iter().all(is_present) && self.followers.iter().all(is_whole)
     }
 
-    /// Returns true if everything is committed, and exactly the wanted nodes have their copies in sync.
+    /// Returns true if everything is committed, and exactly the wanted nodes have their copies in
+    /// sync.
     pub(super) fn is_settled(&self, members: &Members<'_>, entry: &Entry) -> bool {
         let (end, wanted) = (self.copy.end(), members.wanted());
         let is_settled = |follower: &Follower| {
@@ -254,7 +260,8 @@ impl<T> Owner<T> {
         offset
     }
 
-    /// Asks the replicas whether they still follow this owner. Returns the question for [`Waiter::question`].
+    /// Asks the replicas whether they still follow this owner. Returns the question for
+    /// [`Waiter::question`].
     pub(super) fn ask_replicas(&mut self, step: &mut Step<'_, T>) -> u64 {
         let question = self.question + 1;
         for follower in self
@@ -288,7 +295,8 @@ impl<T> Owner<T> {
         }
     }
 
-    /// Commits the operations that all awaited copies have acknowledged, and answers those who have waited for them.
+    /// Commits the operations that all awaited copies have acknowledged, and answers those who have
+    /// waited for them.
     pub(super) fn commit(&mut self, step: &mut Step<'_, T>) {
         let (epoch, offset) = (self.epoch, self.copy.end());
         if let Some(disk) = self.disk.as_mut().filter(|disk| disk.awaited < offset) {
@@ -391,7 +399,8 @@ impl<T> Owner<T> {
         }
     }
 
-    /// Returns the number of named copies that have the operation at this offset, or get it before any later one.
+    /// Returns the number of named copies that have the operation at this offset, or get it before
+    /// any later one.
     fn holders(&self, offset: Offset) -> usize {
         1 + self
             .named_followers()
@@ -399,7 +408,8 @@ impl<T> Owner<T> {
             .count()
     }
 
-    /// Tells the stand-ins to fetch the old data now, if too few copies have an operation for which a sender waits.
+    /// Tells the stand-ins to fetch the old data now, if too few copies have an operation for which
+    /// a sender waits.
     pub(super) fn demand_copies(&self, step: &mut Step<'_, T>, offset: Offset) {
         if self.holders(offset) >= step.min_copies {
             return;
@@ -549,7 +559,8 @@ impl<T> Owner<T> {
         step.send(to, ReplicaMessage::Snapshot(chunk));
     }
 
-    /// Tells a node to drop its copy, if the wanted ones are in sync and the owner does not count on this one (rule 6).
+    /// Tells a node to drop its copy, if the wanted ones are in sync and the owner does not count
+    /// on this one (rule 6).
     pub(super) fn release(
         &mut self,
         step: &mut Step<'_, T>,
@@ -569,7 +580,8 @@ impl<T> Owner<T> {
 
     // ---- time and members ------------------------------------------------------------------------
 
-    /// Does the work that is due. Returns what the owner would propose now, if it has no proposal open.
+    /// Does the work that is due. Returns what the owner would propose now, if it has no proposal
+    /// open.
     pub(super) fn advance(
         &mut self,
         step: &mut Step<'_, T>,

@@ -10,7 +10,8 @@ use crate::ring::view::{Intent, Member, MemberState, View};
 use crate::ring::{PartitionId, Partitions};
 use crate::store::Process;
 
-/// The owners of all partitions, as this node knows them. Every message reads the table without a lock.
+/// The owners of all partitions, as this node knows them. Every message reads the table without a
+/// lock.
 #[derive(Debug)]
 pub struct Owners {
     /// The partitions of the cluster. The table has an entry for each.
@@ -32,19 +33,22 @@ impl Owners {
         }
     }
 
-    /// Sets the owner of a partition. `is_ready` means that requests are routed to this node, and that it knows all readers.
+    /// Sets the owner of a partition. `is_ready` means that requests are routed to this node, and
+    /// that it knows all readers.
     pub(super) fn set(&self, partition: PartitionId, owner: Option<Process>, is_ready: bool) {
         let owner = owner.map_or(0, fingerprint);
         self.table[partition.get()].store(owner | u64::from(is_ready), Ordering::Relaxed);
     }
 
-    /// Returns true if requests for the partition are routed to this node, and it knows all readers.
+    /// Returns true if requests for the partition are routed to this node, and it knows all
+    /// readers.
     pub fn is_ready(&self, partition: PartitionId) -> bool {
         self.table[partition.get()].load(Ordering::Relaxed) & 1 == 1
     }
 }
 
-/// The members of one [`View`] and of one map as processes. It is computed once for both, and must be used only with that view.
+/// The members of one [`View`] and of one map as processes. It is computed once for both, and must
+/// be used only with that view.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Placement {
     /// Processes in the order of the view's members.
@@ -167,8 +171,9 @@ impl Placement {
         setting.in_force(self.staying, self.replicas)
     }
 
-    /// Returns the ring's order of preference for a partition, among the nodes that have joined the map. Draining nodes come last,
-    /// so that they keep a copy while too few other nodes live. The first `replicas` nodes should hold the partition.
+    /// Returns the ring's order of preference for a partition, among the nodes that have joined the
+    /// map. Draining nodes come last, so that they keep a copy while too few other nodes live. The
+    /// first `replicas` nodes should hold the partition.
     pub(super) fn preference(&self, view: &View, partition: PartitionId) -> Vec<Process> {
         let joined = view.home(partition).filter(|place| self.has_joined[*place]);
         let mut order: Vec<Process> = joined.map(|place| self.processes[place]).collect();
@@ -178,13 +183,15 @@ impl Placement {
         order
     }
 
-    /// Returns the member that is this process, or `None` if the view has no such member or another generation of it.
+    /// Returns the member that is this process, or `None` if the view has no such member or another
+    /// generation of it.
     pub fn member<'a>(&self, view: &'a View, process: Process) -> Option<&'a Member> {
         let place = self.processes.iter().position(|known| *known == process)?;
         view.members.get(place)
     }
 
-    /// Returns the owner of a partition, or the ring's first node while the map gives no owner that lives.
+    /// Returns the owner of a partition, or the ring's first node while the map gives no owner that
+    /// lives.
     pub fn owner<'a>(
         &self,
         view: &'a View,

@@ -1,4 +1,5 @@
-//! The work of an owner that is not in sync: it finds out what is left of the partition, by rules 9 and 10 of `docs/replication.md`.
+//! The work of an owner that is not in sync: it finds out what is left of the partition, by rules 9
+//! and 10 of `docs/replication.md`.
 //!
 //! The epoch of the rebuilding owner fences all copies that report to it. From the reports it
 //! decides on one of three actions:
@@ -78,7 +79,8 @@ enum OnDisk {
 pub(super) struct Rebuild {
     queries: BTreeMap<Process, QueryState>,
     on_disk: OnDisk,
-    /// The operations of others go to this node's former copy, which replaces the present one once the loss is decided.
+    /// The operations of others go to this node's former copy, which replaces the present one once
+    /// the loss is decided.
     extends_former: bool,
 }
 
@@ -132,7 +134,8 @@ impl Rebuild {
                 is_loss,
             } => (from_former, is_loss),
         };
-        // Without a loss only a stand-in's operations may be taken. Those of another copy could contradict them.
+        // Without a loss only a stand-in's operations may be taken. Those of another copy could
+        // contradict them.
         let is_source = |holder| is_loss || entry.names(holder);
         if let Some(former) = replica.former.as_mut().filter(|_| from_former) {
             // The present copy will be replaced by the former one, so the former one takes its

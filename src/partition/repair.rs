@@ -9,12 +9,14 @@ use crate::map::{Entry, NamedCopy};
 use crate::ring::view::Intent;
 use crate::store::{Millis, PartitionLog};
 
-/// The default of `--repair-after` for a node with a data directory: the restart of a process or a pod.
+/// The default of `--repair-after` for a node with a data directory: the restart of a process or a
+/// pod.
 const WITH_DISK_MS: Millis = 60_000;
 /// The same for a node without one, which has its data only if it was paused or cut off.
 const WITHOUT_DISK_MS: Millis = 10_000;
-/// A copy waits only while the operations that it keeps for the absent node are smaller than this, in bytes. A node stands in for
-/// thousands of partitions, and the budget does not count these operations.
+/// A copy waits only while the operations that it keeps for the absent node are smaller than this,
+/// in bytes. A node stands in for thousands of partitions, and the budget does not count these
+/// operations.
 const KEPT_BYTES_MAX: usize = 256 * 1024;
 
 /// How long a copy with a gap has put off fetching its old data.

@@ -364,7 +364,8 @@ impl Replica {
         step.out.push(Output::WantsChunk(from, wish));
     }
 
-    /// Ends the transfer from a node, and returns true if there was one. The next tick begins another one if it is still needed.
+    /// Ends the transfer from a node, and returns true if there was one. The next tick begins
+    /// another one if it is still needed.
     pub(super) fn end_transfer(&mut self, from: Process) -> bool {
         (self.transfer.take_if(|transfer| transfer.from == from)).is_some()
     }
@@ -445,7 +446,8 @@ impl Replica {
 
     // ---- a former copy that catches up -----------------------------------------------------------
 
-    /// Returns the former copy and the present one, if the operations between them would make the former one whole and up to date.
+    /// Returns the former copy and the present one, if the operations between them would make the
+    /// former one whole and up to date.
     fn continuable(&self) -> Option<(&PartitionLog, &PartitionLog)> {
         let (former, copy) = (self.former.as_deref()?, self.copy.as_deref()?);
         let fits = former.is_complete() && former.history().is_prefix_of(copy.history());

@@ -49,7 +49,8 @@ const TURNS: usize = 5;
 /// Time after which an unanswered question no longer measures how slow a node is.
 const PROBE_MS: Millis = 10_000;
 
-/// Time that a new owner waits for other nodes to register their readers. They may be alive behind a broken connection.
+/// Time that a new owner waits for other nodes to register their readers. They may be alive behind
+/// a broken connection.
 const REGISTER_MS: Millis = 4000;
 
 /// Time within which another node repeats a registration that was refused. It does so in its next
@@ -61,7 +62,8 @@ const REPEAT_REGISTER_MS: Millis = 500;
 pub struct Registered {
     /// They have registered with the owners that the map has chosen up to this index.
     pub index: u64,
-    /// They have the same ring as this node. So they agree with it where the map gives no owner that lives.
+    /// They have the same ring as this node. So they agree with it where the map gives no owner
+    /// that lives.
     pub has_same_ring: bool,
 }
 
@@ -111,7 +113,8 @@ impl Shortfall {
     }
 }
 
-/// An action for the caller; see also [`Output`]. `T` identifies a sender that waits for the outcome of its message.
+/// An action for the caller; see also [`Output`]. `T` identifies a sender that waits for the
+/// outcome of its message.
 #[derive(Debug)]
 pub enum Effect<T> {
     /// Send a message about a partition to another node.
@@ -129,7 +132,8 @@ pub enum Effect<T> {
     },
     /// Wake the readers of this stream: more of it is committed.
     Committed(StreamKey),
-    /// Tell a sender that its message with this id was read in this inbox. Only messages with `notify` cause this.
+    /// Tell a sender that its message with this id was read in this inbox. Only messages with
+    /// `notify` cause this.
     Read(UserId, Box<str>, StreamKey),
     /// Count messages that expired unread.
     Expired(usize),
@@ -141,7 +145,8 @@ pub enum Effect<T> {
     Cancelled(usize),
     /// Report a replica that was left out because it does not acknowledge.
     Silent(PartitionId, Process),
-    /// Pass on these marks, which a partition has brought into the node's index, and apply them to all partitions.
+    /// Pass on these marks, which a partition has brought into the node's index, and apply them to
+    /// all partitions.
     SentMarks(Vec<SentMark>),
     /// Report events of the feed that their consumer will never get.
     GivenUp(Consumer, StreamKey, usize),
@@ -163,8 +168,8 @@ enum DiskWait {
 /// The partitions of one shard of a node, and what they share: the wait for the disk, and the
 /// measured delays of other nodes.
 ///
-/// After each call that changes it, the caller takes all effects with [`Self::next_effect`]. `T` identifies a sender that
-/// waits for the outcome of its messages.
+/// After each call that changes it, the caller takes all effects with [`Self::next_effect`]. `T`
+/// identifies a sender that waits for the outcome of its messages.
 #[derive(Debug)]
 pub struct PartitionSet<T> {
     me: Process,
@@ -175,28 +180,33 @@ pub struct PartitionSet<T> {
     all: Vec<Partition<T>>,
     /// Partitions that are not settled. Only these get ticks.
     active: BTreeSet<PartitionId>,
-    /// Partitions without an owner that can serve them. They need no ticks here unless this node has a part in them.
+    /// Partitions without an owner that can serve them. They need no ticks here unless this node
+    /// has a part in them.
     ownerless: BTreeSet<PartitionId>,
     /// The partitions that this node serves and that have something which can expire.
     retention: BTreeMap<PartitionId, Retention>,
     /// The partitions whose owner remembers changes of members.
     member_logs: BTreeSet<PartitionId>,
-    /// The partitions that this node serves and that have open messages, or changes that are not folded.
+    /// The partitions that this node serves and that have open messages, or changes that are not
+    /// folded.
     changing: BTreeMap<PartitionId, Upkeep>,
     /// The partitions that this node serves and whose feed has events.
     reporting: BTreeSet<PartitionId>,
-    /// The partitions that this node serves and that have work for the repair of indexes, which looks for it in every tick.
+    /// The partitions that this node serves and that have work for the repair of indexes, which
+    /// looks for it in every tick.
     repairing: BTreeSet<PartitionId>,
     unread: UnreadTimers,
     pub targets: ArchivedTargets,
     effects: VecDeque<Effect<T>>,
-    /// Partitions that this node newly serves, or serves from another copy than before. The caller takes these, and makes
-    /// their readers subscribe again.
+    /// Partitions that this node newly serves, or serves from another copy than before. The caller
+    /// takes these, and makes their readers subscribe again.
     pub opened: BTreeSet<PartitionId>,
-    /// The map has given partitions another owner. The caller takes this, and registers their readers there.
+    /// The map has given partitions another owner. The caller takes this, and registers their
+    /// readers there.
     pub has_moved: bool,
-    /// The partitions whose requests are routed to this node, each with the time since which it waits for the readers of other
-    /// nodes. Until it has them all, it cannot tell that a user is offline.
+    /// The partitions whose requests are routed to this node, each with the time since which it
+    /// waits for the readers of other nodes. Until it has them all, it cannot tell that a user is
+    /// offline.
     unready: BTreeMap<PartitionId, Millis>,
     /// No partition is ready before this time; see [`Self::note_refused_reader`].
     readers_due_ms: Millis,
@@ -459,7 +469,8 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Handles a change of the map. With `has_other_members`, the members, the ring or the majority have changed, too.
+    /// Handles a change of the map. With `has_other_members`, the members, the ring or the majority
+    /// have changed, too.
     pub fn update(&mut self, ctx: &Context<'_>, has_other_members: bool) {
         let is_live = |node: &Process| ctx.placement.member(ctx.view, *node).is_some();
         self.delays.retain(|(node, _)| is_live(node));
@@ -523,7 +534,8 @@ impl<T> PartitionSet<T> {
         });
     }
 
-    /// Does the work that is due. Call it every 50 ms, or less often while all [is settled](Self::is_settled).
+    /// Does the work that is due. Call it every 50 ms, or less often while all [is
+    /// settled](Self::is_settled).
     pub fn tick(&mut self, ctx: &Context<'_>) {
         self.turn = (self.turn + 1) % TURNS;
         let now = millis(ctx.now);

@@ -14,7 +14,8 @@ use crate::store::{
 #[derive(Debug)]
 struct ChunkSpace {
     bytes: usize,
-    /// The next item is taken whatever its size is. Otherwise a message that is larger than a chunk would never be sent.
+    /// The next item is taken whatever its size is. Otherwise a message that is larger than a chunk
+    /// would never be sent.
     takes_any: bool,
     /// An item did not fit. No later one is taken, because the items must be sent in their order.
     is_full: bool,
@@ -29,7 +30,8 @@ impl ChunkSpace {
     }
 }
 
-/// How far a transfer has come. The copy may change between two chunks: the replica gets these changes as operations.
+/// How far a transfer has come. The copy may change between two chunks: the replica gets these
+/// changes as operations.
 #[derive(Debug)]
 pub(super) struct OutgoingSnapshot {
     /// True once a chunk is sent.
@@ -41,11 +43,13 @@ pub(super) struct OutgoingSnapshot {
     end: Offset,
     /// The last event that was sent.
     event: Option<FeedEntry>,
-    /// No event is left. Finding that out takes a walk through the whole feed, which must not happen for each chunk.
+    /// No event is left. Finding that out takes a walk through the whole feed, which must not
+    /// happen for each chunk.
     are_events_sent: bool,
     /// The last keyed entry that was sent.
     keyed: Option<(StreamKey, Key)>,
-    /// The remaining streams in their order, each with the offset after which its messages are still to be sent.
+    /// The remaining streams in their order, each with the offset after which its messages are
+    /// still to be sent.
     streams: VecDeque<(StreamKey, Offset)>,
     /// The last id that was sent.
     id: Option<(Offset, MessageKey)>,
@@ -78,7 +82,8 @@ impl OutgoingSnapshot {
         }
     }
 
-    /// Returns the chunk that answers the request `id`. `copy` is the one that the transfer began with, as it is now.
+    /// Returns the chunk that answers the request `id`. `copy` is the one that the transfer began
+    /// with, as it is now.
     pub(super) fn next_chunk(
         &mut self,
         members: &Members<'_>,
@@ -153,7 +158,8 @@ impl OutgoingSnapshot {
         while !space.is_full
             && let Some((key, after)) = self.streams.front_mut()
         {
-            // A stream that has become empty is sent, too: the receiver may have older messages of it.
+            // A stream that has become empty is sent, too: the receiver may have older messages of
+            // it.
             let stream = copy.stream(key).into_iter();
             let entries = stream.flat_map(|stream| stream.after(*after));
             let (mut changed, mut unchanged, mut last) = (Vec::new(), Vec::new(), None);

@@ -9,7 +9,8 @@ use crate::ring::view::Intent;
 use crate::ring::zones::spread;
 use crate::store::{FeedFilter, Millis, Offset, Position, Process, Version};
 
-/// Maximum additional time for members that answer slowly, because they or the network have a lot to do.
+/// Maximum additional time for members that answer slowly, because they or the network have a lot
+/// to do.
 const SLOW_MAX_MS: Millis = 6000;
 
 /// What the state of this node's disk means for its partitions.
@@ -51,12 +52,13 @@ pub struct Members<'a> {
     pub me: Option<Holder>,
     /// All members of the map, this node included. Any other holder is gone.
     pub holders: &'a [Holding],
-    /// This node has a lease, and sees a majority of the voters. Otherwise it commits and confirms nothing.
+    /// This node has a lease, and sees a majority of the voters. Otherwise it commits and confirms
+    /// nothing.
     pub has_majority: bool,
     /// A holder that is gone may still run under its lease.
     pub awaits_leases: bool,
-    /// Live members in the ring's order for this partition. Draining members come last, and are left out in the end. Empty
-    /// if all members drain.
+    /// Live members in the ring's order for this partition. Draining members come last, and are
+    /// left out in the end. Empty if all members drain.
     pub preference: &'a [Process],
     /// The zones of the members that have one. `preference` is already spread over them.
     pub zones: &'a [(Process, ZoneName)],
@@ -66,7 +68,8 @@ pub struct Members<'a> {
     pub min_copies: usize,
     /// `--repair-after`, if it is given.
     pub repair_after_ms: Option<Millis>,
-    /// Size of one chunk of a copy, in bytes. Only a chunk with a single message, or with [`crate::store::SnapshotMeta`], is larger.
+    /// Size of one chunk of a copy, in bytes. Only a chunk with a single message, or with
+    /// [`crate::store::SnapshotMeta`], is larger.
     pub chunk_bytes: usize,
     /// Time that each node has taken for its latest answer.
     pub delays: &'a [(Process, Millis)],
@@ -134,8 +137,8 @@ impl<'a> Members<'a> {
         &self.preference[..self.replicas.min(self.preference.len())]
     }
 
-    /// Returns the nodes that should hold the partition while some members are silent. The stand-in for a silent node is
-    /// the next one in a zone that has the fewest copies.
+    /// Returns the nodes that should hold the partition while some members are silent. The stand-in
+    /// for a silent node is the next one in a zone that has the fewest copies.
     pub(super) fn wanted_without(&self, silent: &[Process]) -> Vec<Process> {
         let answers = |node: &Process| !silent.contains(node);
         let mut order: Vec<Process> = self.preference.iter().copied().filter(answers).collect();
@@ -209,19 +212,23 @@ pub enum Output<T> {
     Propose(EntryChange),
     /// Call [`super::Partition::written`] with this position when all changes so far are on disk.
     AwaitDisk(Position),
-    /// Call [`super::Partition::next_chunk`] when [`super::Transfers`] has space for a chunk from this node.
+    /// Call [`super::Partition::next_chunk`] when [`super::Transfers`] has space for a chunk from
+    /// this node.
     WantsChunk(Process, ChunkWish),
-    /// Tell the sender the outcomes of its messages. It repeats those whose outcome is unknown, with the same ids.
+    /// Tell the sender the outcomes of its messages. It repeats those whose outcome is unknown,
+    /// with the same ids.
     Settled {
         to: T,
         /// Number of nodes that hold all accepted ones.
         copies: usize,
         outcomes: Vec<Outcome>,
-        /// One for each outcome if the sender wants them, else none. Only those of accepted messages mean something.
+        /// One for each outcome if the sender wants them, else none. Only those of accepted
+        /// messages mean something.
         positions: Vec<Position>,
     },
-    /// Send [`ReplicaMessage::Flushed`] with these fields when all changes so far are on disk: at once if the node has no
-    /// disk, and never if it has failed. If `to` is `None`, give it to [`super::Partition::receive`] as from this node.
+    /// Send [`ReplicaMessage::Flushed`] with these fields when all changes so far are on disk: at
+    /// once if the node has no disk, and never if it has failed. If `to` is `None`, give it to
+    /// [`super::Partition::receive`] as from this node.
     Flush {
         to: Option<Process>,
         attempt: Attempt,

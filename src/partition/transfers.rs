@@ -7,7 +7,8 @@
 //! [`QUEUE_MS`] of old data, however many nodes send. LEDBAT (RFC 6817) yields to other traffic in
 //! the same way.
 //!
-//! All windows together stay within `--repair-rate`, because old data also costs processor time and writes to the disk.
+//! All windows together stay within `--repair-rate`, because old data also costs processor time and
+//! writes to the disk.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -22,17 +23,20 @@ const QUEUE_MS: Millis = 50;
 /// A longer round trip is assumed to come from a queue and not from distance, so it does not
 /// enlarge the window.
 const ROUND_TRIP_MAX_MS: Millis = 250;
-/// The smallest window, in bytes: one chunk travels while the one before it is applied. That is 21 ms at 50 Mbit/s.
+/// The smallest window, in bytes: one chunk travels while the one before it is applied. That is 21
+/// ms at 50 Mbit/s.
 const WINDOW_BYTES_MIN: usize = 2 * CHUNK_BYTES;
 /// The largest window, in bytes. Flow control lets no more than this be under way on a link.
 const WINDOW_BYTES_MAX: usize = 1024 * 1024;
 /// After a pause, as much may arrive at once as `--repair-rate` allows in this time. It is two
 /// ticks, because only a tick ends a wait for the rate.
 const BURST_MS: Millis = 100;
-/// The transfers from a node are given up when it has owed a chunk, and has sent none at all, for this long.
+/// The transfers from a node are given up when it has owed a chunk, and has sent none at all, for
+/// this long.
 const STALLED_MS: Millis = 10_000;
 
-/// Returns the size of a transfer's first chunk. Most transfers are small, and many of these fit into a window at once.
+/// Returns the size of a transfer's first chunk. Most transfers are small, and many of these fit
+/// into a window at once.
 pub(super) const fn first_chunk_bytes(chunk_bytes: usize) -> usize {
     chunk_bytes / 16
 }
@@ -42,7 +46,8 @@ pub(super) const fn first_chunk_bytes(chunk_bytes: usize) -> usize {
 pub struct ChunkWish {
     /// Number of live copies that are in sync. The partition that is closest to a loss goes first.
     pub copies: usize,
-    /// False for the first chunk of a transfer. That is small, so a copy that lacks little does not wait for large ones.
+    /// False for the first chunk of a transfer. That is small, so a copy that lacks little does not
+    /// wait for large ones.
     pub has_begun: bool,
 }
 
@@ -110,7 +115,8 @@ impl Window {
     }
 }
 
-/// The transfers of copies to this node, for all its partitions. Times are those of the node's own clock.
+/// The transfers of copies to this node, for all its partitions. Times are those of the node's own
+/// clock.
 #[derive(Debug)]
 pub struct Transfers {
     /// `--repair-rate`, in bytes a second.
@@ -137,8 +143,8 @@ impl Transfers {
         window.waiting.insert((wish, partition));
     }
 
-    /// Takes a request that may be sent now. The caller calls
-    /// [`super::Partition::next_chunk`], and [`Self::withdraw`] if the partition no longer wants the chunk.
+    /// Takes a request that may be sent now. The caller calls [`super::Partition::next_chunk`], and
+    /// [`Self::withdraw`] if the partition no longer wants the chunk.
     pub fn next_request(&mut self, now: Millis) -> Option<ChunkRequest> {
         if self.used_until_us > (now + BURST_MS) * 1000 {
             return None;
@@ -169,7 +175,8 @@ impl Transfers {
         }
     }
 
-    /// Takes the request that a message answers out of the window; see [`ReplicaMessage::answers_fetch`].
+    /// Takes the request that a message answers out of the window; see
+    /// [`ReplicaMessage::answers_fetch`].
     pub fn answered(
         &mut self,
         now: Millis,
@@ -193,8 +200,8 @@ impl Transfers {
         }
     }
 
-    /// Forgets the transfers from a node, because there is a new connection. Call it before [`super::Partition::connected`],
-    /// after which the partitions may ask for chunks again.
+    /// Forgets the transfers from a node, because there is a new connection. Call it before
+    /// [`super::Partition::connected`], after which the partitions may ask for chunks again.
     pub fn connected(&mut self, node: Process) {
         self.windows.remove(&node);
     }
@@ -249,8 +256,9 @@ mod tests {
         requests.map(|request| request.partition.0).collect()
     }
 
-    /// Fetches without end from three nodes, through one network that takes `chunk_ms` for a chunk. Returns the percentage
-    /// of the time in which the network was used, and the longest time for which a chunk has waited in it.
+    /// Fetches without end from three nodes, through one network that takes `chunk_ms` for a chunk.
+    /// Returns the percentage of the time in which the network was used, and the longest time for
+    /// which a chunk has waited in it.
     fn fetch_through(chunk_ms: Millis, round_trip_ms: Millis) -> (Millis, Millis) {
         const END_MS: Millis = 60_000;
         let (mut transfers, chunk) = (Transfers::new(usize::MAX), full_chunk());

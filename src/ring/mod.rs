@@ -1,12 +1,13 @@
 //! The consistent hash ring: which node should own a key, and which nodes should hold its copies.
 //!
-//! Hashes are positions on a circle, which is divided into equal arcs, the partitions. Each node has 1,024 points per
-//! weight on the circle, and `hashring` gives a partition to the first point clockwise from its middle.
-//! Nodes that have their share of partitions are skipped. The successors of an owner are spread over [`zones`].
-//! A ring never changes: another set of nodes is another ring.
+//! Hashes are positions on a circle, which is divided into equal arcs, the partitions. Each node
+//! has 1,024 points per weight on the circle, and `hashring` gives a partition to the first point
+//! clockwise from its middle. Nodes that have their share of partitions are skipped. The successors
+//! of an owner are spread over [`zones`]. A ring never changes: another set of nodes is another
+//! ring.
 //!
-//! *Invariant:* the ring depends only on the seed, the number of partitions and the set of (id, weight, zone). Two nodes
-//! with equal digests agree about every key.
+//! *Invariant:* the ring depends only on the seed, the number of partitions and the set of (id,
+//! weight, zone). Two nodes with equal digests agree about every key.
 //!
 //! *Invariant:* zones never change an owner.
 
@@ -35,11 +36,12 @@ pub const PREFERENCE_MAX: usize = 8;
 
 /// Maximum number of partitions of a node, in percent of its share by weight.
 ///
-/// The fullest node had this many times the mean in the average of 20 clusters (and in the worst one): 1.03 (1.06)
-/// with 3 nodes, 1.05 (1.07) with 10, 1.11 (1.12) with 100, where `hashring` alone gives 1.12 (1.16). A join moves
-/// 1/N of the partitions, within 6 %.
+/// The fullest node had this many times the mean in the average of 20 clusters (and in the worst
+/// one): 1.03 (1.06) with 3 nodes, 1.05 (1.07) with 10, 1.11 (1.12) with 100, where `hashring`
+/// alone gives 1.12 (1.16). A join moves 1/N of the partitions, within 6 %.
 const LOAD_MAX_PERCENT: u64 = 112;
-/// The load is bounded for owners, for owners with one replica, and so on up to this number of copies.
+/// The load is bounded for owners, for owners with one replica, and so on up to this number of
+/// copies.
 const COPIES_BOUNDED: usize = 3;
 
 /// A node on the ring. Its name determines its points, and its weight their number.
@@ -53,13 +55,15 @@ pub struct RingNode {
     pub zone: Option<ZoneName>,
 }
 
-/// The number of partitions of a ring, equal on all nodes of a cluster: 2 to the power of this value, which is 1 to 15.
+/// The number of partitions of a ring, equal on all nodes of a cluster: 2 to the power of this
+/// value, which is 1 to 15.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Partitions(pub u8);
 
 impl Partitions {
-    /// The number in every cluster: 4,096, so that each of a hundred nodes has about 40. A change of owner takes about
-    /// 0.1 ms of processor time per partition, so more would make starts slow. Debug builds are slower, and have 1,024.
+    /// The number in every cluster: 4,096, so that each of a hundred nodes has about 40. A change
+    /// of owner takes about 0.1 ms of processor time per partition, so more would make starts slow.
+    /// Debug builds are slower, and have 1,024.
     pub const DEFAULT: Self = Self(if cfg!(debug_assertions) { 10 } else { 12 });
 
     /// Returns the number of partitions.
@@ -123,7 +127,8 @@ impl Seed {
     }
 }
 
-/// The consistent hash ring, compiled into a table with the order of preference of each partition. It never changes.
+/// The consistent hash ring, compiled into a table with the order of preference of each partition.
+/// It never changes.
 pub struct Ring {
     seed: Seed,
     partitions: Partitions,
@@ -131,7 +136,8 @@ pub struct Ring {
     pub nodes: Vec<RingNode>,
     /// Equal on two nodes if their rings are equal.
     pub digest: Digest,
-    /// The list of each partition, one after the other: the owner, then the next distinct nodes clockwise, spread over zones.
+    /// The list of each partition, one after the other: the owner, then the next distinct nodes
+    /// clockwise, spread over zones.
     lists: Vec<NodeIndex>,
     /// Length of each list: the number of nodes with points, at most [`PREFERENCE_MAX`].
     len: usize,
@@ -140,8 +146,8 @@ pub struct Ring {
 }
 
 impl Ring {
-    /// Builds the ring of these nodes, in milliseconds. If a node is named twice, its larger weight counts. Panics with
-    /// too many nodes or points. The code that admits members bounds both.
+    /// Builds the ring of these nodes, in milliseconds. If a node is named twice, its larger weight
+    /// counts. Panics with too many nodes or points. The code that admits members bounds both.
     pub fn build(seed: Seed, partitions: Partitions, mut nodes: Vec<RingNode>) -> Self {
         nodes.sort_unstable_by(|a, b| (&a.id, b.weight, &a.zone).cmp(&(&b.id, a.weight, &b.zone)));
         nodes.dedup_by(|next, kept| next.id == kept.id);
@@ -174,7 +180,8 @@ impl Ring {
         self.partitions.at(self.hash(key))
     }
 
-    /// The nodes that should serve a partition: the owner, then its distinct successors. Empty on an empty ring.
+    /// The nodes that should serve a partition: the owner, then its distinct successors. Empty on
+    /// an empty ring.
     #[inline]
     pub fn preference(&self, partition: PartitionId) -> &[NodeIndex] {
         &self.lists[partition.get() * self.len..][..self.len]
@@ -267,11 +274,12 @@ impl ZoneTable {
     }
 }
 
-/// Puts the first `len` nodes of each partition's list in their final order. Returns the number of partitions that each
-/// node owns.
+/// Puts the first `len` nodes of each partition's list in their final order. Returns the number of
+/// partitions that each node owns.
 ///
-/// Skips nodes that have [`LOAD_MAX_PERCENT`] of their share, first among the owners, then among their successors. If all
-/// are full, the first one takes the partition. For successors, the zone counts more than the load.
+/// Skips nodes that have [`LOAD_MAX_PERCENT`] of their share, first among the owners, then among
+/// their successors. If all are full, the first one takes the partition. For successors, the zone
+/// counts more than the load.
 ///
 /// Partitions choose in the order of their bit-reversed numbers. Those that choose last are the
 /// ones that skip full nodes, and this order spreads them over the circle.
@@ -357,8 +365,8 @@ fn points(seed: Seed, nodes: &[RingNode]) -> Vec<Point> {
     points
 }
 
-/// Sorts points. Of several points at one position, only the one with the smallest node id stays, since `hashring`
-/// could return any of them.
+/// Sorts points. Of several points at one position, only the one with the smallest node id stays,
+/// since `hashring` could return any of them.
 fn sort_points(points: &mut Vec<Point>) {
     points.sort_unstable();
     points.dedup_by_key(|point| point.hash);
@@ -368,8 +376,8 @@ fn points_of(node: &RingNode) -> usize {
     usize::from(node.weight) * POINTS_PER_WEIGHT
 }
 
-/// Returns for each partition the first `len` distinct nodes clockwise from its middle, and after them those that a list of
-/// this length needs from other zones. `points` are sorted.
+/// Returns for each partition the first `len` distinct nodes clockwise from its middle, and after
+/// them those that a list of this length needs from other zones. `points` are sorted.
 fn candidates(
     partitions: Partitions,
     points: &[Point],
@@ -391,7 +399,8 @@ fn candidates(
         let mut clockwise = points[first..].iter().chain(&points[..first]);
         let mut list: Vec<NodeIndex> = Vec::with_capacity(len);
         let (mut of_rounds, mut of_last_round) = (0, 0);
-        // Points of light nodes are far apart, but all partitions together take only about ten steps for each point.
+        // Points of light nodes are far apart, but all partitions together take only about ten
+        // steps for each point.
         while (of_rounds < in_rounds || of_rounds + of_last_round < len)
             && let Some(&Point { node, .. }) = clockwise.next()
         {

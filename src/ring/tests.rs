@@ -108,8 +108,9 @@ fn some_nodes() -> impl Strategy<Value = Vec<RingNode>> {
         .prop_shuffle()
 }
 
-// Nodes with other golden values would send the same user to different places, so a change of them needs a new protocol
-// version. The values come from an independent implementation of the same rules, which uses the reference xxHash in C.
+// Nodes with other golden values would send the same user to different places, so a change of them
+// needs a new protocol version. The values come from an independent implementation of the same
+// rules, which uses the reference xxHash in C.
 
 #[test]
 fn golden_owners_and_successors_never_change() {

@@ -8,7 +8,8 @@ use crate::id::{NodeId, ZoneName};
 /// Zones are even while the heaviest has at most this percentage of the weight of the lightest.
 const EVEN_PERCENT: u64 = 120;
 
-/// Why the zones of a ring protect less than they could, or load some nodes more than others. The text is for operators.
+/// Why the zones of a ring protect less than they could, or load some nodes more than others. The
+/// text is for operators.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnevenZones {
     /// Only some nodes have a zone.
@@ -37,7 +38,8 @@ pub enum UnevenZones {
 }
 
 impl UnevenZones {
-    /// Examines the nodes of a ring. Returns `None` if their zones are even, or if none of them has a zone.
+    /// Examines the nodes of a ring. Returns `None` if their zones are even, or if none of them has
+    /// a zone.
     pub fn among(nodes: &[RingNode]) -> Option<Self> {
         let mut weights = BTreeMap::<&ZoneName, u64>::new();
         for node in nodes {

@@ -7,7 +7,8 @@ use super::{PartitionId, Partitions, Ring, RingNode, Seed};
 use crate::config::address;
 use crate::id::{Generation, NodeId, ZoneName};
 
-/// The state of a member as this node knows it. A suspect stays on the ring, and has some time to refute the suspicion.
+/// The state of a member as this node knows it. A suspect stays on the ring, and has some time to
+/// refute the suspicion.
 pub use foca::State as MemberState;
 
 /// A node as the others see it.
@@ -34,7 +35,8 @@ pub struct Member {
     pub leaving: bool,
     /// The node drains, and is expected back with its data directory.
     pub restarts: bool,
-    /// Why the node asks to be left off the ring for now. [`View::stands_aside`] says whether it is.
+    /// Why the node asks to be left off the ring for now. [`View::stands_aside`] says whether it
+    /// is.
     pub unsteady: Option<Unsteady>,
     /// The node's data directory, if it has one.
     pub disk: Option<Disk>,
@@ -102,7 +104,8 @@ impl Member {
         self.state != MemberState::Down && !self.draining && !self.refuses_copies()
     }
 
-    /// Returns true if the node can confirm no message, because its disk has failed under `--sync always`.
+    /// Returns true if the node can confirm no message, because its disk has failed under
+    /// `--sync always`.
     pub fn refuses_copies(&self) -> bool {
         (self.disk).is_some_and(|disk| disk.state == DiskState::Refusing)
     }
@@ -124,8 +127,8 @@ pub enum DiskState {
     Refusing,
 }
 
-/// A ring that is built on first use. Building takes milliseconds and views come in bursts, so the publisher of a view
-/// builds its ring beforehand ([`LazyLock::force`]).
+/// A ring that is built on first use. Building takes milliseconds and views come in bursts, so the
+/// publisher of a view builds its ring beforehand ([`LazyLock::force`]).
 pub type LazyRing = LazyLock<Ring, Box<dyn FnOnce() -> Ring + Send>>;
 
 /// The members and the ring at one moment.
@@ -133,7 +136,8 @@ pub struct View {
     pub me: NodeId,
     /// All members, sorted by id. Includes this node and members that are down.
     pub members: Vec<Member>,
-    /// This node has received the member list of another node. Until then `members` may be incomplete.
+    /// This node has received the member list of another node. Until then `members` may be
+    /// incomplete.
     pub accepted: bool,
     pub seed: Seed,
     pub partitions: Partitions,
@@ -159,8 +163,9 @@ fn can_spare_unsteady(members: &[Member]) -> bool {
 }
 
 impl View {
-    /// Creates the view of the node `me`. The ring has the members that are neither down nor draining, whose ids must
-    /// differ. It leaves out those that refuse copies, unless all of them do, and those that [stand aside](Self::stands_aside).
+    /// Creates the view of the node `me`. The ring has the members that are neither down nor
+    /// draining, whose ids must differ. It leaves out those that refuse copies, unless all of them
+    /// do, and those that [stand aside](Self::stands_aside).
     pub fn new(me: NodeId, seed: Seed, partitions: Partitions, mut members: Vec<Member>) -> Self {
         members.sort_by(|a, b| a.id.cmp(&b.id));
         let (mut member_indexes, mut nodes) = (Vec::new(), Vec::new());

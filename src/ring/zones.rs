@@ -1,13 +1,17 @@
-//! Zones: groups of nodes that may fail together, such as racks or the availability zones of a cloud.
+//! Zones: groups of nodes that may fail together, such as racks or the availability zones of a
+//! cloud.
 //!
-//! The copies of a partition go to the next nodes of the ring in zones that have no copy yet, as in Cassandra's
-//! `NetworkTopologyStrategy`. A zone gets a second copy only when every zone has one, and so on.
+//! The copies of a partition go to the next nodes of the ring in zones that have no copy yet, as in
+//! Cassandra's `NetworkTopologyStrategy`. A zone gets a second copy only when every zone has one,
+//! and so on.
 //!
-//! A node without a zone shares it with no other node. So a cluster without zones keeps the order of the ring. If all such
-//! nodes were one zone, the first node that is restarted with a zone would get a copy of every partition.
+//! A node without a zone shares it with no other node. So a cluster without zones keeps the order
+//! of the ring. If all such nodes were one zone, the first node that is restarted with a zone would
+//! get a copy of every partition.
 
-/// Reorders nodes so that each prefix of `order` has as many zones as it can. The first `chosen` nodes keep their places.
-/// Each later place goes to the first of the remaining nodes whose zone has the fewest earlier places.
+/// Reorders nodes so that each prefix of `order` has as many zones as it can. The first `chosen`
+/// nodes keep their places. Each later place goes to the first of the remaining nodes whose zone
+/// has the fewest earlier places.
 ///
 /// The first node never changes. Takes cubic time, so `order` should be short.
 pub fn spread<N, Z: PartialEq>(order: &mut [N], chosen: usize, zone_of: impl Fn(&N) -> Option<Z>) {
@@ -16,7 +20,8 @@ pub fn spread<N, Z: PartialEq>(order: &mut [N], chosen: usize, zone_of: impl Fn(
     }
 }
 
-/// Fills one place as [`spread`] does. Among nodes that are equally good by their zones, those that are full come last.
+/// Fills one place as [`spread`] does. Among nodes that are equally good by their zones, those that
+/// are full come last.
 pub(super) fn choose<N, Z: PartialEq>(
     order: &mut [N],
     place: usize,

@@ -1,4 +1,5 @@
-//! The data directory and its files, which only the node's user may access: they have messages in plain text.
+//! The data directory and its files, which only the node's user may access: they have messages in
+//! plain text.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
@@ -10,8 +11,9 @@ use std::path::Path;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Creates the directory with mode 700, or takes the rights of others away from one that exists. Missing parents get
-/// the usual mode, because other users may have directories there, too. The new names are on disk afterwards.
+/// Creates the directory with mode 700, or takes the rights of others away from one that exists.
+/// Missing parents get the usual mode, because other users may have directories there, too. The new
+/// names are on disk afterwards.
 pub(crate) fn create(directory: &Path) -> io::Result<()> {
     let changed = parents_of_missing(directory);
     if let Some(parent) = directory.parent() {
@@ -45,7 +47,8 @@ pub(super) fn parents_of_missing(directory: &Path) -> Vec<&Path> {
     all.skip(1).take(missing).collect()
 }
 
-/// Opens a file for reading and writing. Creates it with mode 600, or takes the rights of others away.
+/// Opens a file for reading and writing. Creates it with mode 600, or takes the rights of others
+/// away.
 pub(crate) fn open_file(path: &Path) -> io::Result<File> {
     let mut options = File::options();
     #[cfg(unix)]
@@ -60,8 +63,8 @@ pub(crate) fn open_file(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Replaces a small file by `content` and its checksum, by way of `NAME.new`. After a crash it has the old content or
-/// the new one.
+/// Replaces a small file by `content` and its checksum, by way of `NAME.new`. After a crash it has
+/// the old content or the new one.
 pub(super) fn replace(directory: &Path, name: &str, content: &[u8]) -> io::Result<()> {
     let next = directory.join(format!("{name}.new"));
     let mut file = open_file(&next)?;
@@ -101,7 +104,8 @@ pub(crate) fn sync(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the bytes that the node may still write to the file system of a directory, if the system says so.
+/// Returns the bytes that the node may still write to the file system of a directory, if the system
+/// says so.
 pub(crate) fn free_bytes(directory: &Path) -> Option<u64> {
     #[cfg(unix)]
     if let Ok(space) = rustix::fs::statvfs(directory) {
@@ -115,7 +119,8 @@ pub(crate) fn free_bytes(directory: &Path) -> Option<u64> {
 pub(crate) struct Lock(File);
 
 impl Lock {
-    /// Locks the directory itself, which needs no space. Fails with `WouldBlock` if another process has the lock.
+    /// Locks the directory itself, which needs no space. Fails with `WouldBlock` if another process
+    /// has the lock.
     #[cfg(unix)]
     pub fn take(directory: &Path) -> io::Result<Self> {
         let file = File::open(directory)?;
@@ -146,8 +151,8 @@ impl Lock {
     }
 }
 
-/// Writes and deletes a file in the directory, or in its nearest parent that exists. Modes alone do not show a file
-/// system that is read-only or full.
+/// Writes and deletes a file in the directory, or in its nearest parent that exists. Modes alone do
+/// not show a file system that is read-only or full.
 pub(crate) fn check_writable(directory: &Path) -> io::Result<()> {
     let mut ancestors = directory.ancestors();
     let nearest = ancestors.find(|path| path.symlink_metadata().is_ok());
@@ -164,8 +169,8 @@ pub(crate) fn check_writable(directory: &Path) -> io::Result<()> {
     })
 }
 
-/// Takes all rights away from the group and from others. A failure is only logged: a volume of Kubernetes belongs to
-/// root, and the node writes to it as a member of its group.
+/// Takes all rights away from the group and from others. A failure is only logged: a volume of
+/// Kubernetes belongs to root, and the node writes to it as a member of its group.
 #[cfg(unix)]
 pub(crate) fn restrict(path: &Path) {
     const NOT_OWNER: u32 = 0o077;
@@ -190,7 +195,8 @@ pub(crate) fn restrict(path: &Path) {
 #[cfg(not(unix))]
 pub(crate) fn restrict(_: &Path) {}
 
-/// Recognises directories such as `/tmp` and `/var/lib`. Making them private would break other programs.
+/// Recognises directories such as `/tmp` and `/var/lib`. Making them private would break other
+/// programs.
 #[cfg(unix)]
 fn is_shared(directory: &Path, mode: u32) -> io::Result<bool> {
     const STICKY: u32 = 0o1000;

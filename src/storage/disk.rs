@@ -1,4 +1,5 @@
-//! The files of a running node: appends to the journal, and replaces it by checkpoints. All calls block.
+//! The files of a running node: appends to the journal, and replaces it by checkpoints. All calls
+//! block.
 //!
 //! A *compaction* begins a new journal, writes a new checkpoint for each group of partitions that
 //! has changed, and then deletes the older journals. It runs in short steps between the commits,
@@ -6,7 +7,8 @@
 //! compaction after records were lost, by damage or by a failure of the disk. Until it has
 //! finished, a replay would stop at the missing records, so new changes do not count as written.
 //!
-//! *Invariant:* a file is deleted only after a manifest without it is on disk. So a crash at any point loses nothing.
+//! *Invariant:* a file is deleted only after a manifest without it is on disk. So a crash at any
+//! point loses nothing.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -34,7 +36,8 @@ const JOURNAL_BYTES_MIN: u64 = 32 * MIB;
 /// Minimum number of bytes that one step of a compaction writes. Commits wait while a step runs. A
 /// smaller file also counts as this size, because each file costs a sync.
 const STEP_BYTES: u64 = MIB;
-/// A compaction writes this many bytes for each byte of new changes, so that it ends before the journal has grown much.
+/// A compaction writes this many bytes for each byte of new changes, so that it ends before the
+/// journal has grown much.
 const PACE: u64 = 2;
 /// A checkpoint is synced whenever it has so many unsynced bytes, because one long sync would hold
 /// up commits.
@@ -118,7 +121,8 @@ enum Marker {
     Present,
 }
 
-/// The data directory of a running node. After any error, [`Self::fail`] must be called; the next commit tries a repair.
+/// The data directory of a running node. After any error, [`Self::fail`] must be called; the next
+/// commit tries a repair.
 #[derive(Debug)]
 pub(super) struct Disk {
     settings: Settings,
@@ -138,7 +142,8 @@ pub(super) struct Disk {
     damaged: BTreeSet<String>,
     set_aside: SetAside,
     marker: Marker,
-    /// Groups that need a new checkpoint before the older journals can go. The journal knows of further ones.
+    /// Groups that need a new checkpoint before the older journals can go. The journal knows of
+    /// further ones.
     stale: BTreeSet<usize>,
     needs_repair: bool,
     /// Time at which a compaction has to begin, because the files have content that was removed
@@ -279,7 +284,8 @@ impl Disk {
         self.needs_repair = true;
     }
 
-    /// Records the exact length of the journal, and that nothing is missing. All changes must be written.
+    /// Records the exact length of the journal, and that nothing is missing. All changes must be
+    /// written.
     pub fn close(&mut self, source: &impl Source) -> io::Result<()> {
         self.check_files()?;
         self.abandon_compaction();
@@ -288,8 +294,8 @@ impl Disk {
         self.mark_complete()
     }
 
-    /// Makes a data directory with the present copies inside this one, and returns its path. Its files are hard links, so it
-    /// takes space only when this directory moves on.
+    /// Makes a data directory with the present copies inside this one, and returns its path. Its
+    /// files are hard links, so it takes space only when this directory moves on.
     pub fn keep_aside(&mut self, source: &impl Source) -> io::Result<PathBuf> {
         self.cut_journal(source).inspect_err(|_| self.fail())?;
         let aside = set_aside::create_given_up(&self.settings.directory, unix_s(source))?;
@@ -315,7 +321,8 @@ impl Disk {
         let is_short =
             |commit: Commit| commit.has_more && commit.written.is_some_and(|end| end < count);
         while is_short(self.commit(source)?) {}
-        // A compaction ends by deleting all journals but the last, so it must have begun with that one.
+        // A compaction ends by deleting all journals but the last, so it must have begun with that
+        // one.
         let request = self
             .compaction
             .as_ref()
@@ -447,7 +454,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Writes checkpoints until the step has done its share. Returns true if the compaction has finished.
+    /// Writes checkpoints until the step has done its share. Returns true if the compaction has
+    /// finished.
     fn advance(&mut self, source: &impl Source, compaction: &mut Compaction) -> io::Result<bool> {
         let mut left = std::mem::take(&mut compaction.debt).max(STEP_BYTES);
         while left > 0 {

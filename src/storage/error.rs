@@ -5,7 +5,8 @@ use std::path::PathBuf;
 
 use crate::wire::WireError;
 
-/// The format of `proto/ringpost/disk/v1`. Each change of the files raises it, and a node reads no other one.
+/// The format of `proto/ringpost/disk/v1`. Each change of the files raises it, and a node reads no
+/// other one.
 pub(super) const FORMAT: u32 = 6;
 
 /// Why a node must not use a directory. The node has not changed its files, and only the operator

@@ -1,4 +1,5 @@
-//! The files `keys-*`: the last keys from each URL in `--jwt-keys`, for a node that starts while their provider is away.
+//! The files `keys-*`: the last keys from each URL in `--jwt-keys`, for a node that starts while
+//! their provider is away.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,7 +11,8 @@ use crate::config::read_file;
 use crate::credentials::KeyStore;
 use crate::metrics::counters::Counters;
 
-/// A larger file is damaged: it is several times the largest answer that a node takes from a provider.
+/// A larger file is damaged: it is several times the largest answer that a node takes from a
+/// provider.
 const BYTES_MAX: u64 = 2 * 1024 * 1024;
 
 /// The files in a directory that this process has claimed. Each ends in a checksum.

@@ -21,7 +21,8 @@ const NEW_MANIFEST: &str = "manifest.new";
 pub(super) const COMPLETE: &str = "complete";
 /// The file by which an operator says that the directory was put back to an older state.
 pub(super) const RESTORED: &str = "restored";
-/// Number of checkpoint files. A compaction needs space for one more, and a lost one costs this fraction of the copies.
+/// Number of checkpoint files. A compaction needs space for one more, and a lost one costs this
+/// fraction of the copies.
 pub(super) const GROUPS: usize = 64;
 
 /// Returns the group of partitions that share a checkpoint file with this one.

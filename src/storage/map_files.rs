@@ -1,6 +1,8 @@
-//! The files `map` and `tokens`: this node's log of the partition map, and the processes whose copies the directory has.
+//! The files `map` and `tokens`: this node's log of the partition map, and the processes whose
+//! copies the directory has.
 //!
-//! `proto/ringpost/map/v1/consensus.proto` describes them. Each write is synced, whatever `--sync` says.
+//! `proto/ringpost/map/v1/consensus.proto` describes them. Each write is synced, whatever `--sync`
+//! says.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -95,7 +97,8 @@ impl MapFiles {
         read().unwrap_or_default()
     }
 
-    /// Replaces the tokens. If that fails, tries to delete them: the next process is then a new holder.
+    /// Replaces the tokens. If that fails, tries to delete them: the next process is then a new
+    /// holder.
     pub fn write_tokens(&self, tokens: Vec<Token>) -> io::Result<()> {
         let tokens = tokens.into_proto();
         let content = proto::Tokens { tokens }.encode_to_vec();

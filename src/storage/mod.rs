@@ -1,6 +1,8 @@
-//! Keeps the copies of a node on disk: checkpoints of whole copies, and a journal of their changes since.
+//! Keeps the copies of a node on disk: checkpoints of whole copies, and a journal of their changes
+//! since.
 //!
-//! `proto/ringpost/disk/v1/files.proto` describes the files. What the records say is the subject of `store`.
+//! `proto/ringpost/disk/v1/files.proto` describes the files. What the records say is the subject of
+//! `store`.
 //!
 //! | | |
 //! | --- | --- |
@@ -62,8 +64,9 @@ pub(crate) fn check(directory: &Path, config: &Config) -> Result<(), Unusable> {
     recovery::check(directory, &header(config, Partitions::DEFAULT.all().len()))
 }
 
-/// Opens the data directory, if there is one, and gives the node the copies that it had before. A node starts in spite
-/// of damaged files and of a disk that cannot be written for now; both are logged and counted.
+/// Opens the data directory, if there is one, and gives the node the copies that it had before. A
+/// node starts in spite of damaged files and of a disk that cannot be written for now; both are
+/// logged and counted.
 pub(crate) fn open(
     router: Router,
     config: &Config,

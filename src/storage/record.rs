@@ -132,7 +132,8 @@ pub(super) enum Flaw {
     Garbled,
 }
 
-/// Reads the records of a file, and finds the next one after a flaw. It copes with any bytes, and with errors of the disk.
+/// Reads the records of a file, and finds the next one after a flaw. It copes with any bytes, and
+/// with errors of the disk.
 #[derive(Debug)]
 pub(super) struct RecordReader {
     file: File,
@@ -219,7 +220,8 @@ impl RecordReader {
         }
     }
 
-    /// Returns bytes of the file; fewer at its end. Blocks that cannot be read come as zeros, which no checksum accepts.
+    /// Returns bytes of the file; fewer at its end. Blocks that cannot be read come as zeros, which
+    /// no checksum accepts.
     fn read(&mut self, at: u64, count: usize) -> &[u8] {
         let left = usize::try_from(self.length.saturating_sub(at)).unwrap_or(usize::MAX);
         let count = count.min(left);

@@ -44,7 +44,8 @@ pub(super) enum LossReason {
 pub(super) struct RecoveredDirectory {
     /// The files that count, each with the length that it should have from now on.
     pub files: Files,
-    /// The journal that was still growing, if it is not damaged. It may end with a write that was never finished.
+    /// The journal that was still growing, if it is not damaged. It may end with a write that was
+    /// never finished.
     pub open_journal: Option<FileName>,
     /// Files that a crash has left behind, and that do not count.
     pub orphans: Vec<FileName>,
@@ -244,7 +245,8 @@ fn open(
     }
 }
 
-/// Reads the first record of a file. Returns `None` if it is damaged, and fails if it is not this node's.
+/// Reads the first record of a file. Returns `None` if it is damaged, and fails if it is not this
+/// node's.
 fn read_header(
     reader: &mut RecordReader,
     own: &FileHeader,

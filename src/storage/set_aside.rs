@@ -12,7 +12,8 @@ const PREFIX: &str = "damaged-";
 /// Maximum number of files that are set aside. Beyond it the oldest ones are deleted.
 const FILES_MAX: usize = 8;
 
-/// Begins the name of a directory with the files of a cluster that this node has given up. The Unix time in seconds follows.
+/// Begins the name of a directory with the files of a cluster that this node has given up. The Unix
+/// time in seconds follows.
 const GIVEN_UP: &str = "given-up-";
 
 /// Creates the directory for the files of a cluster that this node gives up, and returns its path.

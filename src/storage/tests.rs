@@ -1,4 +1,5 @@
-//! Data directories on a real file system: crashes at every step, damage, restores, and disks that fail or stall.
+//! Data directories on a real file system: crashes at every step, damage, restores, and disks that
+//! fail or stall.
 
 mod compaction;
 mod damage;

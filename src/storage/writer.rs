@@ -1,4 +1,5 @@
-//! The task that drives the disk: it writes when that is due, reports what is written, and notices a disk that fails.
+//! The task that drives the disk: it writes when that is due, reports what is written, and notices
+//! a disk that fails.
 
 use std::io;
 use std::path::PathBuf;
@@ -25,7 +26,8 @@ pub(super) const SLOW: Duration = Duration::from_secs(5);
 /// While the disk has failed, whatever waits for it is released at this interval, and the node goes
 /// on from memory. That does not apply if the node refuses messages.
 const RELEASE: Duration = Duration::from_millis(50);
-/// Longest time between two steps while nothing changes. They check the files, and begin the compactions that are due.
+/// Longest time between two steps while nothing changes. They check the files, and begin the
+/// compactions that are due.
 const IDLE_STEP: Duration = Duration::from_secs(1);
 
 impl Source for Router {
@@ -49,7 +51,8 @@ pub(crate) struct JournalWriter {
     /// Notified when something must be written at once.
     pub(super) urgent: Arc<Notify>,
     pub(super) disk: Arc<Mutex<Disk>>,
-    /// When the node started, the directory had files, with all that the last process has confirmed.
+    /// When the node started, the directory had files, with all that the last process has
+    /// confirmed.
     pub is_intact: bool,
     /// It had copies of partitions, whole or not.
     pub had_copies: bool,

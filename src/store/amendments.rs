@@ -51,7 +51,8 @@ impl PartitionLog {
         events.filter_map(|(_, event)| event.record())
     }
 
-    /// Checks whether an archived message may get an edit or a delete. The result may have `bytes_max` bytes.
+    /// Checks whether an archived message may get an edit or a delete. The result may have
+    /// `bytes_max` bytes.
     ///
     /// # Errors
     /// [`Outcome::NotFound`] if the message is deleted or removed, [`Outcome::TooLarge`], and the
@@ -220,7 +221,8 @@ impl PartitionLog {
     }
 }
 
-/// Returns the latest state of each message that was amended up to an offset, by the offset of its last amendment.
+/// Returns the latest state of each message that was amended up to an offset, by the offset of its
+/// last amendment.
 fn last_states(lane: &Lane, through: Offset) -> Vec<(Offset, MessageRecord)> {
     let mut states = IndexMap::new();
     for (offset, record) in lane

@@ -1,4 +1,5 @@
-//! Builds a page of history from the three places that a message passes: its stream, the feed, and the archive.
+//! Builds a page of history from the three places that a message passes: its stream, the feed, and
+//! the archive.
 //!
 //! All three are read in the order of [`SortKey`], so a page is the same wherever its messages
 //! happen to be stored.
@@ -56,7 +57,8 @@ struct Search {
 pub enum Coverage {
     /// The stream has the whole page, and can tell whether there are older messages.
     Whole,
-    /// No message is known to be missing, but only the archive can tell whether there are older ones.
+    /// No message is known to be missing, but only the archive can tell whether there are older
+    /// ones.
     Usable,
     /// The page needs the archive.
     Lacking,
@@ -120,7 +122,8 @@ impl ArchivePage {
             // A message that a restore has appended may be older than some before the position.
             let next = later.find(|entry| entry.offset == at.offset || !entry.is_restored());
             self.end = next.map(|entry| copy.record_of(entry, 0));
-            // An offset before all that the stream has may be one of an earlier cluster, whatever its epoch says.
+            // An offset before all that the stream has may be one of an earlier cluster, whatever
+            // its epoch says.
             let is_inside =
                 at.offset > copy.floor(key) && copy.last_message(key, at.offset).is_some();
             if is_inside || next.is_some_and(|entry| entry.offset == at.offset) {
@@ -258,7 +261,8 @@ impl ArchivePage {
         (self.read_to).or(self.end.as_ref().map(MessageRecord::sort_key))
     }
 
-    /// Takes the rows before [`Self::rows_before`], the newest first. Returns true if the page is complete.
+    /// Takes the rows before [`Self::rows_before`], the newest first. Returns true if the page is
+    /// complete.
     pub fn read_rows(
         &mut self,
         served: &Served<'_>,

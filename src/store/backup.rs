@@ -1,4 +1,5 @@
-//! Reads a copy in bounded parts for a backup, and turns such parts into the operations that restore them.
+//! Reads a copy in bounded parts for a backup, and turns such parts into the operations that
+//! restore them.
 //!
 //! A backup has no offsets and no readings of a node's monotonic clock, so it can be restored into
 //! any cluster.
@@ -25,7 +26,8 @@ use crate::ring::PartitionId;
 
 /// Size at which a part is full, in bytes. A shard is locked while one part is read or restored.
 pub const SAVED_BYTES: usize = 128 * 1024;
-/// What a stream or a message adds to the size of a part, besides its text. So a part has at most 1,024 of them.
+/// What a stream or a message adds to the size of a part, besides its text. So a part has at most
+/// 1,024 of them.
 const ITEM_BYTES: usize = 128;
 
 /// A message in a backup.
@@ -160,7 +162,8 @@ impl AddAssign for Skipped {
 /// decides whether the acknowledged messages of that part can be restored as read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OtherUnread {
-    /// There are none, or they are from earlier parts, and the user acknowledged them while the backup ran.
+    /// There are none, or they are from earlier parts, and the user acknowledged them while the
+    /// backup ran.
     Acked,
     /// They are older than the part, but the stream has dropped messages, so the part may repeat
     /// messages that came before them. The part is restored as unread, because it is better to
@@ -273,20 +276,24 @@ impl PartitionLog {
         (streams, None)
     }
 
-    /// Returns the streams whose keys follow `after`. That takes linear time: the heap sorts them only as they are taken.
+    /// Returns the streams whose keys follow `after`. That takes linear time: the heap sorts them
+    /// only as they are taken.
     fn streams_after(&self, after: Option<&StreamKey>) -> BinaryHeap<Reverse<StreamKey>> {
         let keys = self.streams().map(|(key, _)| key);
         let later = keys.filter(|key| Some(*key) > after);
         later.cloned().map(Reverse).collect()
     }
 
-    /// Returns the operations that restore a part of a stream, and the messages that they leave out. They must be the
-    /// next operations of this copy. Messages that the stream has already are not added again.
+    /// Returns the operations that restore a part of a stream, and the messages that they leave
+    /// out. They must be the next operations of this copy. Messages that the stream has already are
+    /// not added again.
     ///
-    /// The limits of streams and the shares of users do not apply, because these messages were accepted before.
+    /// The limits of streams and the shares of users do not apply, because these messages were
+    /// accepted before.
     ///
     /// # Errors
-    /// [`Outcome::NodeFull`] if promised data leaves no space, and [`Outcome::Busy`] until history is evicted.
+    /// [`Outcome::NodeFull`] if promised data leaves no space, and [`Outcome::Busy`] until history
+    /// is evicted.
     pub(crate) fn restore_operations(
         &self,
         saved: SavedStream,
@@ -459,7 +466,8 @@ impl PartitionLog {
     }
 }
 
-/// Compares the unread messages of a stream with a part, whose messages the stream has at `offsets`.
+/// Compares the unread messages of a stream with a part, whose messages the stream has at
+/// `offsets`.
 fn other_unread(
     stream: &Stream,
     messages: &[SavedMessage],

@@ -1,11 +1,13 @@
-//! The memory that all partitions of a node take, and the part of it that each user's messages take.
+//! The memory that all partitions of a node take, and the part of it that each user's messages
+//! take.
 //!
 //! Memory is either *history* or *promised*. History is what readers have already received: the
 //! acknowledged messages of inboxes, and the messages of rooms. A node evicts it when memory runs
 //! short; see [`super::eviction`]. Everything else is promised, which means that the node may not
 //! evict it. Only promised data can make a node refuse a message.
 //!
-//! The last message of a conversation is promised, too, and counts in the share of its sender until another one follows.
+//! The last message of a conversation is promised, too, and counts in the share of its sender until
+//! another one follows.
 
 use std::collections::BTreeSet;
 use std::ops::Add;
@@ -16,10 +18,11 @@ use super::limits::{Author, ByAuthor, ID_BYTES, share, shrink};
 use crate::error::Outcome;
 use crate::util::lock::locked;
 
-/// Percentage of a node's memory that promised data may fill before the messages of users are refused. The rest is reserved
-/// for backends.
+/// Percentage of a node's memory that promised data may fill before the messages of users are
+/// refused. The rest is reserved for backends.
 const USERS_PERCENT: u8 = 90;
-/// Percentage of a node's memory that the promised data of all anonymous clients may fill, if one user's share is no larger.
+/// Percentage of a node's memory that the promised data of all anonymous clients may fill, if one
+/// user's share is no larger.
 const ANONYMOUS_PERCENT: u8 = 25;
 /// A message is an *exchange* if it is no larger than the last message of its conversation, which
 /// it turns into history. The sizes are compared after rounding up to a multiple of this many
@@ -158,7 +161,8 @@ impl Default for Budget {
 }
 
 impl Budget {
-    /// Creates an empty budget of `bytes_max` bytes, of which the messages of one user may take `user_percent` percent.
+    /// Creates an empty budget of `bytes_max` bytes, of which the messages of one user may take
+    /// `user_percent` percent.
     pub fn new(bytes_max: usize, user_percent: u8) -> Self {
         Self {
             bytes_max,
@@ -204,14 +208,15 @@ impl Budget {
     /// reserves nothing.
     ///
     /// # Errors
-    /// [`Outcome::OverNodeShare`] and [`Outcome::NodeFull`] if promised data leaves no space. [`Outcome::Busy`] if messages
-    /// arrive faster than history is evicted; the sender's node then repeats the message.
+    /// [`Outcome::OverNodeShare`] and [`Outcome::NodeFull`] if promised data leaves no space.
+    /// [`Outcome::Busy`] if messages arrive faster than history is evicted; the sender's node then
+    /// repeats the message.
     pub(crate) fn check_fits(&self, charge: (Author, usize)) -> Result<(), Outcome> {
         self.check_fits_replacing(charge, None)
     }
 
-    /// Like [`Self::check_fits`], for a message that turns the `last` message of its conversation into
-    /// history. `last` has the author and the size of that message.
+    /// Like [`Self::check_fits`], for a message that turns the `last` message of its conversation
+    /// into history. `last` has the author and the size of that message.
     pub(crate) fn check_fits_replacing(
         &self,
         (author, bytes): (Author, usize),
@@ -225,7 +230,8 @@ impl Budget {
         // others.
         let own = last.filter(|(of, _)| *of == author).map_or(0, |_| replaced);
         let exceeds = |promised: usize, max: usize| {
-            // Copies from other nodes can put a user far over its share, so a message that frees as much as it takes passes.
+            // Copies from other nodes can put a user far over its share, so a message that frees as
+            // much as it takes passes.
             bytes + ID_BYTES > own && (promised + bytes).saturating_sub(own) > max
         };
         // Backends have no account. Each user may always store one message.
@@ -269,7 +275,8 @@ impl Budget {
     /// node.
     ///
     /// # Errors
-    /// [`Outcome::OverNodeShare`] and [`Outcome::NodeFull`] if promised data has used up the reserve, too.
+    /// [`Outcome::OverNodeShare`] and [`Outcome::NodeFull`] if promised data has used up the
+    /// reserve, too.
     pub(crate) fn check_mark_fits(&self, author: Author, bytes: usize) -> Result<(), Outcome> {
         let exceeds = |promised: usize, max: usize| {
             promised + bytes > max.saturating_add(max / MARKS_RESERVE)
@@ -370,7 +377,8 @@ impl Budget {
         }
     }
 
-    /// Counts the last message of a conversation, if there is one, as promised in the account of its author.
+    /// Counts the last message of a conversation, if there is one, as promised in the account of
+    /// its author.
     pub(super) fn keep(&self, last: Option<(Author, usize)>) {
         if let Some((author, bytes)) = last {
             self.charge(author, Usage::history(bytes), Usage::promised(bytes));

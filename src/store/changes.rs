@@ -1,4 +1,5 @@
-//! Messages that change: edits, deletes, appends and cancels; see "Messages that change" in docs/stored-data.md.
+//! Messages that change: edits, deletes, appends and cancels; see "Messages that change" in
+//! docs/stored-data.md.
 //!
 //! A change is stored as a [`Step`] in the entry of its *target*, the message that it changes. So
 //! it is copied and dropped with that message, and does not count against limits on the number of
@@ -29,7 +30,8 @@ const NO_BODY: &str = "null";
 /// sender who has asked for `echo:false` would not get it.
 const NO_ID: &str = "\0";
 
-/// Returns the text of a JSON string between its quotes, with its escapes. Any other value has none.
+/// Returns the text of a JSON string between its quotes, with its escapes. Any other value has
+/// none.
 fn text_of(body: &str) -> Option<&str> {
     body.strip_prefix('"')?.strip_suffix('"')
 }
@@ -47,7 +49,8 @@ fn body_len_after(before: usize, change: &Message) -> usize {
 }
 
 impl Message {
-    /// Returns the message with another state and body. A deleted message loses its tags and infos, too.
+    /// Returns the message with another state and body. A deleted message loses its tags and infos,
+    /// too.
     pub(super) fn in_state(&self, state: Option<MessageState>, body: &str) -> Self {
         let (mut meta, _) = self.meta_and_body();
         if state == Some(MessageState::Deleted) {
@@ -93,8 +96,8 @@ impl Entry {
         self.revision().map_or(0, |revision| revision.folded.offset)
     }
 
-    /// Returns the offset of the last change up to `through`, or that of the message if there is none. Folded changes
-    /// count whatever their offset is.
+    /// Returns the offset of the last change up to `through`, or that of the message if there is
+    /// none. Folded changes count whatever their offset is.
     pub fn changed_at(&self, through: Offset) -> Offset {
         let last = self.steps_through(through).last();
         last.map_or(self.folded_offset().max(self.offset), |step| step.offset)
@@ -179,7 +182,8 @@ impl Entry {
         }
     }
 
-    /// Returns the author of a change, and the bytes that it adds to the author's account; see [`Self::author_as_of`].
+    /// Returns the author of a change, and the bytes that it adds to the author's account; see
+    /// [`Self::author_as_of`].
     pub(crate) fn charge_of(&self, change: &Message) -> (Author, usize) {
         let (author, bytes) = change.charge();
         let takes_over =
@@ -204,7 +208,8 @@ impl Entry {
                     step.change.body().clone_into(&mut body);
                 }
                 Some(ChangeKind::Delete) => NO_BODY.clone_into(&mut body),
-                // The texts are joined with their escapes, so a surrogate pair may come in two appends.
+                // The texts are joined with their escapes, so a surrogate pair may come in two
+                // appends.
                 Some(ChangeKind::Append | ChangeKind::Finish) if body.ends_with('"') => {
                     let text = text_of(step.change.body()).unwrap_or_default();
                     body.insert_str(body.len() - 1, text);
@@ -323,13 +328,14 @@ impl Entry {
         self.change_operation(stream, self.replacement("", message), version)
     }
 
-    /// Returns the operation by which the owner deletes the message, because a delete or a mark has its name.
+    /// Returns the operation by which the owner deletes the message, because a delete or a mark has
+    /// its name.
     pub(crate) fn delete_operation(&self, stream: &StreamKey, version: Version) -> Operation {
         self.replace_operation(stream, &self.message.deleted(), version)
     }
 
-    /// Returns the operation that cancels an open message whose sender has fallen silent. Its version is the one after
-    /// that of the message's last change.
+    /// Returns the operation that cancels an open message whose sender has fallen silent. Its
+    /// version is the one after that of the message's last change.
     pub(crate) fn cancel_operation(&self, stream: &StreamKey) -> Operation {
         let meta = Meta {
             change: Some(self.target(ChangeKind::Cancel)),
@@ -607,7 +613,8 @@ impl PartitionLog {
         }
     }
 
-    /// Returns the operations that delete the messages which a keyed entry marks as deleted, if their text is still here.
+    /// Returns the operations that delete the messages which a keyed entry marks as deleted, if
+    /// their text is still here.
     pub(super) fn delete_marked_operations(
         &self,
         stream: &StreamKey,

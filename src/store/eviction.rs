@@ -4,9 +4,10 @@
 //! goes only after all other history. A node also stores copies of partitions that other nodes own,
 //! and only an owner may change a partition. So eviction has two steps:
 //!
-//! 1. The node that is short of memory reads all its copies in a [`Survey`], and finds for each partition the offset up to
-//!    which history has to go.
-//! 2. The owner of each partition gets an [`Eviction`], and removes the history up to that offset by operations.
+//! 1. The node that is short of memory reads all its copies in a [`Survey`], and finds for each
+//!    partition the offset up to which history has to go.
+//! 2. The owner of each partition gets an [`Eviction`], and removes the history up to that offset
+//!    by operations.
 //!
 //! A request names an offset instead of an amount. So it does no harm if it is repeated, or if
 //! several nodes ask at once. If a request is lost, the next survey makes it again.
@@ -43,8 +44,8 @@ pub struct Eviction {
 }
 
 impl Eviction {
-    /// Returns the operations that carry out the request on the owner's copy. `history_end` gives the offset up to which
-    /// the readers of a stream have its messages.
+    /// Returns the operations that carry out the request on the owner's copy. `history_end` gives
+    /// the offset up to which the readers of a stream have its messages.
     pub(crate) fn operations(
         &self,
         copy: &PartitionLog,
@@ -73,7 +74,8 @@ impl Eviction {
             (!offsets.is_empty()).then_some(Operation::Evict { stream, offsets })
         };
         let mut operations: Vec<Operation> = copy.streams().filter_map(operation).collect();
-        // The order must not depend on the hash map: simulations with the same seed have to run alike.
+        // The order must not depend on the hash map: simulations with the same seed have to run
+        // alike.
         operations.sort_unstable_by(|one, next| one.stream().cmp(&next.stream()));
         operations
     }
@@ -118,7 +120,8 @@ struct Victim {
     bytes: usize,
 }
 
-/// The search for the oldest history of one account. It can read the copies in any order, and one at a time.
+/// The search for the oldest history of one account. It can read the copies in any order, and one
+/// at a time.
 #[derive(Debug)]
 pub struct Survey {
     shortage: Shortage,
@@ -167,7 +170,8 @@ impl Survey {
         }
     }
 
-    /// Returns the bytes that the account gets back without this message, or `None` if the message is not in the account.
+    /// Returns the bytes that the account gets back without this message, or `None` if the message
+    /// is not in the account.
     fn gain(&mut self, entry: &Entry, is_last: bool) -> Option<usize> {
         let Account::User(user) = self.shortage.account else {
             // When a stream loses its last message, only its floor stays in memory.

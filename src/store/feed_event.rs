@@ -89,7 +89,8 @@ pub struct MessageRecord {
     pub revision: Version,
 }
 
-/// Orders the messages of a stream in the archive. Offsets alone cannot: they begin anew with a cluster that has lost its data.
+/// Orders the messages of a stream in the archive. Offsets alone cannot: they begin anew with a
+/// cluster that has lost its data.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SortKey {
     pub version: Version,
@@ -143,7 +144,8 @@ pub enum EventKind {
     Message(MessageRecord),
     /// A message was edited, deleted, completed or cancelled.
     Changed(MessageRecord),
-    /// Users have not read this message in time. A consumer gets one [part](FeedEvent::part) for each of them.
+    /// Users have not read this message in time. A consumer gets one [part](FeedEvent::part) for
+    /// each of them.
     Unread {
         /// At least one.
         users: Arc<[UnreadCount]>,
@@ -157,7 +159,8 @@ pub enum EventKind {
     },
     /// A member has moved its read position.
     Read { user: UserId, position: Position },
-    /// A mark has removed messages up to its version. `key` is [`Key::Messages`], [`Key::MessagesFrom`] or [`Key::Sent`].
+    /// A mark has removed messages up to its version. `key` is [`Key::Messages`],
+    /// [`Key::MessagesFrom`] or [`Key::Sent`].
     Removed { key: Key, version: Version },
     /// Events were dropped without being delivered.
     Gap(Gap),
@@ -249,12 +252,14 @@ impl FeedEvent {
         }
     }
 
-    /// Returns the number of events that a consumer gets for this one: one for each user of an `unread`, and otherwise one.
+    /// Returns the number of events that a consumer gets for this one: one for each user of an
+    /// `unread`, and otherwise one.
     pub fn parts(&self) -> usize {
         self.unread_by().len().max(1)
     }
 
-    /// Returns one of the events that a consumer gets. It shares the text. Panics unless `index` is below [`Self::parts`].
+    /// Returns one of the events that a consumer gets. It shares the text. Panics unless `index` is
+    /// below [`Self::parts`].
     pub fn part(self: &Arc<Self>, index: usize) -> Arc<Self> {
         match &self.kind {
             EventKind::Unread { users, record } if users.len() > 1 => Arc::new(Self {
@@ -314,7 +319,8 @@ impl FeedEvent {
         }
     }
 
-    /// Returns the memory that the event takes, in bytes. That includes its text, which a stored message may share.
+    /// Returns the memory that the event takes, in bytes. That includes its text, which a stored
+    /// message may share.
     pub fn size(&self) -> usize {
         let text = self.record().map_or(0, |record| record.message.size());
         let users: usize = self.unread_by().iter().map(UnreadCount::size).sum();

@@ -14,7 +14,8 @@ use super::version::Version;
 use crate::id::StreamKey;
 use crate::ring::PartitionId;
 
-/// Maximum number of streams in a partition that have a gap of their own for one consumer. Further ones share a gap.
+/// Maximum number of streams in a partition that have a gap of their own for one consumer. Further
+/// ones share a gap.
 const GAPS_MAX: usize = 8;
 /// A feed that exceeds its share is trimmed to 1/8 below the share. Each survey reads all events,
 /// so surveys should be rare.
@@ -79,7 +80,8 @@ struct Candidate {
 }
 
 impl Candidate {
-    /// Orders events by age. No two are equal, and payers play no part: simulations with the same seed have to run alike.
+    /// Orders events by age. No two are equal, and payers play no part: simulations with the same
+    /// seed have to run alike.
     fn age(&self) -> (Version, PartitionId, Offset, Consumer) {
         (self.at, self.partition, self.offset, self.consumer)
     }
@@ -245,7 +247,8 @@ impl PartitionLog {
         let missed: Vec<_> = dropped.events.iter().filter(needs_gap).collect();
         let mut operations = Vec::new();
         if !missed.is_empty() {
-            // A gap is as large as a small event. So a flood over many streams could fill a small node with their gaps.
+            // A gap is as large as a small event. So a flood over many streams could fill a small
+            // node with their gaps.
             let usage = self.budget.feed_usage();
             let kept = usage.bytes.saturating_sub(usage.expendable_bytes);
             let gaps_max = if kept > bytes_max / KEPT_FRACTION {

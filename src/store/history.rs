@@ -8,21 +8,26 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::id::{Generation, NodeId};
 use crate::ring::view::Member;
 
-/// Counts the operations of a partition. Zero is before the first one. Offsets stay below [`super::OFFSET_END`].
+/// Counts the operations of a partition. Zero is before the first one. Offsets stay below
+/// [`super::OFFSET_END`].
 pub type Offset = u64;
 
-/// Maximum number of epochs in a history. Clients that were away for more changes of owner get `recovered:false`.
+/// Maximum number of epochs in a history. Clients that were away for more changes of owner get
+/// `recovered:false`.
 const EPOCHS_MAX: usize = 256;
-/// Maximum number of epochs without operations in a history. Nothing that is stored refers to them, but the position of a
-/// client may. A restart of all nodes, one after the other, changes the owner of a partition up to four times.
+/// Maximum number of epochs without operations in a history. Nothing that is stored refers to them,
+/// but the position of a client may. A restart of all nodes, one after the other, changes the owner
+/// of a partition up to four times.
 const EMPTY_EPOCHS_MAX: usize = 16;
 
-/// A run of a node, from its start to its end. A restarted node is a new process. Older processes sort first.
+/// A run of a node, from its start to its end. A restarted node is a new process. Older processes
+/// sort first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Process {
     /// Start of the node in milliseconds since the Unix epoch, which is also the node's generation.
     pub started_ms: u64,
-    /// Upper 32 bits of the hash of the node's id. They distinguish nodes that started in the same millisecond.
+    /// Upper 32 bits of the hash of the node's id. They distinguish nodes that started in the same
+    /// millisecond.
     pub id: u32,
 }
 
@@ -49,20 +54,22 @@ impl fmt::Debug for Process {
     }
 }
 
-/// Names an epoch: the time in which one process owns a partition. The partition map gives each owner a higher one. Its text has
-/// 1 to 34 characters of `0-9 a-f -`.
+/// Names an epoch: the time in which one process owns a partition. The partition map gives each
+/// owner a higher one. Its text has 1 to 34 characters of `0-9 a-f -`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct EpochId {
     /// The generation of the map. It is at least 1.
     pub generation: u32,
     /// Counts the epochs of the partition, from 1.
     pub number: u32,
-    /// When the owner was chosen, in microseconds since the Unix epoch. So no position of one cluster is valid in another.
+    /// When the owner was chosen, in microseconds since the Unix epoch. So no position of one
+    /// cluster is valid in another.
     pub began_us: u64,
 }
 
 impl EpochId {
-    /// The epoch before all others. A client asks for everything with the epoch `"0"` and the offset 0.
+    /// The epoch before all others. A client asks for everything with the epoch `"0"` and the
+    /// offset 0.
     pub const ZERO: Self = Self {
         generation: 0,
         number: 0,
@@ -76,7 +83,8 @@ impl EpochId {
         ..Self::ZERO
     };
 
-    /// Returns the epoch with this number in a cluster's first generation, without a time. It is for examples and tests.
+    /// Returns the epoch with this number in a cluster's first generation, without a time. It is
+    /// for examples and tests.
     pub const fn numbered(number: u32) -> Self {
         Self {
             generation: 1,
@@ -186,8 +194,8 @@ impl fmt::Debug for Epoch {
 
 /// The epochs that led to a copy, oldest first. Offsets increase along a history.
 ///
-/// *Invariant:* an epoch has one owner, which only appends. So two histories with a common epoch are the same up to its end in
-/// the shorter one.
+/// *Invariant:* an epoch has one owner, which only appends. So two histories with a common epoch
+/// are the same up to its end in the shorter one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct History(pub Vec<Epoch>);
 
@@ -223,7 +231,8 @@ impl History {
         }
     }
 
-    /// Lets the last epoch, which has no operation yet, begin one offset later. No operation has the offset in between.
+    /// Lets the last epoch, which has no operation yet, begin one offset later. No operation has
+    /// the offset in between.
     pub(super) fn skip_offset(&mut self) {
         if let Some(epoch) = self.0.last_mut() {
             (epoch.first, epoch.last) = (epoch.first + 1, epoch.last + 1);
@@ -238,8 +247,8 @@ impl History {
         self.0[next].lossy |= was_lossy;
     }
 
-    /// Returns the epochs that are between the root and the present one, the oldest first. The root always stays, because
-    /// it says when the partition began.
+    /// Returns the epochs that are between the root and the present one, the oldest first. The root
+    /// always stays, because it says when the partition began.
     pub fn past(&self) -> &[Epoch] {
         let end = self.0.len().saturating_sub(1);
         self.0.get(1..end).unwrap_or_default()
@@ -264,7 +273,8 @@ impl History {
         at == Position::START || epoch.is_some_and(|epoch| at.offset <= epoch.last)
     }
 
-    /// Returns the position of an operation in the epoch that appended it, unless that epoch is forgotten.
+    /// Returns the position of an operation in the epoch that appended it, unless that epoch is
+    /// forgotten.
     pub fn operation(&self, offset: Offset) -> Option<Position> {
         let epoch = self.0.iter().rev().find(|epoch| epoch.has(offset))?.id;
         Some(Position { epoch, offset })
@@ -292,7 +302,8 @@ impl History {
         epoch.map_or(Position::START, |epoch| Position { epoch, offset })
     }
 
-    /// Returns this history as it was just before the operation after `offset`: with that operation's epoch, if there is one.
+    /// Returns this history as it was just before the operation after `offset`: with that
+    /// operation's epoch, if there is one.
     #[must_use]
     pub fn through(&self, offset: Offset) -> Self {
         let begun = self.0.iter().take_while(|epoch| epoch.first <= offset + 1);
@@ -303,7 +314,8 @@ impl History {
         Self(cut.collect())
     }
 
-    /// Returns true if `other` begins with all operations of this history. Epochs without operations do not matter.
+    /// Returns true if `other` begins with all operations of this history. Epochs without
+    /// operations do not matter.
     pub fn is_prefix_of(&self, other: &Self) -> bool {
         self.common(other) == self.end()
     }
@@ -315,7 +327,8 @@ impl History {
     }
 }
 
-/// A history, and the part of it that a copy has. An incomplete copy has a gap between `whole` and `tail`.
+/// A history, and the part of it that a copy has. An incomplete copy has a gap between `whole` and
+/// `tail`.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct CopyExtent {
     /// The epochs that led to the copy.
@@ -342,8 +355,8 @@ impl CopyExtent {
         self.tail > 0
     }
 
-    /// Returns a value that is greater for the copy with which a partition should begin again after a loss: the one that is
-    /// whole up to the later position, and then the one that ends later.
+    /// Returns a value that is greater for the copy with which a partition should begin again after
+    /// a loss: the one that is whole up to the later position, and then the one that ends later.
     pub fn rank(&self) -> (Position, Position) {
         let whole = self.history.through(self.whole);
         let whole = (self.whole > 0).then(|| whole.position(self.whole));

@@ -46,7 +46,8 @@ pub enum Change {
     Part {
         /// Time when the copy was cut into parts.
         now: Millis,
-        /// Adds to the parts before it: a long stream goes on here, and `meta` has some of the floors.
+        /// Adds to the parts before it: a long stream goes on here, and `meta` has some of the
+        /// floors.
         chunk: Chunk,
     },
     /// The copy is deleted.
@@ -71,7 +72,8 @@ pub struct Changes {
 pub enum Place {
     /// The record continues the partition after so many changes.
     Journal { after: u64 },
-    /// The record is a part of a checkpoint: all copies of the partition, as they were after so many changes.
+    /// The record is a part of a checkpoint: all copies of the partition, as they were after so
+    /// many changes.
     Checkpoint {
         after: u64,
         /// Counts the parts from 0.
@@ -142,11 +144,13 @@ const TRANSFERS_WAIT_BYTES: usize = 16 * MIB;
 /// Bytes that transfers may still request between two writes. If they got nothing, a steady load
 /// could stop them for ever.
 const TRANSFER_BYTES: usize = MIB;
-/// When so many bytes wait, a replica acknowledges only what is written. That slows the senders at other owners.
+/// When so many bytes wait, a replica acknowledges only what is written. That slows the senders at
+/// other owners.
 const ACKS_WAIT_BYTES: usize = 24 * MIB;
 /// When so many bytes wait, an owner takes no new message.
 const SENDERS_WAIT_BYTES: usize = 32 * MIB;
-/// When so many bytes wait, a replica takes no operation. Only an owner's upkeep and a change of owner can add more.
+/// When so many bytes wait, a replica takes no operation. Only an owner's upkeep and a change of
+/// owner can add more.
 const FULL_BYTES: usize = 48 * MIB;
 
 /// Collects the changes of all copies of a node until they are written.
@@ -248,8 +252,8 @@ impl Journal {
         self.count.load(Ordering::Acquire)
     }
 
-    /// Returns the [`Self::count`] up to which nothing has to wait for the disk. These changes are on disk, unless it
-    /// has failed and the node goes on from memory.
+    /// Returns the [`Self::count`] up to which nothing has to wait for the disk. These changes are
+    /// on disk, unless it has failed and the node goes on from memory.
     pub fn written(&self) -> u64 {
         self.written.load(Ordering::Acquire)
     }
@@ -323,7 +327,8 @@ impl Journal {
 
     // ---- for the writer --------------------------------------------------------------------------
 
-    /// Takes the oldest changes, until they have `bytes_max` bytes. `clock` is for [`Changes::clock`].
+    /// Takes the oldest changes, until they have `bytes_max` bytes. `clock` is for
+    /// [`Changes::clock`].
     pub fn take(&self, bytes_max: usize, clock: u64) -> JournalBatch {
         let mut waiting = locked(&self.waiting);
         let (mut taken, mut bytes) = (Vec::new(), 0);
@@ -363,7 +368,8 @@ impl Journal {
         }
     }
 
-    /// Returns the partitions that have changed since the last call, also by changes that were dropped.
+    /// Returns the partitions that have changed since the last call, also by changes that were
+    /// dropped.
     pub fn take_changed(&self) -> Vec<PartitionId> {
         let mut waiting = locked(&self.waiting);
         let all = (0..=u16::MAX).zip(&mut waiting.partitions);
@@ -390,7 +396,8 @@ impl Journal {
         self.is_disk_required.store(is_required, Ordering::Release);
     }
 
-    /// Drops the changes that wait, and all further ones until [`Self::resume`], because the disk has failed.
+    /// Drops the changes that wait, and all further ones until [`Self::resume`], because the disk
+    /// has failed.
     pub fn suspend(&self) {
         let mut waiting = locked(&self.waiting);
         waiting.through -= waiting.changes.len() as u64;
@@ -403,8 +410,8 @@ impl Journal {
         locked(&self.waiting).is_suspended
     }
 
-    /// Collects changes again. Returns true if the journal was suspended. Then nothing that is taken counts as written
-    /// until each partition of [`Self::take_changed`] has a new checkpoint.
+    /// Collects changes again. Returns true if the journal was suspended. Then nothing that is
+    /// taken counts as written until each partition of [`Self::take_changed`] has a new checkpoint.
     pub fn resume(&self) -> bool {
         let mut waiting = locked(&self.waiting);
         let was_suspended = std::mem::take(&mut waiting.is_suspended);
@@ -421,7 +428,8 @@ impl Journal {
 
     // ---- for the store ---------------------------------------------------------------------------
 
-    /// Continues the numbers of an earlier process, and leaves out `skipped` numbers in every partition.
+    /// Continues the numbers of an earlier process, and leaves out `skipped` numbers in every
+    /// partition.
     pub(super) fn continue_after(
         &self,
         numbers: impl Iterator<Item = (PartitionId, u64)>,

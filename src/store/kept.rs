@@ -10,8 +10,8 @@ use std::collections::VecDeque;
 use super::history::Offset;
 use super::operation::Operation;
 
-/// Size up to which a copy with a gap keeps committed operations, in bytes. Beyond it the oldest go. Most of these bytes are
-/// texts, which the operations share with the copy's messages.
+/// Size up to which a copy with a gap keeps committed operations, in bytes. Beyond it the oldest
+/// go. Most of these bytes are texts, which the operations share with the copy's messages.
 const COMMITTED_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Capacity that an empty list keeps. One call can add 1,000 operations, and a node has thousands
 /// of copies, so the rest is freed.
@@ -25,7 +25,8 @@ pub struct KeptOperation {
     pub operation: Operation,
 }
 
-/// The operations at the end of a copy, without a gap between them. The windows of senders bound the uncommitted ones.
+/// The operations at the end of a copy, without a gap between them. The windows of senders bound
+/// the uncommitted ones.
 #[derive(Debug, Default)]
 pub(super) struct KeptOperations {
     operations: VecDeque<KeptOperation>,

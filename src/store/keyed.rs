@@ -1,8 +1,9 @@
 //! Keyed entries: what a stream stores beside its messages, such as the marks that removals leave.
 //!
-//! An entry has a [`Version`], so a write that is late or repeated cannot undo a newer one. Removing an entry or
-//! messages leaves a *mark* (a tombstone), which is an entry like any other. Marks are forgotten after `--max-absence`,
-//! and that of a deleted message together with the id of its delete.
+//! An entry has a [`Version`], so a write that is late or repeated cannot undo a newer one.
+//! Removing an entry or messages leaves a *mark* (a tombstone), which is an entry like any other.
+//! Marks are forgotten after `--max-absence`, and that of a deleted message together with the id of
+//! its delete.
 
 use std::sync::Arc;
 
@@ -21,11 +22,13 @@ pub enum Key {
     Messages,
     /// As a mark, it removes the messages of one sender in the stream up to its version.
     MessagesFrom(UserId),
-    /// In a user's inbox. As a mark, it removes what that user has sent to any stream; see [`super::SentMarks`].
+    /// In a user's inbox. As a mark, it removes what that user has sent to any stream; see
+    /// [`super::SentMarks`].
     Sent,
     /// An entry that the store does not interpret.
     Named(Arc<str>),
-    /// In a room: its [`Tally`]. It precedes the members, so a copy that is being filled has it before their counts.
+    /// In a room: its [`Tally`]. It precedes the members, so a copy that is being filled has it
+    /// before their counts.
     Tally,
     /// In a room. As a mark, it removes the memberships up to its version.
     Members,
@@ -35,12 +38,14 @@ pub enum Key {
     Rooms,
     /// In an inbox: an entry of the user's index.
     Room(RoomName),
-    /// A mark that says that this message is deleted, if it was accepted up to the mark's version. It hides the text in
-    /// waiting events, and in rows of the archive that are being read. A later mark that removes the message replaces it.
+    /// A mark that says that this message is deleted, if it was accepted up to the mark's version.
+    /// It hides the text in waiting events, and in rows of the archive that are being read. A later
+    /// mark that removes the message replaces it.
     Message(MessageName),
 }
 
-/// Names a message within its stream: its sender and its id, with a line break between them, which no user id has.
+/// Names a message within its stream: its sender and its id, with a line break between them, which
+/// no user id has.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MessageName(Arc<str>);
 
@@ -92,8 +97,8 @@ impl Key {
     }
 }
 
-/// The content of an entry. Of two values with the same version the greater one wins, so the order of the kinds matters:
-/// a mark wins a tie.
+/// The content of an entry. Of two values with the same version the greater one wins, so the order
+/// of the kinds matters: a mark wins a tie.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Value {
     /// The value of [`Key::Named`].
@@ -102,7 +107,8 @@ pub enum Value {
     Tally(Arc<Tally>),
     /// A value of [`Key::Member`].
     Member(MembershipRecord),
-    /// A value of [`Key::Member`]: a removal that the user's index is not known to have. It becomes a mark afterwards.
+    /// A value of [`Key::Member`]: a removal that the user's index is not known to have. It becomes
+    /// a mark afterwards.
     Leaving,
     /// The value of [`Key::Room`].
     Indexed,
@@ -167,7 +173,8 @@ pub(crate) fn size_of_entry(stream: &StreamKey, key: &Key, value: &Value) -> usi
     KEYED_BYTES + stream.as_str().len() + key.name().len() + data
 }
 
-/// Returns the memory of a membership of the user with this name, or of an index entry for the room with it, in bytes.
+/// Returns the memory of a membership of the user with this name, or of an index entry for the room
+/// with it, in bytes.
 pub(crate) fn size_of_member(name: &str) -> usize {
     MEMBER_BYTES + usize::from(name.len() > INLINE_NAME_BYTES) * (NAME_BYTES + name.len())
 }

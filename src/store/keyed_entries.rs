@@ -86,7 +86,8 @@ fn uncount(mark_offsets: &mut BTreeMap<Offset, usize>, at: Offset) {
     mark_offsets.extend(count.map(|count| (at, count - 1)));
 }
 
-/// The keyed entries of one copy, sorted by stream and key. They outlive the messages of their streams.
+/// The keyed entries of one copy, sorted by stream and key. They outlive the messages of their
+/// streams.
 #[derive(Debug, Default)]
 pub(super) struct KeyedEntries {
     groups: BTreeMap<StreamKey, Group>,
@@ -158,7 +159,8 @@ impl KeyedEntries {
             .map_or(0, |group| group.members_changed)
     }
 
-    /// Returns the memberships whose own state is pending. A mark "all members" may cover them, too.
+    /// Returns the memberships whose own state is pending. A mark "all members" may cover them,
+    /// too.
     pub fn pending(&self) -> impl Iterator<Item = &(StreamKey, Key)> {
         self.pending.iter()
     }
@@ -168,7 +170,8 @@ impl KeyedEntries {
         self.covering.keys()
     }
 
-    /// Returns the entries that a stream's mark "all members" or "all rooms" covers, without the [pending](Self::pending) ones.
+    /// Returns the entries that a stream's mark "all members" or "all rooms" covers, without the
+    /// [pending](Self::pending) ones.
     pub fn covered<'a>(&'a self, stream: &StreamKey) -> impl Iterator<Item = &'a Key> + use<'a> {
         let erased = self.erased(stream);
         let found = self.covering.get(stream).zip(self.groups.get(stream));
@@ -194,7 +197,8 @@ impl KeyedEntries {
         self.groups.keys()
     }
 
-    /// Returns the entries of a stream with their offsets, from the first one or from the one that follows `after`.
+    /// Returns the entries of a stream with their offsets, from the first one or from the one that
+    /// follows `after`.
     pub fn of(
         &self,
         stream: &StreamKey,
@@ -331,7 +335,8 @@ impl KeyedEntries {
         }
     }
 
-    /// Moves a member's read position to its own message, which the operation `at` appends with this number.
+    /// Moves a member's read position to its own message, which the operation `at` appends with
+    /// this number.
     pub fn mark_read(&mut self, room: &StreamKey, user: UserId, at: Offset, number: Number) {
         let group = self.groups.get_mut(room);
         if let Some((state, offset)) =
@@ -383,7 +388,8 @@ impl KeyedEntries {
         marked.map(|(stream, _)| stream)
     }
 
-    /// Removes those marks of a stream for which `goes` is true. It gets the key, the version and the offset of each.
+    /// Removes those marks of a stream for which `goes` is true. It gets the key, the version and
+    /// the offset of each.
     pub fn remove_marks(
         &mut self,
         stream: &StreamKey,

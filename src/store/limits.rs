@@ -39,14 +39,16 @@ pub const EVENT_BYTES: usize = 320;
 /// Memory of the floor of an empty inbox or room, in bytes.
 pub const FLOOR_BYTES: usize = 28;
 
-/// Number of messages that one user may always have waiting in an inbox, however small the user's share is.
+/// Number of messages that one user may always have waiting in an inbox, however small the user's
+/// share is.
 pub const USER_MESSAGES_MIN: usize = 20;
-/// Size of the messages that one user may always have waiting, in bytes. Equals the default maximum of one message.
+/// Size of the messages that one user may always have waiting, in bytes. Equals the default maximum
+/// of one message.
 const USER_BYTES_MIN: usize = 64 * 1024;
 
-/// The user who sent a message, as a hash of the name. The hash has a random key, so nobody can search for a name that
-/// shares another user's account; two names share one by chance in one of 2 billion cases. Each node has its own key, so an
-/// author means nothing on other nodes.
+/// The user who sent a message, as a hash of the name. The hash has a random key, so nobody can
+/// search for a name that shares another user's account; two names share one by chance in one of 2
+/// billion cases. Each node has its own key, so an author means nothing on other nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Author(u32);
 
@@ -101,7 +103,8 @@ pub fn shrink<K: Hash + Eq, V, S: BuildHasher>(map: &mut HashMap<K, V, S>) {
     }
 }
 
-/// A map with a fast hash function. That is safe, because authors are hashes with a random key and cannot be chosen.
+/// A map with a fast hash function. That is safe, because authors are hashes with a random key and
+/// cannot be chosen.
 pub(super) type ByAuthor<T> = HashMap<Author, T, foldhash::fast::RandomState>;
 
 /// Number of some messages, and their size in bytes.
@@ -143,20 +146,23 @@ pub struct StreamLimits {
     pub waiting_max: usize,
     /// Maximum size of all unread messages, in bytes.
     pub waiting_bytes_max: usize,
-    /// Maximum number of read messages that are stored. Up to 1/64 more wait until they are dropped together.
+    /// Maximum number of read messages that are stored. Up to 1/64 more wait until they are dropped
+    /// together.
     pub read_max: usize,
     /// Maximum size of all read messages that are stored, in bytes. Up to 1/64 more wait, too.
     pub read_bytes_max: usize,
     /// Age at which a message is dropped, read or not.
     pub age_max_ms: Millis,
-    /// Maximum number of messages that the stream may get within the time in which repeats are recognised.
+    /// Maximum number of messages that the stream may get within the time in which repeats are
+    /// recognised.
     pub ids_max: usize,
     /// What happens to a message that does not fit beside the unread ones.
     pub when_full: WhenFull,
 }
 
 impl StreamLimits {
-    /// Returns the limits for the messages of one user: a share of these, but enough for an ordinary conversation.
+    /// Returns the limits for the messages of one user: a share of these, but enough for an
+    /// ordinary conversation.
     pub(super) fn of_one_user(&self, percent: u8) -> Self {
         let part = |max: usize, least: usize| share(max, percent).max(least).min(max);
         Self {
@@ -174,11 +180,13 @@ impl StreamLimits {
     /// inbox.
     pub(super) fn take(&self, there: Amount, ids: usize, bytes: usize) -> Result<(), Outcome> {
         if ids >= self.ids_max {
-            // This limit may last as long as repeats are recognised, which is too long for a sender to wait.
+            // This limit may last as long as repeats are recognised, which is too long for a sender
+            // to wait.
             return Err(Outcome::RateLimited);
         }
         if !self.has_space(there, bytes) {
-            // Messages in a room wait only until all nodes with members have them, so the sender may retry soon.
+            // Messages in a room wait only until all nodes with members have them, so the sender
+            // may retry soon.
             return Err(Outcome::Busy);
         }
         Ok(())
@@ -199,7 +207,8 @@ pub trait LimitRules {
     fn longest_age_ms(&self) -> Millis;
 }
 
-/// Number of periods in which recent messages are counted. The oldest one is forgotten when another one starts.
+/// Number of periods in which recent messages are counted. The oldest one is forgotten when another
+/// one starts.
 pub const PERIODS: usize = 3;
 
 /// Number of messages that came within the time in which repeats are recognised.

@@ -1,4 +1,5 @@
-//! A copy of one partition: its messages in their streams, and the history that gives positions a meaning.
+//! A copy of one partition: its messages in their streams, and the history that gives positions a
+//! meaning.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -38,7 +39,8 @@ fn refund<'a>(budget: &Budget, removed: impl IntoIterator<Item = &'a Entry>, his
     }
 }
 
-/// Returns the account in which a keyed entry counts, and its memory. Only the mark of a deleted message has one: its sender's.
+/// Returns the account in which a keyed entry counts, and its memory. Only the mark of a deleted
+/// message has one: its sender's.
 fn charge_of_mark(stream: &StreamKey, key: &Key) -> Option<(Author, Usage)> {
     let Key::Message(name) = key else {
         return None;
@@ -65,8 +67,8 @@ pub(super) struct Accepted {
 
 /// One node's copy of a partition: the state that the operations of its history have led to.
 ///
-/// Only the last operations themselves are kept, so a copy that is further behind catches up from a snapshot. All memory of a copy
-/// counts in the node's [`Budget`] until the copy is dropped.
+/// Only the last operations themselves are kept, so a copy that is further behind catches up from a
+/// snapshot. All memory of a copy counts in the node's [`Budget`] until the copy is dropped.
 #[derive(Debug)]
 pub struct PartitionLog {
     /// The history of this copy, and the part of it that the copy has.
@@ -80,8 +82,8 @@ pub struct PartitionLog {
     pub(super) floors: HashMap<StreamHash, Offset>,
     /// The *common floor:* the floor of all streams that are neither in `streams` nor in `floors`.
     pub(super) horizon: Offset,
-    /// Offsets and authors of accepted messages. Nobody can choose many keys that collide, because the hash function is
-    /// random and the keys are digests.
+    /// Offsets and authors of accepted messages. Nobody can choose many keys that collide, because
+    /// the hash function is random and the keys are digests.
     pub(super) ids: HashMap<MessageKey, Accepted, foldhash::fast::RandomState>,
     /// What the streams store beside their messages.
     pub(super) keyed: KeyedEntries,
@@ -92,7 +94,8 @@ pub struct PartitionLog {
     /// The highest version of all messages and keyed entries so far.
     pub(super) clock: Version,
     pub(super) timeline: Timeline,
-    /// How far chunks have filled the gap, if the copy has one. The next transfer goes on from there.
+    /// How far chunks have filled the gap, if the copy has one. The next transfer goes on from
+    /// there.
     pub(crate) resume_point: Option<ResumePoint>,
     /// The memory of the node, which all its copies share.
     pub(crate) budget: Arc<Budget>,
@@ -101,7 +104,8 @@ pub struct PartitionLog {
 }
 
 impl PartitionLog {
-    /// Creates an empty copy without an epoch. It takes operations once it is opened or follows an owner.
+    /// Creates an empty copy without an epoch. It takes operations once it is opened or follows an
+    /// owner.
     pub fn new(budget: &Arc<Budget>) -> Self {
         Self {
             extent: CopyExtent::default(),
@@ -132,7 +136,8 @@ impl PartitionLog {
         &self.extent.history
     }
 
-    /// Returns the operations after an offset, as far as the copy keeps them; see [`Self::kept_from`].
+    /// Returns the operations after an offset, as far as the copy keeps them; see
+    /// [`Self::kept_from`].
     pub fn kept_after(&self, offset: Offset) -> impl Iterator<Item = &KeptOperation> {
         self.kept.after(offset)
     }
@@ -156,8 +161,8 @@ impl PartitionLog {
             })
     }
 
-    /// Returns the offset after which the copy keeps all operations. It keeps those that it does not know to be committed, and
-    /// while it has a gap also the others, up to 4 MiB.
+    /// Returns the offset after which the copy keeps all operations. It keeps those that it does
+    /// not know to be committed, and while it has a gap also the others, up to 4 MiB.
     pub fn kept_from(&self) -> Offset {
         let oldest = self.kept.after(0).next();
         oldest.map_or(self.end(), |kept| kept.before)
@@ -218,7 +223,8 @@ impl PartitionLog {
         stored.chain(reported).chain(deleted)
     }
 
-    /// Returns true if a new mark of removal with this key would replace the mark of a deleted message.
+    /// Returns true if a new mark of removal with this key would replace the mark of a deleted
+    /// message.
     pub(crate) fn replaces_marks(&self, stream: &StreamKey, removal: &Key) -> bool {
         (self.keyed.deleted(stream)).any(|(name, ..)| removal.is_about_sender(name.sender()))
     }
@@ -228,7 +234,8 @@ impl PartitionLog {
         self.keyed.get(stream, key)
     }
 
-    /// Returns the keyed entries by stream and key, from the first one or from the one that follows `after`.
+    /// Returns the keyed entries by stream and key, from the first one or from the one that follows
+    /// `after`.
     pub fn keyed_entries(
         &self,
         after: Option<&(StreamKey, Key)>,
@@ -236,7 +243,8 @@ impl PartitionLog {
         self.keyed.after(after)
     }
 
-    /// Returns the keyed entries of one stream with their offsets, from the first one or from the one that follows `after`.
+    /// Returns the keyed entries of one stream with their offsets, from the first one or from the
+    /// one that follows `after`.
     pub fn keyed_of(
         &self,
         stream: &StreamKey,
@@ -250,12 +258,14 @@ impl PartitionLog {
         self.keyed.offset(stream, key)
     }
 
-    /// Returns an offset after which no membership of a room has changed, except by its member's own messages.
+    /// Returns an offset after which no membership of a room has changed, except by its member's
+    /// own messages.
     pub fn members_changed(&self, room: &StreamKey) -> Offset {
         self.keyed.members_changed(room)
     }
 
-    /// Checks whether the node has memory for so many bytes of a backend's promised data; see [`Budget::check_fits`].
+    /// Checks whether the node has memory for so many bytes of a backend's promised data; see
+    /// [`Budget::check_fits`].
     pub(crate) fn check_fits(&self, bytes: usize) -> Result<(), Outcome> {
         self.budget.check_fits((Author::BACKEND, bytes))
     }
@@ -270,7 +280,8 @@ impl PartitionLog {
         self.clock.next().max(clock)
     }
 
-    /// Returns the operation that gives a keyed entry this state, or `None` if it has that or a later one.
+    /// Returns the operation that gives a keyed entry this state, or `None` if it has that or a
+    /// later one.
     pub fn put_if_newer_operation(
         &self,
         stream: StreamKey,
@@ -301,8 +312,8 @@ impl PartitionLog {
         floor.unwrap_or(self.horizon)
     }
 
-    /// Returns the offset up to which the floors of empty streams have to be forgotten, if there are more than `max`.
-    /// About half of `max` are left then.
+    /// Returns the offset up to which the floors of empty streams have to be forgotten, if there
+    /// are more than `max`. About half of `max` are left then.
     pub(super) fn surplus_floors(&self, max: usize) -> Option<Offset> {
         (self.floors.len() > max).then(|| {
             let mut floors: Vec<Offset> = self.floors.values().copied().collect();
@@ -337,7 +348,8 @@ impl PartitionLog {
         }
     }
 
-    /// Gives the copy another history, or another gap. The kept operations go if the copy no longer ends with them.
+    /// Gives the copy another history, or another gap. The kept operations go if the copy no longer
+    /// ends with them.
     pub(super) fn set_extent(&mut self, extent: CopyExtent) {
         if extent.history.end() != self.end() {
             self.kept = KeptOperations::default();
@@ -373,7 +385,8 @@ impl PartitionLog {
         self.set_extent(extent);
     }
 
-    /// Moves the end of the copy forward to `start` in a history that continues its own. The operations up to there are its gap.
+    /// Moves the end of the copy forward to `start` in a history that continues its own. The
+    /// operations up to there are its gap.
     pub(crate) fn skip_to(&mut self, history: &History, start: Offset) {
         debug_assert!(self.end() < start && self.history().is_prefix_of(history));
         self.set_extent(CopyExtent {
@@ -383,8 +396,8 @@ impl PartitionLog {
         });
     }
 
-    /// Applies those of another copy's operations that follow the end of this one, whose history must be a prefix of `history`.
-    /// The copy is then in the epoch of the next operation.
+    /// Applies those of another copy's operations that follow the end of this one, whose history
+    /// must be a prefix of `history`. The copy is then in the epoch of the next operation.
     pub(crate) fn continue_with(&mut self, now: Millis, history: &History, all: &[KeptOperation]) {
         debug_assert!(self.history().is_prefix_of(history));
         self.enter(history);
@@ -396,8 +409,8 @@ impl PartitionLog {
         }
     }
 
-    /// Brings this copy to the end of a later one of the same history, by the operations that `later` keeps. If they do not
-    /// reach back far enough, this copy gets a gap before them.
+    /// Brings this copy to the end of a later one of the same history, by the operations that
+    /// `later` keeps. If they do not reach back far enough, this copy gets a gap before them.
     pub(crate) fn catch_up_with(&mut self, now: Millis, later: &Self) {
         if self.end() < later.kept_from() {
             self.skip_to(later.history(), later.kept_from());
@@ -420,13 +433,15 @@ impl PartitionLog {
         }
     }
 
-    /// Records that the operations up to this offset are committed, so that the copy need not keep them.
+    /// Records that the operations up to this offset are committed, so that the copy need not keep
+    /// them.
     pub(crate) fn commit(&mut self, through: Offset) {
         self.kept.committed = self.kept.committed.max(through.min(self.end()));
         self.kept.trim(self.extent.has_gap());
     }
 
-    /// Applies the next operation of the last epoch, and returns its offset. The copy must have an epoch.
+    /// Applies the next operation of the last epoch, and returns its offset. The copy must have an
+    /// epoch.
     #[expect(clippy::too_many_lines, reason = "one arm for each kind of operation")]
     pub(crate) fn apply(&mut self, now: Millis, operation: &Operation) -> Offset {
         self.record_change(|| Change::Apply {
@@ -752,8 +767,8 @@ impl PartitionLog {
         Some(floor)
     }
 
-    /// Changes a stream and updates the node's memory count; `change` updates the accounts of authors. Does nothing if
-    /// the stream has no messages.
+    /// Changes a stream and updates the node's memory count; `change` updates the accounts of
+    /// authors. Does nothing if the stream has no messages.
     pub(super) fn change(
         &mut self,
         key: &StreamKey,
@@ -858,7 +873,8 @@ impl PartitionLog {
     /// Returns the streams that an operation after `offset` has changed, sorted.
     pub(crate) fn changed_after(&self, offset: Offset) -> Vec<StreamKey> {
         let changed = self.streams().filter(|(_, stream)| stream.last > offset);
-        // The order must not depend on the hash map: simulations with the same seed have to run alike.
+        // The order must not depend on the hash map: simulations with the same seed have to run
+        // alike.
         let mut keys: Vec<StreamKey> = changed.map(|(key, _)| key.clone()).collect();
         keys.sort_unstable();
         keys
@@ -871,7 +887,8 @@ impl PartitionLog {
         Some(self.part_of(now, key, 0, self.end(), entries))
     }
 
-    /// Returns the state of a stream, which may be empty. `entries` are its messages after `after` and up to `through`.
+    /// Returns the state of a stream, which may be empty. `entries` are its messages after `after`
+    /// and up to `through`.
     pub(crate) fn part_of(
         &self,
         now: Millis,
@@ -896,7 +913,8 @@ impl PartitionLog {
         }
     }
 
-    /// Returns the first `count` of the remembered ids that are `wanted`, in the order of their offsets and keys.
+    /// Returns the first `count` of the remembered ids that are `wanted`, in the order of their
+    /// offsets and keys.
     pub fn first_ids(
         &self,
         count: usize,
@@ -994,8 +1012,9 @@ impl PartitionLog {
 
     /// Gives a stream the state that it has in another copy, and replaces a range of its messages.
     ///
-    /// Each operation changes each message independently of the others. So the replaced messages stay equal to those of the
-    /// owner while operations arrive between the chunks, and the last part of a stream makes all of it equal.
+    /// Each operation changes each message independently of the others. So the replaced messages
+    /// stay equal to those of the owner while operations arrive between the chunks, and the last
+    /// part of a stream makes all of it equal.
     fn add_stream_state(&mut self, now: Millis, mut state: StreamState) {
         let key = &state.key;
         self.take_floor(key);
@@ -1034,8 +1053,8 @@ impl PartitionLog {
         });
     }
 
-    /// Marks the messages of a room up to `through` as delivered. Returns true if that is new. This is no operation, so
-    /// only the owner knows it.
+    /// Marks the messages of a room up to `through` as delivered. Returns true if that is new. This
+    /// is no operation, so only the owner knows it.
     pub(crate) fn mark_delivered(&mut self, room: &StreamKey, through: Offset) -> bool {
         let stream = self.streams.get_mut(room);
         stream.is_some_and(|stream| stream.mark_read(through) > 0)

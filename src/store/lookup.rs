@@ -1,6 +1,7 @@
 //! Finds the messages of a stream by name and by version, without reading each of them.
 //!
-//! A stream gets its [`MessageLookup`] with the first search, so plain messages and replicas pay nothing for it.
+//! A stream gets its [`MessageLookup`] with the first search, so plain messages and replicas pay
+//! nothing for it.
 
 use std::hash::BuildHasher as _;
 use std::sync::LazyLock;
@@ -24,8 +25,9 @@ fn hash(from: &str, id: &str) -> u16 {
 /// nodes nor written to disk.
 #[derive(Debug, Clone, Default)]
 pub(super) struct MessageLookup {
-    /// A hash of the sender and the id of each message, in their order. Those of 10,000 messages take 20 KB, and are
-    /// compared in about a microsecond. A hash table would take ten times the memory.
+    /// A hash of the sender and the id of each message, in their order. Those of 10,000 messages
+    /// take 20 KB, and are compared in about a microsecond. A hash table would take ten times the
+    /// memory.
     names: Vec<u16>,
     /// The offsets of the messages whose version is lower than that of the message before them.
     /// Only a restore causes that.
@@ -43,7 +45,8 @@ impl MessageLookup {
         }
     }
 
-    /// Removes those of the first messages for which `goes` is true. No message has an offset before `first`.
+    /// Removes those of the first messages for which `goes` is true. No message has an offset
+    /// before `first`.
     pub fn remove(&mut self, goes: impl IntoIterator<Item = bool>, first: Offset) {
         let (mut end, mut left) = (0, Vec::new());
         for (index, goes) in goes.into_iter().enumerate() {

@@ -1,4 +1,5 @@
-//! A membership as it is stored and shown, and the other types that describe members. `members` has the logic.
+//! A membership as it is stored and shown, and the other types that describe members. `members` has
+//! the logic.
 
 use super::history::{Offset, Position};
 use super::message::Message;
@@ -16,7 +17,8 @@ pub enum Rights {
     ReadWrite,
 }
 
-/// What a client's right to send a message depends on. Its node may not have heard of a change, so the room's owner checks it.
+/// What a client's right to send a message depends on. Its node may not have heard of a change, so
+/// the room's owner checks it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum SendCondition {
     /// No change of a membership ends the right.
@@ -98,6 +100,7 @@ pub struct Summary {
     pub read: Position,
     /// The last message with its position, unless the member may see none.
     pub last: Option<(Position, Message)>,
-    /// The position that `unread` is true for: that of the room's last message or change, or a later one if that is no longer stored.
+    /// The position that `unread` is true for: that of the room's last message or change, or a
+    /// later one if that is no longer stored.
     pub top: Position,
 }

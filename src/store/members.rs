@@ -1,4 +1,5 @@
-//! The members of rooms, their read positions, and the index of a user's rooms. All of them are keyed entries.
+//! The members of rooms, their read positions, and the index of a user's rooms. All of them are
+//! keyed entries.
 //!
 //! The rules are in `docs/stored-data.md`, section "Members".
 
@@ -48,7 +49,8 @@ impl MembershipRecord {
     }
 }
 
-/// Returns the membership in the state of a [`Key::Member`], unless the room was erased at or after its version.
+/// Returns the membership in the state of a [`Key::Member`], unless the room was erased at or after
+/// its version.
 pub(crate) fn membership(state: Option<&Versioned>, erased: Option<Version>) -> Option<Membership> {
     record(state, erased).map(|(record, version)| record.shown(version))
 }
@@ -80,7 +82,8 @@ impl PartitionLog {
         key.is_room() && (self.keyed.live(key) > 0 || awaits_members())
     }
 
-    /// Returns the number of a room's members, or of the rooms in an inbox's index. Uncommitted changes count.
+    /// Returns the number of a room's members, or of the rooms in an inbox's index. Uncommitted
+    /// changes count.
     pub fn count_live(&self, key: &StreamKey) -> usize {
         self.keyed.live(key)
     }
@@ -147,7 +150,8 @@ impl PartitionLog {
         self.stream(key)?.through(through).next_back()
     }
 
-    /// Returns the number of the last message up to an offset. It may be too low if that message is no longer stored.
+    /// Returns the number of the last message up to an offset. It may be too low if that message is
+    /// no longer stored.
     pub(crate) fn number_at(&self, room: &StreamKey, offset: Offset) -> Number {
         let tally = self.tally(room);
         if let Some(tally) = tally.filter(|tally| tally.offset <= offset) {
@@ -177,7 +181,8 @@ impl PartitionLog {
         )
     }
 
-    /// Returns the read position of a member with this count. It may be too low if that message is no longer stored.
+    /// Returns the read position of a member with this count. It may be too low if that message is
+    /// no longer stored.
     pub(super) fn offset_of(&self, room: &StreamKey, count: Number) -> Offset {
         let trail = self.tally(room).map_or(&[][..], |tally| &tally.trail);
         // A milestone may have the same offset as the next message; see `Milestone::before`. The
@@ -203,7 +208,8 @@ impl PartitionLog {
         last.map_or(0, |entry| entry.offset - 1)
     }
 
-    /// Returns the operation that drops the [droppable](Self::droppable) messages up to an offset, if there are any.
+    /// Returns the operation that drops the [droppable](Self::droppable) messages up to an offset,
+    /// if there are any.
     pub(crate) fn drop_operation(
         &self,
         key: &StreamKey,
@@ -217,8 +223,8 @@ impl PartitionLog {
         })
     }
 
-    /// Returns the operation that brings the history of a stream back within its limits, if that is due; see
-    /// [`Stream::surplus`](super::Stream::surplus).
+    /// Returns the operation that brings the history of a stream back within its limits, if that is
+    /// due; see [`Stream::surplus`](super::Stream::surplus).
     pub(crate) fn trim_operation(
         &self,
         key: &StreamKey,
@@ -300,7 +306,8 @@ impl PartitionLog {
         }
     }
 
-    /// Returns a tally for a room that has none. `newest` is at least the version of all its messages.
+    /// Returns a tally for a room that has none. `newest` is at least the version of all its
+    /// messages.
     pub(super) fn first_tally(&self, room: &StreamKey, newest: Version) -> Tally {
         let (mut trail, mut next) = (Vec::new(), 1);
         for entry in self.numbered(room) {
@@ -325,7 +332,8 @@ impl PartitionLog {
         })
     }
 
-    /// Returns the operation that adds a member, or repeats its addition. The room must have a tally.
+    /// Returns the operation that adds a member, or repeats its addition. The room must have a
+    /// tally.
     pub fn adding(
         &self,
         room: &StreamKey,
@@ -361,7 +369,8 @@ impl PartitionLog {
         Self::put_operation(room, Key::Member(user.clone()), Versioned::leaving(version))
     }
 
-    /// Returns the operation that moves a member's read position to an offset, unless it is there already.
+    /// Returns the operation that moves a member's read position to an offset, unless it is there
+    /// already.
     pub fn read_operation(
         &self,
         room: &StreamKey,
@@ -407,7 +416,8 @@ impl PartitionLog {
         tally.unread(count, self.committed_number(tally, room, committed))
     }
 
-    /// Returns the last number that a room has given up to `committed`. `tally` is as in [`Self::unread_by`].
+    /// Returns the last number that a room has given up to `committed`. `tally` is as in
+    /// [`Self::unread_by`].
     pub(super) fn committed_number(
         &self,
         tally: &Tally,
@@ -421,7 +431,8 @@ impl PartitionLog {
         last.min(tally.number)
     }
 
-    /// Returns the state of a membership for the user's index, or `None` if the room does not know the user.
+    /// Returns the state of a membership for the user's index, or `None` if the room does not know
+    /// the user.
     pub fn index_change(&self, room: &RoomName, user: &UserId) -> Option<IndexChange> {
         let stream = StreamKey::Room(room.clone());
         let state = self.keyed(&stream, &Key::Member(user.clone()))?;
@@ -434,12 +445,14 @@ impl PartitionLog {
         })
     }
 
-    /// Returns false if [`Self::pending`] and [`Self::covered`] are empty, whatever is committed. Takes constant time.
+    /// Returns false if [`Self::pending`] and [`Self::covered`] are empty, whatever is committed.
+    /// Takes constant time.
     pub fn needs_repair(&self) -> bool {
         self.keyed.pending().next().is_some() || self.keyed.covering().next().is_some()
     }
 
-    /// Returns the changes of memberships up to `committed` that their users' indexes are not known to have.
+    /// Returns the changes of memberships up to `committed` that their users' indexes are not known
+    /// to have.
     pub fn pending(&self, committed: Offset) -> impl Iterator<Item = IndexChange> {
         let is_committed =
             move |room: &StreamKey, key: &Key| self.keyed.offset(room, key) <= committed;
@@ -456,7 +469,8 @@ impl PartitionLog {
         })
     }
 
-    /// Returns the operation that ends the pending state of a change, unless the membership has changed again.
+    /// Returns the operation that ends the pending state of a change, unless the membership has
+    /// changed again.
     pub fn settling(&self, change: &IndexChange) -> Option<Operation> {
         let room = StreamKey::Room(change.room.clone());
         let key = Key::Member(change.user.clone());
@@ -473,7 +487,8 @@ impl PartitionLog {
         (is_current && is_new).then(|| Self::put_operation(&room, key, state))
     }
 
-    /// Returns the operation that writes a change into its user's index, unless that has it or a later one.
+    /// Returns the operation that writes a change into its user's index, unless that has it or a
+    /// later one.
     pub fn indexing(&self, change: &IndexChange) -> Option<Operation> {
         let value = if change.is_member {
             Value::Indexed
@@ -596,7 +611,8 @@ impl PartitionLog {
         (recount != Recount::default()).then(|| self.recount(room, recount))
     }
 
-    /// Returns the operation by which the message at this offset stops counting, because it was deleted.
+    /// Returns the operation by which the message at this offset stops counting, because it was
+    /// deleted.
     pub fn uncount_operation(&self, room: &StreamKey, offset: Offset) -> Option<Operation> {
         let entry = self.stream(room)?.through(offset).next_back()?;
         let (first, last) = (entry.number, entry.number);

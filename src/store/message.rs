@@ -28,7 +28,8 @@ pub struct Message {
 }
 
 impl Message {
-    /// Creates a message. `id` has 1 to 64 bytes. `body` is JSON text, which is passed on byte for byte.
+    /// Creates a message. `id` has 1 to 64 bytes. `body` is JSON text, which is passed on byte for
+    /// byte.
     pub fn new(from: &UserId, id: &str, body: &str, ts_ms: u64, notify: bool) -> Self {
         Self::joined(from.as_str(), id, Meta::default(), body, ts_ms, notify)
     }
@@ -43,7 +44,8 @@ impl Message {
         notify: bool,
     ) -> Self {
         thread_local! {
-            /// An `Arc` cannot be written in parts, and a second allocation for each message would be slower.
+            /// An `Arc` cannot be written in parts, and a second allocation for each message would
+            /// be slower.
             static JOINED: RefCell<String> = RefCell::default();
         }
         let (text, parts) = JOINED.with_borrow_mut(|text| {
@@ -98,8 +100,8 @@ impl Message {
             .then(|| self.meta_and_body().0.state)?
     }
 
-    /// Records that a backend has sent the message in the sender's name. Such messages count in no user's account, until
-    /// the user edits them or appends to them.
+    /// Records that a backend has sent the message in the sender's name. Such messages count in no
+    /// user's account, until the user edits them or appends to them.
     pub fn mark_of_backend(&mut self) {
         self.author = Author::BACKEND;
     }
@@ -142,7 +144,8 @@ impl Message {
         self.meta_and_body().1
     }
 
-    /// Returns the text that the sender, the id, the texts of the [`Meta`] and the body are parts of.
+    /// Returns the text that the sender, the id, the texts of the [`Meta`] and the body are parts
+    /// of.
     pub(crate) fn text(&self) -> &Arc<str> {
         &self.text
     }
@@ -175,7 +178,8 @@ impl Message {
         MessageKey::new(stream, self.from(), self.id())
     }
 
-    /// Returns the size of sender, id, [`Meta`] and body in bytes. It counts against the limits of a stream.
+    /// Returns the size of sender, id, [`Meta`] and body in bytes. It counts against the limits of
+    /// a stream.
     pub fn size(&self) -> usize {
         self.text.len()
     }
@@ -194,9 +198,10 @@ impl fmt::Debug for Message {
     }
 }
 
-/// Identifies a message on all nodes: the first 128 bits of SHA-256 over its stream, its sender and the sender's id. A
-/// message with a known key is dropped as a repeat, so no user may be able to make one with the key of another message.
-/// A fast hash without a secret does not prevent that, and with a secret the keys of two nodes would differ.
+/// Identifies a message on all nodes: the first 128 bits of SHA-256 over its stream, its sender and
+/// the sender's id. A message with a known key is dropped as a repeat, so no user may be able to
+/// make one with the key of another message. A fast hash without a secret does not prevent that,
+/// and with a secret the keys of two nodes would differ.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MessageKey(pub [u8; 16]);
 
@@ -206,7 +211,8 @@ impl MessageKey {
         Self(digest(stream, &[from, id]))
     }
 
-    /// Computes the id of the `part` of a removal that concerns `stream`. It has three texts, so no message has the same one.
+    /// Computes the id of the `part` of a removal that concerns `stream`. It has three texts, so no
+    /// message has the same one.
     pub fn of_removal(stream: &StreamKey, part: &str, idempotency_key: &str) -> Self {
         Self(digest(stream, &["removal", part, idempotency_key]))
     }

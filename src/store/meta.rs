@@ -6,7 +6,8 @@ use super::history::Offset;
 use super::version::Version;
 use crate::id::SessionId;
 
-/// Number of characters of a packed number. Each has 7 of its bits, the highest first, so that it is ASCII.
+/// Number of characters of a packed number. Each has 7 of its bits, the highest first, so that it
+/// is ASCII.
 const NUMBER_DIGITS: usize = 10;
 /// Number of hexadecimal digits before a packed text, which give its length.
 const LENGTH_DIGITS: usize = 4;
@@ -23,7 +24,8 @@ pub struct Meta<'a> {
     pub room_info: &'a str,
     /// The tags of a backend: a JSON object of strings, or empty.
     pub tags: &'a str,
-    /// A backend has sent the message in no user's name. Protocols that can leave out the sender do so.
+    /// A backend has sent the message in no user's name. Protocols that can leave out the sender do
+    /// so.
     pub is_unsigned: bool,
     /// What has happened to the message. `None` if it is complete, and as its sender wrote it.
     pub state: Option<MessageState>,
@@ -94,7 +96,8 @@ impl ChangeKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MessageChange<'a> {
     pub kind: ChangeKind,
-    /// The sender of the target. Empty if that is the sender of the change, as always except for a cancel.
+    /// The sender of the target. Empty if that is the sender of the change, as always except for a
+    /// cancel.
     pub author: &'a str,
     /// The id of the target.
     pub target: &'a str,

@@ -1,7 +1,7 @@
 //! The operations of a partition: every way in which its data can change.
 //!
-//! The owner and its replicas apply the same operations in the same order. An operation is a plain change: the owner
-//! alone decides about limits, ages and repeats.
+//! The owner and its replicas apply the same operations in the same order. An operation is a plain
+//! change: the owner alone decides about limits, ages and repeats.
 
 use std::sync::Arc;
 
@@ -36,7 +36,8 @@ pub enum Operation {
         key: Option<MessageKey>,
         /// Offset of the message.
         target: Offset,
-        /// Offset of the message's last change before this one, or of the message. A copy with a gap may lack that one.
+        /// Offset of the message's last change before this one, or of the message. A copy with a
+        /// gap may lack that one.
         after: Offset,
         change: Message,
         version: Version,
@@ -56,8 +57,8 @@ pub enum Operation {
         stream: StreamKey,
         key: Key,
         state: Versioned,
-        /// Messages after this offset stay, and get a version after the mark's. They are not committed, so no reader has
-        /// seen them, and their removal would be a gap for all readers.
+        /// Messages after this offset stay, and get a version after the mark's. They are not
+        /// committed, so no reader has seen them, and their removal would be a gap for all readers.
         through: Offset,
     },
     /// Removes messages to make space for newer ones.
@@ -68,9 +69,11 @@ pub enum Operation {
     },
     /// Changes the tally of a room, because messages have gone or were deleted.
     Recount { stream: StreamKey, recount: Recount },
-    /// Remembers the id of a removal like that of a message, so that its repeats are recognised. It follows the marks.
+    /// Remembers the id of a removal like that of a message, so that its repeats are recognised. It
+    /// follows the marks.
     RememberId(MessageKey),
-    /// Forgets the ids of messages up to this offset, and the marks of deletes. Their repeats are not recognised any more.
+    /// Forgets the ids of messages up to this offset, and the marks of deletes. Their repeats are
+    /// not recognised any more.
     ForgetIds(Offset),
     /// Replaces the floors of empty streams up to this offset by one common floor.
     ForgetFloors(Offset),
@@ -86,7 +89,8 @@ pub enum Operation {
     },
     /// Changes nothing. It lets the owner add an event to the feed without any other change.
     Barrier,
-    /// Another operation together with its event for the feed. They share one offset, so no copy has one without the other.
+    /// Another operation together with its event for the feed. They share one offset, so no copy
+    /// has one without the other.
     Reported(Arc<Reported>),
     /// Removes events from the feed, because their consumer has them or because they are dropped.
     Settle {
@@ -94,7 +98,8 @@ pub enum Operation {
         stream: StreamKey,
         offsets: Vec<Offset>,
     },
-    /// Records whether the backend is told of the unread messages in an inbox. A [`Self::Read`] ends that, too.
+    /// Records whether the backend is told of the unread messages in an inbox. A [`Self::Read`]
+    /// ends that, too.
     Notified { inbox: StreamKey, is_notified: bool },
     /// Changes nothing, and takes all offsets up to this one. It takes at least one offset, like
     /// any operation.
@@ -144,7 +149,8 @@ impl Operation {
         }
     }
 
-    /// Returns true if this operation is a delete or a removal that may concern a message at `offset` or later.
+    /// Returns true if this operation is a delete or a removal that may concern a message at
+    /// `offset` or later.
     pub(crate) fn erases_from(&self, offset: Offset) -> bool {
         match self.plain() {
             Self::Change { change, after, .. } => change.deletes() && *after >= offset,

@@ -57,9 +57,11 @@ impl Served<'_> {
 pub struct StreamHistory {
     /// The requested position in the current history.
     pub position: Position,
-    /// True if no message after the position is missing. For the messages before a position: true if it is known.
+    /// True if no message after the position is missing. For the messages before a position: true
+    /// if it is known.
     pub recovered: bool,
-    /// The messages with their offsets, the oldest first. A page after a position has changes among them.
+    /// The messages with their offsets, the oldest first. A page after a position has changes among
+    /// them.
     pub messages: Vec<(Offset, Message)>,
     /// Position from which to read on.
     pub upto: Position,
@@ -68,7 +70,8 @@ pub struct StreamHistory {
 }
 
 impl StreamHistory {
-    /// Returns the page for a reader that skips all messages so far. It continues at `known`, if that is later.
+    /// Returns the page for a reader that skips all messages so far. It continues at `known`, if
+    /// that is later.
     #[must_use]
     pub fn skipped(self, known: Position) -> Self {
         let mut end = self.upto;

@@ -1,7 +1,7 @@
 //! Restores the copies of a node from its checkpoints and its journal.
 //!
-//! Any records may be missing. Each partition then gets a state that it once had: its last whole checkpoint, and the
-//! changes after that up to the first one that is missing.
+//! Any records may be missing. Each partition then gets a state that it once had: its last whole
+//! checkpoint, and the changes after that up to the first one that is missing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -50,7 +50,8 @@ struct PartialCheckpoint {
 }
 
 impl Replay {
-    /// Begins with no copy. `clock` is the wall clock at the time 0 of this node, in milliseconds since the Unix epoch.
+    /// Begins with no copy. `clock` is the wall clock at the time 0 of this node, in milliseconds
+    /// since the Unix epoch.
     pub fn new(journal: &Arc<Journal>, budget: &Arc<Budget>, clock: u64) -> Self {
         Self {
             journal: Arc::clone(journal),
@@ -120,7 +121,8 @@ impl Replay {
         self.is_damaged = true;
     }
 
-    /// Returns true if records are missing. Then no new change counts until its partition has a new checkpoint.
+    /// Returns true if records are missing. Then no new change counts until its partition has a new
+    /// checkpoint.
     pub fn needs_checkpoints(&self) -> bool {
         self.is_damaged
             || self

@@ -1,4 +1,5 @@
-//! Decides which operations add events to the feed, and keeps removed text out of the events that wait.
+//! Decides which operations add events to the feed, and keeps removed text out of the events that
+//! wait.
 
 use std::sync::Arc;
 
@@ -18,7 +19,8 @@ use crate::config::WebhookEvent;
 use crate::id::{StreamKey, UserId};
 
 impl PartitionLog {
-    /// Returns the next operation together with its event, or `None` if it has none. `clock` is the node's wall clock.
+    /// Returns the next operation together with its event, or `None` if it has none. `clock` is the
+    /// node's wall clock.
     pub(crate) fn reported_operation(
         &self,
         operation: &Operation,
@@ -87,7 +89,8 @@ impl PartitionLog {
             version: state.version,
         };
         let Some(after) = membership(Some(state), self.erased(room)) else {
-            // The members of an erased room are reported one by one, as each gets a mark of its own.
+            // The members of an erased room are reported one by one, as each gets a mark of its
+            // own.
             return membership(old, None).map(|_| changed(None));
         };
         match membership(old, self.erased(room)) {
@@ -144,7 +147,8 @@ impl PartitionLog {
         }
     }
 
-    /// Returns a stored message with its changes up to an offset. Its position is in the epoch that appended it.
+    /// Returns a stored message with its changes up to an offset. Its position is in the epoch that
+    /// appended it.
     pub(super) fn record_of(&self, entry: &Entry, through: Offset) -> MessageRecord {
         let position = self.history().operation(entry.offset);
         MessageRecord {
@@ -157,8 +161,8 @@ impl PartitionLog {
 
     // ---- removed text ---------------------------------------------------------------------------
     //
-    // A removal does not search the feed, which may be very long. Events are *redacted* whenever they leave a copy: for a
-    // consumer, for another node and for the disk.
+    // A removal does not search the feed, which may be very long. Events are *redacted* whenever
+    // they leave a copy: for a consumer, for another node and for the disk.
 
     /// Returns the offset of a mark with this key, if that covers a message.
     fn mark_on(&self, stream: &StreamKey, key: &Key, record: &MessageRecord) -> Option<Offset> {
@@ -194,7 +198,8 @@ impl PartitionLog {
         }
     }
 
-    /// Returns the event at an offset as its consumer gets it. `None` if it is gone, or depends on what is not committed.
+    /// Returns the event at an offset as its consumer gets it. `None` if it is gone, or depends on
+    /// what is not committed.
     pub(crate) fn committed_event(
         &self,
         (consumer, stream, offset): (Consumer, &StreamKey, Offset),
@@ -215,8 +220,9 @@ impl PartitionLog {
         }
     }
 
-    /// Returns the events that a copy may lack if it is whole up to `since`, redacted: all, or those that follow `after`.
-    /// Among them are older events that have lost their text, because the mark of that delete may be forgotten.
+    /// Returns the events that a copy may lack if it is whole up to `since`, redacted: all, or
+    /// those that follow `after`. Among them are older events that have lost their text, because
+    /// the mark of that delete may be forgotten.
     pub fn feed_entries(
         &self,
         since: Offset,

@@ -10,7 +10,8 @@ use crate::id::StreamKey;
 pub struct Resumed {
     /// The client gets the messages after this offset.
     pub cursor: Offset,
-    /// True if the client gets everything that it has not seen. `None` if the client gave no position.
+    /// True if the client gets everything that it has not seen. `None` if the client gave no
+    /// position.
     pub recovered: Option<bool>,
 }
 
@@ -32,7 +33,8 @@ pub enum Resume {
 pub const OFFSET_END: Offset = 1 << 53;
 
 impl Resume {
-    /// Converts a client's position. [`is_epoch`] must hold for `epoch`, and `offset` must be below [`OFFSET_END`].
+    /// Converts a client's position. [`is_epoch`] must hold for `epoch`, and `offset` must be below
+    /// [`OFFSET_END`].
     pub fn given(epoch: &str, offset: Offset) -> Self {
         match EpochId::parse(epoch) {
             Some(epoch) => Self::After(Position { epoch, offset }),
@@ -49,21 +51,23 @@ impl Resume {
     }
 }
 
-/// Returns true if a client may send this text as an epoch: 1 to 64 of `A-Z a-z 0-9 _ -`. Those of nodes are shorter.
+/// Returns true if a client may send this text as an epoch: 1 to 64 of `A-Z a-z 0-9 _ -`. Those of
+/// nodes are shorter.
 pub fn is_epoch(text: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-".contains(&byte);
     (1..=64).contains(&text.len()) && text.bytes().all(is_allowed)
 }
 
 impl PartitionLog {
-    /// Adds the epoch to a position that has [only an offset](Position::in_any_epoch). It stays unknown if this copy has no
-    /// such operation.
+    /// Adds the epoch to a position that has [only an offset](Position::in_any_epoch). It stays
+    /// unknown if this copy has no such operation.
     pub fn with_epoch(&self, at: Position) -> Position {
         let completed = (at.epoch == EpochId::ANY).then(|| self.history().operation(at.offset));
         completed.flatten().unwrap_or(at)
     }
 
-    /// Returns the last committed offset that a client with this position has read, or `None` if the position is unknown.
+    /// Returns the last committed offset that a client with this position has read, or `None` if
+    /// the position is unknown.
     pub(crate) fn read_at(&self, at: Position, committed: Offset) -> Option<Offset> {
         self.history().knows(at).then(|| at.offset.min(committed))
     }
@@ -101,7 +105,8 @@ impl PartitionLog {
             }
             Resume::After(_) | Resume::Unknown => (0, Some(false)),
         };
-        // Move on to just before the next message or change that the client lacks, so that its position stays known for longer.
+        // Move on to just before the next message or change that the client lacks, so that its
+        // position stays known for longer.
         let stored = stream.and_then(|stream| stream.events_after(after).next());
         let amended = (self.amendments(key)).and_then(|lane| lane.range(after + 1..).next());
         let next = stored.map(|(offset, _)| offset).into_iter();

@@ -12,8 +12,9 @@ use crate::id::StreamKey;
 const SWEEP_MAX_MS: Millis = 30_000;
 /// Minimum interval between two searches for expired messages.
 const SWEEP_MIN_MS: Millis = 100;
-/// Maximum interval at which an owner records that time has passed. A change of owner loses up to this much, and an idle
-/// cluster has 7 such operations a second while all partitions have something to forget.
+/// Maximum interval at which an owner records that time has passed. A change of owner loses up to
+/// this much, and an idle cluster has 7 such operations a second while all partitions have
+/// something to forget.
 const AGE_MAX_MS: Millis = 600_000;
 /// Minimum interval at which an owner records that time has passed.
 const AGE_MIN_MS: Millis = 250;
@@ -66,7 +67,8 @@ impl Retention {
         now >= self.due
     }
 
-    /// Finds what is too old in the owner's copy. `may_forget_marks` is false while a replica still has to fetch marks.
+    /// Finds what is too old in the owner's copy. `may_forget_marks` is false while a replica still
+    /// has to fetch marks.
     pub fn sweep(
         &mut self,
         now: Millis,
@@ -142,15 +144,17 @@ fn old_marks(copy: &PartitionLog, policy: &RetentionPolicy) -> Option<Offset> {
     last.filter(|_| !copy.keyed.has_covered())
 }
 
-/// Returns the offset up to which epochs can be forgotten, if there are any. All their messages have
-/// expired, in any copy, and no stream has a message for which a client could resume from a position in them.
+/// Returns the offset up to which epochs can be forgotten, if there are any. All their messages
+/// have expired, in any copy, and no stream has a message for which a client could resume from a
+/// position in them.
 fn old_epochs(copy: &PartitionLog, policy: &RetentionPolicy) -> Option<Offset> {
     let oldest = copy.history().past().first()?.last;
     let through = copy.timeline.older_than(policy.longest_ms);
     let through = through.filter(|through| *through >= oldest)?;
     let before = copy.streams().filter_map(|(key, stream)| {
         let first = stream.entries.front()?.offset;
-        // The last message of a conversation outlives its age, and must not keep its epoch for ever.
+        // The last message of a conversation outlives its age, and must not keep its epoch for
+        // ever.
         let is_kept = stream.entries.len() == 1 && first <= through && copy.is_conversation(key);
         (!is_kept).then(|| stream.floor.min(first).saturating_sub(1))
     });

@@ -1,4 +1,5 @@
-//! What a stream stores about the changes of its messages. `changes` has the rules that make and fold them.
+//! What a stream stores about the changes of its messages. `changes` has the rules that make and
+//! fold them.
 
 use std::collections::{BTreeMap, BTreeSet};
 

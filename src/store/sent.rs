@@ -1,9 +1,10 @@
 //! The marks that remove everything a user has sent, as one node knows them.
 //!
-//! Such a removal concerns all partitions, but a mark in each of them would cost thousands of entries. So it is stored
-//! once, as [`Key::Sent`] in the user's inbox, and each node keeps an index of all these marks in memory. Nodes pass their
-//! indexes to each other when they meet. An owner that finds a message which the index covers removes it by an ordinary
-//! mark in the message's stream.
+//! Such a removal concerns all partitions, but a mark in each of them would cost thousands of
+//! entries. So it is stored once, as [`Key::Sent`] in the user's inbox, and each node keeps an
+//! index of all these marks in memory. Nodes pass their indexes to each other when they meet. An
+//! owner that finds a message which the index covers removes it by an ordinary mark in the
+//! message's stream.
 //!
 //! *Invariant:* each mark in the index has been applied to all partitions that the node serves, or
 //! its search is still open. The node that leads a search may fail or lose contact after any step.
@@ -23,7 +24,8 @@ use crate::util::lock::locked;
 
 /// Interval at which the index is searched for old marks.
 const EXPIRE_MS: Millis = 5000;
-/// Time without a step after which a search counts as abandoned. The answer to a step may wait 5 s for disks.
+/// Time without a step after which a search counts as abandoned. The answer to a step may wait 5 s
+/// for disks.
 const ABANDONED_MS: Millis = 6000;
 
 /// Removes the messages of a sender in all streams, up to a version.
@@ -111,7 +113,8 @@ impl SentMarks {
         }
     }
 
-    /// Ends the searches that nobody continues. Returns their marks, which the caller has to apply to all partitions.
+    /// Ends the searches that nobody continues. Returns their marks, which the caller has to apply
+    /// to all partitions.
     pub fn take_abandoned(&self, now: Millis) -> Vec<SentMark> {
         let mut abandoned = Vec::new();
         locked(&self.searches).retain(|_, search| {
@@ -141,7 +144,8 @@ impl SentMarks {
         marks.filter(|mark| self.add(now, mark)).collect()
     }
 
-    /// Returns the highest version of all marks. New messages need a higher one, also at a node whose clock is behind.
+    /// Returns the highest version of all marks. New messages need a higher one, also at a node
+    /// whose clock is behind.
     pub fn newest(&self) -> Version {
         Version(self.newest.load(Ordering::Relaxed))
     }
@@ -178,7 +182,8 @@ impl SentMarks {
         shrink(&mut all);
     }
 
-    /// Returns the marks that the streams of a copy need, because they have messages which the index covers.
+    /// Returns the marks that the streams of a copy need, because they have messages which the
+    /// index covers.
     pub(crate) fn needed_by(&self, copy: &PartitionLog) -> BTreeMap<(StreamKey, Key), Version> {
         let (all, newest) = (locked(&self.by_sender), self.newest());
         let mut needed = BTreeMap::new();

@@ -10,7 +10,8 @@ use super::timeline::Timeline;
 use super::version::Version;
 use crate::id::StreamKey;
 
-/// The state of a [`super::Stream`] with some or all of its messages. Fields with equal names mean the same.
+/// The state of a [`super::Stream`] with some or all of its messages. Fields with equal names mean
+/// the same.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamState {
     pub key: StreamKey,
@@ -21,9 +22,11 @@ pub struct StreamState {
     pub last: Offset,
     pub has_dropped: bool,
     pub is_notified: bool,
-    /// The messages after `after` and up to `through`. They replace the receiver's messages in this range, and its others stay.
+    /// The messages after `after` and up to `through`. They replace the receiver's messages in this
+    /// range, and its others stay.
     pub entries: Vec<Entry>,
-    /// The offsets of further messages in this range, rising. The receiver has them as the sender does, and keeps them.
+    /// The offsets of further messages in this range, rising. The receiver has them as the sender
+    /// does, and keeps them.
     pub unchanged: Vec<Offset>,
     pub after: Offset,
     pub through: Offset,
@@ -49,8 +52,9 @@ impl StreamState {
     }
 }
 
-/// How far an unfinished transfer has come. Chunks bring the streams in the order of their keys. So when the receiver ended at
-/// the offset `end`, it had all streams before `stream`, and the messages of that one up to `through`.
+/// How far an unfinished transfer has come. Chunks bring the streams in the order of their keys. So
+/// when the receiver ended at the offset `end`, it had all streams before `stream`, and the
+/// messages of that one up to `through`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResumePoint {
     pub stream: StreamKey,

@@ -1,4 +1,5 @@
-//! A stream: the messages of one inbox or room in their order, with its read position and the checks of its limits.
+//! A stream: the messages of one inbox or room in their order, with its read position and the
+//! checks of its limits.
 
 use std::cell::OnceCell;
 use std::collections::VecDeque;
@@ -29,9 +30,11 @@ pub struct Entry {
     pub offset: Offset,
     /// Time when the message was accepted.
     pub at_ms: Millis,
-    /// The message with the changes that are folded into it. [`Self::as_of`] has the later ones, too.
+    /// The message with the changes that are folded into it. [`Self::as_of`] has the later ones,
+    /// too.
     pub message: Message,
-    /// Given by the owner that accepted the message. A mark of removal covers the messages up to its own version.
+    /// Given by the owner that accepted the message. A mark of removal covers the messages up to
+    /// its own version.
     pub version: Version,
     pub number: Number,
     rare: Option<Box<RareFields>>,
@@ -70,7 +73,8 @@ impl Entry {
         }
     }
 
-    /// Returns the author, and what the message adds to the author's account. See [`Stream::history_end`].
+    /// Returns the author, and what the message adds to the author's account. See
+    /// [`Stream::history_end`].
     pub(super) fn charge(&self, history_end: Offset) -> (Author, Usage) {
         let (author, bytes) = self.message.charge();
         let bytes = bytes + self.revision_bytes();
@@ -108,8 +112,8 @@ impl Entry {
         self.message.size() + self.revision_bytes()
     }
 
-    /// Returns true for the first message of each part of a stream that came from a backup. It may be older than the messages
-    /// before it, and the old cluster may have had others between them.
+    /// Returns true for the first message of each part of a stream that came from a backup. It may
+    /// be older than the messages before it, and the old cluster may have had others between them.
     pub fn is_restored(&self) -> bool {
         self.rare.as_ref().is_some_and(|rare| rare.is_restored)
     }
@@ -120,7 +124,8 @@ impl Entry {
 pub struct Stream {
     /// The messages, by rising offset.
     pub(super) entries: VecDeque<Entry>,
-    /// Offset up to which the user has read. In a room: up to which every node with members has the messages.
+    /// Offset up to which the user has read. In a room: up to which every node with members has the
+    /// messages.
     pub read: Offset,
     /// Last message that was dropped. If none is known, the common floor of all streams.
     pub(super) floor: Offset,
@@ -128,7 +133,8 @@ pub struct Stream {
     pub(crate) last: Offset,
     /// True if `floor` is a message of this stream, and not the common floor.
     pub(super) has_dropped: bool,
-    /// The stream is a conversation, so its last message is promised. The copy keeps this in step with its keyed entries.
+    /// The stream is a conversation, so its last message is promised. The copy keeps this in step
+    /// with its keyed entries.
     pub(super) keeps_last: bool,
     /// The backend was told of unread messages in this inbox, and the user has read nothing since.
     pub(crate) is_notified: bool,
@@ -145,7 +151,8 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Creates an empty stream. `floor` is the last dropped message, if one is known, and `horizon` the common floor.
+    /// Creates an empty stream. `floor` is the last dropped message, if one is known, and `horizon`
+    /// the common floor.
     pub(super) fn new(floor: Option<Offset>, horizon: Offset) -> Self {
         Self {
             floor: floor.unwrap_or(horizon),
@@ -159,8 +166,8 @@ impl Stream {
         self.entries.range(self.index_after(offset)..)
     }
 
-    /// Returns the number of messages from a time on, in milliseconds since the Unix epoch. It is an estimate if the clocks
-    /// of the senders' nodes differ.
+    /// Returns the number of messages from a time on, in milliseconds since the Unix epoch. It is
+    /// an estimate if the clocks of the senders' nodes differ.
     pub(crate) fn count_since(&self, unix_ms: u64) -> usize {
         self.entries.len() - (self.entries).partition_point(|entry| entry.message.ts_ms < unix_ms)
     }
@@ -170,7 +177,8 @@ impl Stream {
         self.entries.range(..self.index_after(offset))
     }
 
-    /// Returns the messages up to an offset whose version is `visible_from` or later, the oldest first.
+    /// Returns the messages up to an offset whose version is `visible_from` or later, the oldest
+    /// first.
     pub(crate) fn visible(
         &self,
         visible_from: Version,
@@ -193,8 +201,8 @@ impl Stream {
         })
     }
 
-    /// Returns the messages with this sender and id, the last one first. There are several if the sender has used the id
-    /// again after the dedupe window.
+    /// Returns the messages with this sender and id, the last one first. There are several if the
+    /// sender has used the id again after the dedupe window.
     pub(crate) fn named(&self, from: &str, id: &str) -> impl Iterator<Item = &Entry> {
         let entries = self
             .lookup()
@@ -203,8 +211,8 @@ impl Stream {
         entries.filter(move |entry| entry.message.id() == id && entry.message.from() == from)
     }
 
-    /// Returns the offset up to which all messages have a version before `visible_from`. A restore may have put more such
-    /// messages after it.
+    /// Returns the offset up to which all messages have a version before `visible_from`. A restore
+    /// may have put more such messages after it.
     pub(super) fn hidden_through(&self, visible_from: Version) -> Offset {
         if (self.entries.front()).is_none_or(|first| first.version >= visible_from) {
             return 0;
@@ -481,7 +489,8 @@ impl Stream {
         self.entries.push_back(entry);
     }
 
-    /// Marks everything up to `through` as read. Returns the number of messages that were unread before.
+    /// Marks everything up to `through` as read. Returns the number of messages that were unread
+    /// before.
     pub(super) fn mark_read(&mut self, through: Offset) -> usize {
         let news = amount(self.read_by(through));
         self.read = self.read.max(through);
@@ -511,16 +520,16 @@ impl Stream {
             .take_while(move |entry| entry.offset <= through)
     }
 
-    /// Returns true if the read messages exceed a limit by more than 1/64. Each drop is an operation, so it is done for
-    /// several messages.
+    /// Returns true if the read messages exceed a limit by more than 1/64. Each drop is an
+    /// operation, so it is done for several messages.
     pub(crate) fn has_surplus(&self, limits: &StreamLimits) -> bool {
         let exceeds = |value: u32, limit: usize| (value - value / 64) as usize > limit;
         exceeds(self.read_messages, limits.read_max)
             || exceeds(self.read_bytes, limits.read_bytes_max)
     }
 
-    /// Returns the offsets of the read messages that have to go for the others to be within the limits, rising. None is
-    /// after `droppable`.
+    /// Returns the offsets of the read messages that have to go for the others to be within the
+    /// limits, rising. None is after `droppable`.
     ///
     /// The oldest messages of users who exceed `user_percent` of a limit are dropped first, and
     /// then the oldest messages of anybody. It would be fairer to always take from the user who has
@@ -610,8 +619,8 @@ impl Stream {
         removed
     }
 
-    /// Replaces the messages after `after` and up to `through` by `new`, which are in that range. Returns the old ones. All
-    /// messages count as recent afterwards.
+    /// Replaces the messages after `after` and up to `through` by `new`, which are in that range.
+    /// Returns the old ones. All messages count as recent afterwards.
     pub(super) fn replace(
         &mut self,
         after: Offset,

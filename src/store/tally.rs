@@ -13,11 +13,12 @@ pub type Number = u64;
 
 /// Maximum number of [`Tally::trail`] points. Beyond it the older half is thinned out.
 pub const TRAIL_MAX: usize = 256;
-/// Maximum number of [`Tally::uncounted`] runs whose messages are no longer stored. Beyond it the oldest count again.
+/// Maximum number of [`Tally::uncounted`] runs whose messages are no longer stored. Beyond it the
+/// oldest count again.
 const UNSTORED_RUNS_MAX: usize = 256;
 
-/// What the operation that appends a message does to the counts of its room. The owner decides it, because a replica with a
-/// gap may lack the tally or the membership.
+/// What the operation that appends a message does to the counts of its room. The owner decides it,
+/// because a replica with a gap may lack the tally or the membership.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Count {
     pub number: Number,
@@ -43,8 +44,8 @@ pub struct Milestone {
     pub newest: Version,
 }
 
-/// The keyed entry that counts the messages of a conversation. Its version is that of its creation, so two copies with the
-/// same version have the same numbers as far as they have the same history.
+/// The keyed entry that counts the messages of a conversation. Its version is that of its creation,
+/// so two copies with the same version have the same numbers as far as they have the same history.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tally {
     /// The last number that was given.
@@ -57,7 +58,8 @@ pub struct Tally {
     /// fewer for older ones. They let the owner convert a read position to a number after its
     /// message is gone.
     pub trail: Vec<Milestone>,
-    /// A restore has brought messages, and the members are still to come. The room has the limits of a conversation.
+    /// A restore has brought messages, and the members are still to come. The room has the limits
+    /// of a conversation.
     pub awaits_members: bool,
 }
 
@@ -94,7 +96,8 @@ impl Tally {
         (last.saturating_sub(read)).saturating_sub(uncounted.sum())
     }
 
-    /// Returns a function like [`Self::unread`] for many members. The runs are added up once, and each call is a binary search.
+    /// Returns a function like [`Self::unread`] for many members. The runs are added up once, and
+    /// each call is a binary search.
     pub(super) fn counter(&self) -> impl Fn(Number, Number) -> u64 {
         let (runs, mut sums) = (&self.uncounted, vec![0]);
         for run in runs {

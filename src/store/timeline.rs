@@ -16,9 +16,10 @@ pub struct Point {
 
 /// Points in a partition's operations, the oldest first.
 ///
-/// The ages grow only by operations. So all copies agree on them, they survive restarts and changes of owner, and no
-/// wall clock has a part in them. Old points are further apart than young ones, as in an exponential histogram (Datar et
-/// al., 2002): a month in steps of ten minutes takes fewer than 60.
+/// The ages grow only by operations. So all copies agree on them, they survive restarts and changes
+/// of owner, and no wall clock has a part in them. Old points are further apart than young ones, as
+/// in an exponential histogram (Datar et al., 2002): a month in steps of ten minutes takes fewer
+/// than 60.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Timeline(pub Vec<Point>);
 

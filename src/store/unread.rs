@@ -118,7 +118,8 @@ impl PartitionLog {
         let notice = |member: MembershipRecord| {
             let is_read =
                 |entry: &&Entry| entry.offset <= member.read || entry.number <= member.count;
-            // Only a restore puts messages after the read position that are older than the membership.
+            // Only a restore puts messages after the read position that are older than the
+            // membership.
             let index = (candidates.partition_point(is_read)..candidates.len())
                 .find(|index| candidates[*index].version >= member.since)?;
             let first = candidates[index];
@@ -205,8 +206,9 @@ impl PartitionLog {
         Reported::new(operation, event, vec![Consumer::Webhook]).into()
     }
 
-    /// Returns the operations that clear the flags of the users whose `unread` is among these lost events. Otherwise a sender
-    /// whose events are given up could keep its recipients from being notified of anybody's messages.
+    /// Returns the operations that clear the flags of the users whose `unread` is among these lost
+    /// events. Otherwise a sender whose events are given up could keep its recipients from being
+    /// notified of anybody's messages.
     pub(crate) fn withdraw_notices_operations(
         &self,
         stream: &StreamKey,

@@ -8,7 +8,8 @@ use crate::store::Offset;
 
 const ALL: [&str; 4] = ["a", "b", "c", "d"];
 
-/// One partition of a cluster. The ring prefers the nodes in the order of [`ALL`], and `a` is the owner.
+/// One partition of a cluster. The ring prefers the nodes in the order of [`ALL`], and `a` is the
+/// owner.
 struct Cluster {
     map: PartitionMap,
     view: View,

@@ -33,7 +33,8 @@ impl Cluster {
         self.0.members[name].holder
     }
 
-    /// Applies a change of the present entry. Returns false if it is refused, which raises only the version.
+    /// Applies a change of the present entry. Returns false if it is refused, which raises only the
+    /// version.
     fn change(&mut self, kind: EntryChangeKind) -> bool {
         let mut before = self.entry().clone();
         submit(&mut self.0, vec![before.change(PARTITION, kind)]);

@@ -1,4 +1,5 @@
-//! What nodes ask and tell each other to find a map or to found one, and what they keep of it on disk.
+//! What nodes ask and tell each other to find a map or to found one, and what they keep of it on
+//! disk.
 
 use std::sync::Arc;
 
@@ -7,7 +8,8 @@ use crate::id::Generation;
 use crate::map::voters::{Electorate, Voter};
 use crate::map::{MapId, PartitionMap};
 
-/// Names an entry of Raft's log. Of two logs, the one whose last position is greater is the better one.
+/// Names an entry of Raft's log. Of two logs, the one whose last position is greater is the better
+/// one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogPosition {
     pub term: u64,
@@ -101,7 +103,8 @@ pub enum Question {
     Hello(Report),
     /// The sender wants to take the receiver's map.
     Fetch,
-    /// Asks for a promise. Only a node that knows the generation `parent`, or none without one, gives it.
+    /// Asks for a promise. Only a node that knows the generation `parent`, or none without one,
+    /// gives it.
     Prepare {
         parent: Option<MapId>,
         ballot: Ballot,

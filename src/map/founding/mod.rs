@@ -1,10 +1,11 @@
 //! How a node gets a map: it takes that of another node, or founds one by a single decision of
 //! Paxos.
 //!
-//! `docs/replication.md` has the rules, and `tests/models` checks them. [`Founding`] is one node's part in them. After each
-//! call of it, its driver does this, in this order:
+//! `docs/replication.md` has the rules, and `tests/models` checks them. [`Founding`] is one node's
+//! part in them. After each call of it, its driver does this, in this order:
 //!
-//! 1. It stops Raft if the [`Pledge`] has changed. Before a question that [`Founding::will_promise`], it has done so already.
+//! 1. It stops Raft if the [`Pledge`] has changed. Before a question that
+//!    [`Founding::will_promise`], it has done so already.
 //! 2. It takes the [`Output`]s, and writes the pledge and an adopted map to disk, in one step.
 //! 3. It starts Raft if the node [`votes`](Founding::votes).
 //! 4. It sends the answer and the questions. A node also asks itself.
@@ -53,7 +54,8 @@ const PAUSES_MAX: u32 = 4;
 /// Time that the voters get for an election before the other nodes begin to greet them. Otherwise
 /// all nodes would call them at once.
 const ELECTION: Duration = Duration::from_secs(3);
-/// Number of nodes that a searching node greets beside the seeds or the voters: the next ones by id.
+/// Number of nodes that a searching node greets beside the seeds or the voters: the next ones by
+/// id.
 const NEIGHBOURS: usize = 2;
 /// Time for which a forced removal counts. It must expire, or it could take effect in an unrelated
 /// failure much later.
@@ -83,7 +85,8 @@ pub struct Environment<'a> {
     /// See [`Report`]. `leads` is what Raft says.
     pub leads: bool,
     pub has_coordinator: bool,
-    /// At the coordinator: the live nodes that do not ask it for leases. They may have another map, or none.
+    /// At the coordinator: the live nodes that do not ask it for leases. They may have another map,
+    /// or none.
     pub strangers: &'a [NodeId],
 }
 
@@ -99,7 +102,8 @@ pub enum Output {
         snapshot: MapSnapshot,
         succession: Succession,
     },
-    /// This node has founded its generation, and a majority runs Raft. An election need not wait for a timeout.
+    /// This node has founded its generation, and a majority runs Raft. An election need not wait
+    /// for a timeout.
     Campaign,
 }
 
@@ -139,7 +143,8 @@ pub struct Founding {
     heard: BTreeMap<NodeId, LastReport>,
     greeted_at: BTreeMap<NodeId, Duration>,
     fetched_at: Option<Duration>,
-    /// The last time with a coordinator; at least the start of the process, and the last change of the map.
+    /// The last time with a coordinator; at least the start of the process, and the last change of
+    /// the map.
     settled_at: Duration,
     has_had_coordinator: bool,
     promised_at: Duration,
@@ -199,7 +204,8 @@ impl Founding {
         std::mem::take(&mut self.outputs)
     }
 
-    /// Makes this node a new voter, which is bound by no vote and no promise of the old one. It keeps its log.
+    /// Makes this node a new voter, which is bound by no vote and no promise of the old one. It
+    /// keeps its log.
     pub fn become_new_voter(&mut self, unix_ms: u64) {
         let old = &self.pledge.voter;
         self.pledge.voter = Voter {
@@ -265,7 +271,8 @@ impl Founding {
 
     // ---- answering -------------------------------------------------------------------------------
 
-    /// Returns true if the answer to this question will be a promise. The log must no longer change by then.
+    /// Returns true if the answer to this question will be a promise. The log must no longer change
+    /// by then.
     pub fn will_promise(&self, env: &Environment, question: &Question) -> bool {
         matches!(question, Question::Prepare { parent, ballot }
             if *parent == self.map_id() && self.pledge.promised < Some(*ballot) && !self.leads(env))
@@ -421,7 +428,8 @@ impl Founding {
 
     // ---- searching and founding ------------------------------------------------------------------
 
-    /// Does what is due. Call it after each question, answer and change of the surroundings, and on a tick.
+    /// Does what is due. Call it after each question, answer and change of the surroundings, and on
+    /// a tick.
     pub fn poll(&mut self, env: &Environment) {
         let now = env.now;
         let is_live = |node: &NodeId| env.live.binary_search(node).is_ok();

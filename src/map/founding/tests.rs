@@ -1,5 +1,6 @@
-//! Runs the founding of several nodes against each other. Raft is reduced to what founding depends on: a generation works
-//! while a majority of its voters vote in it, and then adds records, each of which reaches some of them.
+//! Runs the founding of several nodes against each other. Raft is reduced to what founding depends
+//! on: a generation works while a majority of its voters vote in it, and then adds records, each of
+//! which reaches some of them.
 
 use std::sync::Arc;
 
@@ -425,8 +426,8 @@ fn an_operators_word_stands_for_the_nodes_that_are_gone() {
     assert!(!world.lineage(2).is_exact);
 }
 
-/// Restarts the node without seeds in a cluster of two, without its disk and out of reach for a time. Returns whether the
-/// old cluster goes on.
+/// Restarts the node without seeds in a cluster of two, without its disk and out of reach for a
+/// time. Returns whether the old cluster goes on.
 fn old_cluster_goes_on(apart: Duration) -> bool {
     let mut world = World::founded(2);
     let old = world.lineage(0).cluster;

@@ -12,8 +12,9 @@ impl<T> PartitionSet<T> {
     /// Returns the part of a backup at a cursor.
     ///
     /// # Errors
-    /// [`Outcome::NotOwner`] and [`Outcome::Busy`] if this node does not serve the partition now, or has to wait
-    /// for a commit. [`Outcome::Unreachable`] if the partition waits for absent nodes.
+    /// [`Outcome::NotOwner`] and [`Outcome::Busy`] if this node does not serve the partition now,
+    /// or has to wait for a commit. [`Outcome::Unreachable`] if the partition waits for absent
+    /// nodes.
     pub fn save(&mut self, ctx: &Context<'_>, cursor: &Cursor) -> Result<Part, Outcome> {
         let partition = cursor.partition;
         let machine = &self.all[self.index_of(partition)];
@@ -22,7 +23,8 @@ impl<T> PartitionSet<T> {
         self.listings.read(ctx, copy, committed, cursor)
     }
 
-    /// Like [`Self::save`], for a partition without an owner: returns a part of this node's best copy, which may lack data.
+    /// Like [`Self::save`], for a partition without an owner: returns a part of this node's best
+    /// copy, which may lack data.
     pub fn save_unserved(&mut self, ctx: &Context<'_>, cursor: &Cursor) -> Result<Part, Outcome> {
         match self.all[self.index_of(cursor.partition)].copy() {
             Some(copy) => Ok(Part {
@@ -37,9 +39,10 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Restores parts of streams, which belong to this partition. `waiter` gets the numbers of messages that are left out.
-    /// The sender that it returns is answered once enough disks have the rest. After any other outcome than
-    /// [`Outcome::Done`] some streams may be restored, and a repeat does no harm.
+    /// Restores parts of streams, which belong to this partition. `waiter` gets the numbers of
+    /// messages that are left out. The sender that it returns is answered once enough disks have
+    /// the rest. After any other outcome than [`Outcome::Done`] some streams may be restored, and a
+    /// repeat does no harm.
     pub fn restore(
         &mut self,
         ctx: &Context<'_>,

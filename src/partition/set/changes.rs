@@ -1,4 +1,5 @@
-//! Accepts changes of messages, folds them into their targets, and cancels open messages whose senders have fallen silent.
+//! Accepts changes of messages, folds them into their targets, and cancels open messages whose
+//! senders have fallen silent.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +14,8 @@ use crate::partition::step::Step;
 use crate::ring::PartitionId;
 use crate::store::{ChangeKind, Message, Offset, Operation, PartitionLog, Version};
 
-/// Maximum memory of a stream's unfolded changes, in bytes. From half of it on, changes are folded as soon as they are
-/// committed. Beyond it their senders wait.
+/// Maximum memory of a stream's unfolded changes, in bytes. From half of it on, changes are folded
+/// as soon as they are committed. Beyond it their senders wait.
 const STEP_BYTES_MAX: usize = 1024 * 1024;
 
 /// The message that an accepted change is about.
@@ -26,12 +27,14 @@ pub(super) struct ChangeTarget {
     /// The change is folded as soon as it is committed, because it replaces text that must not stay
     /// readable, or because memory is short.
     pub is_urgent: bool,
-    /// The operations that delete older messages with the same id, each with the offset of its message.
+    /// The operations that delete older messages with the same id, each with the offset of its
+    /// message.
     pub namesakes: Vec<(Offset, Operation)>,
 }
 
 impl ChangeTarget {
-    /// Appends the operation of an accepted change, and returns its offset. Adds what is to be folded soon to `urgent`.
+    /// Appends the operation of an accepted change, and returns its offset. Adds what is to be
+    /// folded soon to `urgent`.
     pub(super) fn apply<T>(
         self,
         machine: &mut Partition<T>,
@@ -105,7 +108,8 @@ impl<T> PartitionSet<T> {
         self.apply_folds(ctx, partition, folds.collect());
     }
 
-    /// Applies operations that may make messages larger, and then drops the history that exceeds its limits.
+    /// Applies operations that may make messages larger, and then drops the history that exceeds
+    /// its limits.
     fn apply_folds(&mut self, ctx: &Context<'_>, partition: PartitionId, all: Vec<Operation>) {
         let mut streams: Vec<_> = all.iter().filter_map(Operation::stream).cloned().collect();
         streams.dedup();

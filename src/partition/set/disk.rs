@@ -113,7 +113,8 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Keeps all copies on disk from now on. Takes this shard's part of `copies`; see [`Partition::attach_journal`].
+    /// Keeps all copies on disk from now on. Takes this shard's part of `copies`; see
+    /// [`Partition::attach_journal`].
     pub fn attach_journal(
         &mut self,
         journal: &Arc<Journal>,

@@ -25,13 +25,15 @@ impl<T> PartitionSet<T> {
         served.flat_map(move |(copy, _)| copy.feed.lanes(consumer))
     }
 
-    /// Returns the copy with a stream and its last committed offset, if this node may send its events now.
+    /// Returns the copy with a stream and its last committed offset, if this node may send its
+    /// events now.
     fn sending(&self, ctx: &Context<'_>, stream: &StreamKey) -> Option<(&PartitionLog, Offset)> {
         let machine = self.of(ctx.partition(stream));
         (machine.accepting().and(machine.served())).filter(|_| ctx.has_majority)
     }
 
-    /// Returns the committed events of a stream in the order for a consumer: gaps first. They are not redacted.
+    /// Returns the committed events of a stream in the order for a consumer: gaps first. They are
+    /// not redacted.
     pub fn waiting_events<'a>(
         &'a self,
         ctx: &Context<'_>,
@@ -51,7 +53,8 @@ impl<T> PartitionSet<T> {
         Some(committed.map(|(offset, event)| (copy.history().position(*offset), event)))
     }
 
-    /// Returns one of the [waiting events](Self::waiting_events) as it is to be sent now, if this node may still send it.
+    /// Returns one of the [waiting events](Self::waiting_events) as it is to be sent now, if this
+    /// node may still send it.
     pub fn event(
         &self,
         ctx: &Context<'_>,
@@ -136,7 +139,8 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Replaces events of a stream that this node serves by a gap. The users of an `unread` among them can be notified again.
+    /// Replaces events of a stream that this node serves by a gap. The users of an `unread` among
+    /// them can be notified again.
     fn give_up(
         &mut self,
         ctx: &Context<'_>,

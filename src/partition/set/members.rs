@@ -1,8 +1,8 @@
 //! Changes the members of rooms, their read positions, and the indexes of users.
 //!
-//! Unless it says otherwise, each function fails with [`Outcome::NotOwner`] or [`Outcome::Busy`] if this node does not serve
-//! the partition now, and one that writes fails with [`Outcome::Unreachable`] if too few replicas follow. A function that
-//! fails has changed nothing.
+//! Unless it says otherwise, each function fails with [`Outcome::NotOwner`] or [`Outcome::Busy`] if
+//! this node does not serve the partition now, and one that writes fails with
+//! [`Outcome::Unreachable`] if too few replicas follow. A function that fails has changed nothing.
 
 use std::collections::BTreeSet;
 
@@ -44,7 +44,8 @@ pub enum ReadError {
     Refused(Outcome),
 }
 
-/// The index of a user's rooms at the user's owner. It is a hint, so it includes what is not committed yet.
+/// The index of a user's rooms at the user's owner. It is a hint, so it includes what is not
+/// committed yet.
 #[derive(Debug, Clone, Copy)]
 pub struct UserIndex<'a> {
     user: &'a UserId,
@@ -148,7 +149,8 @@ impl<T> PartitionSet<T> {
         })
     }
 
-    /// Like [`Self::live_conversation`], for any stream that is `served`. It is `None` unless that has or had members.
+    /// Like [`Self::live_conversation`], for any stream that is `served`. It is `None` unless that
+    /// has or had members.
     pub fn members_of(
         &self,
         ctx: &Context<'_>,
@@ -163,11 +165,13 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Adds and removes members. `waiter` gets the changes, which are pending now. The sender that it returns gets one outcome:
-    /// when they are committed, and if there is a removal, when enough disks have them.
+    /// Adds and removes members. `waiter` gets the changes, which are pending now. The sender that
+    /// it returns gets one outcome: when they are committed, and if there is a removal, when enough
+    /// disks have them.
     ///
     /// # Errors
-    /// Also [`Outcome::TooMany`] if the room would have too many members, and [`Outcome::NodeFull`].
+    /// Also [`Outcome::TooMany`] if the room would have too many members, and
+    /// [`Outcome::NodeFull`].
     pub fn change_members(
         &mut self,
         ctx: &Context<'_>,
@@ -215,9 +219,10 @@ impl<T> PartitionSet<T> {
         })
     }
 
-    /// Removes all members and all committed messages of a room. The members become [pending](Self::pending_changes)
-    /// removals. `waiter` gets the numbers of messages and of members. The sender that it returns is answered once enough
-    /// disks have the marks. A repeat, which has a known `id`, removes nothing.
+    /// Removes all members and all committed messages of a room. The members become
+    /// [pending](Self::pending_changes) removals. `waiter` gets the numbers of messages and of
+    /// members. The sender that it returns is answered once enough disks have the marks. A repeat,
+    /// which has a known `id`, removes nothing.
     ///
     /// # Errors
     /// Also [`Outcome::NodeFull`] if the marks free nothing and have no space.
@@ -253,8 +258,9 @@ impl<T> PartitionSet<T> {
         })
     }
 
-    /// Moves a member's read position forward to what a client has seen at a position. `waiter` gets the read position, also
-    /// if it has not moved. The sender that it returns is answered when that is committed.
+    /// Moves a member's read position forward to what a client has seen at a position. `waiter`
+    /// gets the read position, also if it has not moved. The sender that it returns is answered
+    /// when that is committed.
     pub fn mark_read(
         &mut self,
         ctx: &Context<'_>,
@@ -286,19 +292,21 @@ impl<T> PartitionSet<T> {
         })
     }
 
-    /// Returns the served copies that [need repair](PartitionLog::needs_repair), each with its last committed offset.
+    /// Returns the served copies that [need repair](PartitionLog::needs_repair), each with its last
+    /// committed offset.
     fn copies_to_repair(&self) -> impl Iterator<Item = (&PartitionLog, Offset)> {
         self.repairing.iter().filter_map(|id| self.of(*id).served())
     }
 
-    /// Returns the committed changes of members that their users' indexes are not known to have, in all partitions that
-    /// this node serves. It takes time only for those that the caller takes.
+    /// Returns the committed changes of members that their users' indexes are not known to have, in
+    /// all partitions that this node serves. It takes time only for those that the caller takes.
     pub fn pending_changes(&self) -> impl Iterator<Item = IndexChange> {
         (self.copies_to_repair()).flat_map(|(copy, committed)| copy.pending(committed))
     }
 
-    /// Returns the committed memberships of a partition by room and user, from the first one or from the one that follows
-    /// `after`, to repair indexes. Returns none if this node does not serve the partition.
+    /// Returns the committed memberships of a partition by room and user, from the first one or
+    /// from the one that follows `after`, to repair indexes. Returns none if this node does not
+    /// serve the partition.
     pub fn memberships(
         &self,
         partition: PartitionId,
@@ -324,8 +332,9 @@ impl<T> PartitionSet<T> {
         })
     }
 
-    /// Records that the users' indexes have these changes, whose rooms belong to this shard. A change stays pending if this
-    /// node cannot write now. Nothing happens to a membership that has changed again.
+    /// Records that the users' indexes have these changes, whose rooms belong to this shard. A
+    /// change stays pending if this node cannot write now. Nothing happens to a membership that has
+    /// changed again.
     pub fn clear_pending(&mut self, ctx: &Context<'_>, changes: &[IndexChange]) {
         for changes in changes.chunk_by(|one, next| one.room == next.room) {
             let partition = ctx.view.partition(changes[0].room.as_str());
@@ -349,8 +358,9 @@ impl<T> PartitionSet<T> {
         Ok(UserIndex { user, copy })
     }
 
-    /// Writes changes into the indexes of users, who belong to this partition. Each entry keeps the higher version. `waiter`
-    /// gets one outcome when all are committed. No limit applies, because the rooms have accepted the changes.
+    /// Writes changes into the indexes of users, who belong to this partition. Each entry keeps the
+    /// higher version. `waiter` gets one outcome when all are committed. No limit applies, because
+    /// the rooms have accepted the changes.
     pub fn write_index(
         &mut self,
         ctx: &Context<'_>,
@@ -376,8 +386,9 @@ impl<T> PartitionSet<T> {
         })
     }
 
-    /// Sets a user's mark "all rooms". `waiter` gets the removals that it asks for. The sender that it returns is answered
-    /// once enough disks have the mark. A repeat, which has a known `id`, leaves the mark as it is.
+    /// Sets a user's mark "all rooms". `waiter` gets the removals that it asks for. The sender that
+    /// it returns is answered once enough disks have the mark. A repeat, which has a known `id`,
+    /// leaves the mark as it is.
     ///
     /// # Errors
     /// Also [`Outcome::NodeFull`] if the mark frees nothing and has no space.
@@ -407,8 +418,9 @@ impl<T> PartitionSet<T> {
         })
     }
 
-    /// Returns the entries that committed marks "all rooms" cover, in all partitions that this node serves. Each is a
-    /// removal to ask the room for, with the version for [`MemberUpdate::only_up_to`].
+    /// Returns the entries that committed marks "all rooms" cover, in all partitions that this node
+    /// serves. Each is a removal to ask the room for, with the version for
+    /// [`MemberUpdate::only_up_to`].
     pub fn covered_rooms(&self) -> impl Iterator<Item = IndexChange> {
         (self.copies_to_repair()).flat_map(|(copy, committed)| copy.covered(committed))
     }

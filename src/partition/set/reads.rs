@@ -30,8 +30,8 @@ impl<T> PartitionSet<T> {
         self.change(ctx, ctx.partition(key), Partition::refresh);
     }
 
-    /// Tells `waiter` one outcome: [`Outcome::Done`] if what this node serves of a stream is up to date, and else why it cannot
-    /// tell; see [`Partition::confirm`].
+    /// Tells `waiter` one outcome: [`Outcome::Done`] if what this node serves of a stream is up to
+    /// date, and else why it cannot tell; see [`Partition::confirm`].
     pub fn confirm(&mut self, ctx: &Context<'_>, key: &StreamKey, waiter: T) {
         let partition = ctx.partition(key);
         self.change(ctx, partition, |machine, step| {
@@ -43,8 +43,9 @@ impl<T> PartitionSet<T> {
         });
     }
 
-    /// Returns the messages and changes after a position, without appends: about `bytes_max` bytes, and at least one
-    /// if there is any. It leaves out messages with a version before `visible_from`, and their changes.
+    /// Returns the messages and changes after a position, without appends: about `bytes_max` bytes,
+    /// and at least one if there is any. It leaves out messages with a version before
+    /// `visible_from`, and their changes.
     pub fn history(
         &self,
         ctx: &Context<'_>,
@@ -70,9 +71,9 @@ impl<T> PartitionSet<T> {
         })
     }
 
-    /// Returns the last messages before a position, or of all if the position is unknown: at most `count`, and about
-    /// `bytes_max` bytes. The offset of the result's position is 0 if there are no older messages. `visible_from` is as
-    /// in [`Self::history`].
+    /// Returns the last messages before a position, or of all if the position is unknown: at most
+    /// `count`, and about `bytes_max` bytes. The offset of the result's position is 0 if there are
+    /// no older messages. `visible_from` is as in [`Self::history`].
     pub fn latest(
         &self,
         ctx: &Context<'_>,

@@ -61,12 +61,14 @@ pub(super) fn finish_removal<T>(
 }
 
 impl<T> PartitionSet<T> {
-    /// Sets a mark of removal, and removes the messages of the stream that it is about and covers. `waiter` gets their
-    /// number and the mark's version. The sender that it returns is answered once enough disks have the mark.
+    /// Sets a mark of removal, and removes the messages of the stream that it is about and covers.
+    /// `waiter` gets their number and the mark's version. The sender that it returns is answered
+    /// once enough disks have the mark.
     ///
     /// # Errors
-    /// [`Outcome::NotOwner`] and [`Outcome::Busy`] if this node does not serve the stream now, [`Outcome::Unreachable`] if
-    /// too few replicas follow, and [`Outcome::NodeFull`] if the mark frees nothing and has no space. Nothing is removed then.
+    /// [`Outcome::NotOwner`] and [`Outcome::Busy`] if this node does not serve the stream now,
+    /// [`Outcome::Unreachable`] if too few replicas follow, and [`Outcome::NodeFull`] if the mark
+    /// frees nothing and has no space. Nothing is removed then.
     pub fn remove(
         &mut self,
         ctx: &Context<'_>,
@@ -143,7 +145,8 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Removes the messages that the node's index of marks covers from all partitions that this node serves.
+    /// Removes the messages that the node's index of marks covers from all partitions that this
+    /// node serves.
     pub fn remove_sent(&mut self, ctx: &Context<'_>) {
         self.ids().for_each(|id| self.remove_sent_from(ctx, id));
     }

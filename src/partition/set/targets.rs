@@ -22,7 +22,8 @@ const KEPT_MS: Millis = 5000;
 pub struct Lookup {
     pub stream: StreamKey,
     pub target: MessageName,
-    /// The user who has sent the change. `None` for a backend, which must not wait behind the user whose message it changes.
+    /// The user who has sent the change. `None` for a backend, which must not wait behind the user
+    /// whose message it changes.
     pub user: Option<UserId>,
     /// The change that waits for the answer.
     pub change: MessageKey,
@@ -68,7 +69,8 @@ impl ArchivedTargets {
         }
     }
 
-    /// Keeps the answer to a lookup. Its body is not needed. After [`Outcome::Busy`] the next repeat starts another one.
+    /// Keeps the answer to a lookup. Its body is not needed. After [`Outcome::Busy`] the next
+    /// repeat starts another one.
     pub fn answer(&mut self, change: MessageKey, answer: Result<MessageRecord, Outcome>) {
         if answer == Err(Outcome::Busy) {
             self.by_change.remove(&change);

@@ -13,7 +13,8 @@ pub(super) struct Timer {
     pub first: Option<Offset>,
 }
 
-/// At most one timer for each stream with messages. They are not replicated: a new owner sets them from its copy.
+/// At most one timer for each stream with messages. They are not replicated: a new owner sets them
+/// from its copy.
 #[derive(Debug, Default)]
 pub(super) struct UnreadTimers {
     by_stream: BTreeMap<StreamKey, Timer>,

@@ -72,7 +72,8 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Returns whether a tick would look for unread messages now. One tick may be too short for all.
+    /// Returns whether a tick would look for unread messages now. One tick may be too short for
+    /// all.
     pub fn has_due_timers(&self, now: Millis) -> bool {
         self.unread.is_due(now)
     }

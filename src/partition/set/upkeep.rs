@@ -7,8 +7,8 @@ use crate::store::{Millis, Offset, Operation, PartitionLog};
 
 /// Time without an append after which an open message is cancelled.
 pub(super) const OPEN_MS: Millis = 60_000;
-/// Interval between two visits of the messages that change. An append is folded by the second visit after it, so live
-/// readers have at least this long to get it as an append.
+/// Interval between two visits of the messages that change. An append is folded by the second visit
+/// after it, so live readers have at least this long to get it as an append.
 const VISIT_MS: Millis = 1000;
 
 /// A change that is folded as soon as it is committed.
@@ -36,7 +36,8 @@ pub(super) struct Upkeep {
     committed: Offset,
     /// The open messages, by offset.
     open: BTreeMap<Offset, Silence>,
-    /// By rising offset. Each is a step in its stream, so `STEP_BYTES_MAX` in `changes` bounds them.
+    /// By rising offset. Each is a step in its stream, so `STEP_BYTES_MAX` in `changes` bounds
+    /// them.
     pub urgent: VecDeque<UrgentFold>,
 }
 

@@ -15,7 +15,8 @@ use crate::store::{
 };
 
 impl<T> PartitionSet<T> {
-    /// Returns the first of these messages that this node has not accepted as the owner of their stream.
+    /// Returns the first of these messages that this node has not accepted as the owner of their
+    /// stream.
     pub fn first_missing(
         &self,
         ctx: &Context<'_>,
@@ -31,8 +32,9 @@ impl<T> PartitionSet<T> {
             .find(|key| copy.accepted(key).is_none())
     }
 
-    /// Appends messages and changes of one sender, in order. `sender` gets their outcomes when those that are accepted are committed.
-    /// `previous` is a message of the sender that has to be accepted before these. `condition` holds for all of them.
+    /// Appends messages and changes of one sender, in order. `sender` gets their outcomes when
+    /// those that are accepted are committed. `previous` is a message of the sender that has to be
+    /// accepted before these. `condition` holds for all of them.
     pub fn append(
         &mut self,
         ctx: &Context<'_>,
@@ -44,7 +46,8 @@ impl<T> PartitionSet<T> {
     ) {
         let journal = self.journal.clone();
         let (mut displaced_count, mut urgent) = (0, Vec::new());
-        // Clients learn positions from the messages that they read, so their receipts need no such list.
+        // Clients learn positions from the messages that they read, so their receipts need no such
+        // list.
         let wants_positions = messages.first().is_some_and(Message::is_of_backend);
         let partition = ctx.partition(stream);
         let (mut targets, mut first_new) = (std::mem::take(&mut self.targets), None);
@@ -162,7 +165,8 @@ impl<T> PartitionSet<T> {
         self.trim(ctx, partition, inbox);
     }
 
-    /// Records that every node with members has a room's messages up to `through`. From now on they are history.
+    /// Records that every node with members has a room's messages up to `through`. From now on they
+    /// are history.
     pub fn delivered(&mut self, ctx: &Context<'_>, room: &StreamKey, through: Offset) {
         let partition = ctx.partition(room);
         let index = self.index_of(partition);
@@ -272,8 +276,8 @@ fn check<T>(
     if let Some(offset) = copy.accepted(&key) {
         return Ok(Admission::Repeat(offset));
     }
-    // These checks precede the check of the order, so that all messages of a burst are refused for the same reason,
-    // and not only the first one. A refused message breaks no order.
+    // These checks precede the check of the order, so that all messages of a burst are refused for
+    // the same reason, and not only the first one. A refused message breaks no order.
     if !copy.meets(stream, || message.sender(), condition) {
         return Err(Outcome::NotAllowed);
     }

@@ -156,7 +156,8 @@ fn a_flipped_bit_costs_one_partition_and_its_file_is_set_aside_for_a_while() {
         if left == 0 {
             node.compact();
         } else {
-            // Its text may have been removed half an interval before, and a commit may be a tenth late.
+            // Its text may have been removed half an interval before, and a commit may be a tenth
+            // late.
             node.copies.now += INTERVAL / 10 * 4;
             node.settle();
         }

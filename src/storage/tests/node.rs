@@ -30,7 +30,8 @@ impl Scratch {
         Self::below(&std::env::temp_dir())
     }
 
-    /// Returns a directory in memory if the system has such a place, for a test that syncs thousands of times.
+    /// Returns a directory in memory if the system has such a place, for a test that syncs
+    /// thousands of times.
     pub fn quick() -> Self {
         let memory = Some(Path::new("/dev/shm")).filter(|path| path.is_dir());
         memory.map_or_else(Self::new, Self::below)

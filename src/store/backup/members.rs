@@ -47,7 +47,8 @@ fn restored(own: Option<&Versioned>, saved: &Versioned) -> Versioned {
 }
 
 impl PartitionLog {
-    /// Returns an entry without its offsets, or `None` if a backup leaves it out. A tally says whether members follow it.
+    /// Returns an entry without its offsets, or `None` if a backup leaves it out. A tally says
+    /// whether members follow it.
     pub(super) fn saved(&self, mut entry: KeyedEntry) -> Option<KeyedEntry> {
         match (&entry.key, &mut entry.state.value) {
             (Key::Room(_), _) | (Key::Tally, Value::Removed) => return None,
@@ -127,7 +128,8 @@ impl PartitionLog {
         is_new.then(|| Self::put_operation(room, Key::Tally, state_of(version, tally)))
     }
 
-    /// Returns the operations that restore a membership or its removal, after the messages and the tally of its room.
+    /// Returns the operations that restore a membership or its removal, after the messages and the
+    /// tally of its room.
     pub(super) fn restore_member_operations(
         &self,
         room: &StreamKey,

@@ -5,7 +5,8 @@ use crate::id::{RoomName, UserId};
 use crate::store::{Budget, Count, EpochId, Resume, SentMark};
 
 const HOUR_MS: Millis = 3_600_000;
-/// The node that saves, and the one that restores a minute later. Their own clocks have nothing in common.
+/// The node that saves, and the one that restores a minute later. Their own clocks have nothing in
+/// common.
 const SAVED: ClockReading = ClockReading {
     own_ms: 10 * HOUR_MS,
     unix_ms: 1000 * HOUR_MS,
@@ -213,7 +214,8 @@ fn a_message_that_has_come_meanwhile_stays_unread() {
     assert_eq!(ids(&restored, &bob), "new b");
 }
 
-/// Returns the parts of a stream with the messages `a` to `f`, two in each. In an inbox all are acknowledged.
+/// Returns the parts of a stream with the messages `a` to `f`, two in each. In an inbox all are
+/// acknowledged.
 fn three_parts(stream: &StreamKey) -> Vec<SavedStream> {
     let mut copy = open(0, Budget::default());
     for id in ["a", "b", "c", "d", "e", "f"] {

@@ -253,7 +253,8 @@ fn a_request_about_another_history_removes_nothing() {
 }
 
 proptest! {
-    /// An error in these sums would stay for the life of the process, and refuse messages in the end.
+    /// An error in these sums would stay for the life of the process, and refuse messages in the
+    /// end.
     #[test]
     fn the_accounts_match_the_messages_after_any_operations(
         steps in prop::collection::vec((0..6_u8, 0..3_usize, 0..60_u64), 1..60),

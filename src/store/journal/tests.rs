@@ -1,4 +1,5 @@
-//! The pure half of the disk: what the journal lets in, and what records restore if some of them are missing.
+//! The pure half of the disk: what the journal lets in, and what records restore if some of them
+//! are missing.
 
 use proptest::prelude::*;
 

@@ -33,7 +33,8 @@ fn append_to(stream: &mut Stream, from: &str) -> Offset {
     offset
 }
 
-/// Appends messages from this sender until the stream refuses one. Returns their number and the refusal.
+/// Appends messages from this sender until the stream refuses one. Returns their number and the
+/// refusal.
 fn fill(stream: &mut Stream, from: &str) -> (usize, Outcome) {
     let mut count = 0;
     loop {

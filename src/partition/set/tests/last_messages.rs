@@ -113,7 +113,8 @@ impl Node {
         outcome.unwrap()
     }
 
-    /// Sends a first message to each conversation from `first` on. Returns the one that refuses it, and the reason.
+    /// Sends a first message to each conversation from `first` on. Returns the one that refuses it,
+    /// and the reason.
     fn fill(&mut self, from: &str, first: usize) -> (usize, Outcome) {
         let mut outcomes = (first..60).map(|number| (number, self.send(from, number, 8000)));
         outcomes

@@ -264,8 +264,8 @@ fn a_sender_who_deletes_its_messages_has_a_large_room_notified_at_a_bounded_rate
     assert!((3000..=13 * 500).contains(&told), "{told}");
 }
 
-/// Returns the shortest time of a look at a room. Each other one of its older messages is deleted, and all but the last of
-/// the newer ones.
+/// Returns the shortest time of a look at a room. Each other one of its older messages is deleted,
+/// and all but the last of the newer ones.
 fn time_of_look(members: usize, messages: usize) -> Duration {
     let mut node = large(&[WebhookEvent::Unread], 100);
     add_members(&mut node, members);
