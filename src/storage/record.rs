@@ -96,8 +96,8 @@ impl RecordWriter {
         self.header.written_bytes = Some(self.bytes);
         self.write_header()?;
         self.sync()?;
-        // This header reaches the disk only with the next sync, so it never claims more than is
-        // there.
+        // Only now may the header call these bytes synced. It needs no sync of its own: a header
+        // that lags claims less than the disk has.
         self.header.synced_bytes = Some(self.bytes);
         self.write_header()
     }

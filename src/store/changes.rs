@@ -514,7 +514,7 @@ impl PartitionLog {
     /// backend has sent it in the user's name.
     ///
     /// # Errors
-    /// Those of [`Budget::check_mark_fits`](super::Budget::takes_mark).
+    /// Those of [`Budget::check_mark_fits`](super::Budget::check_mark_fits).
     pub(crate) fn admit_mark(
         &self,
         stream: &StreamKey,

@@ -537,7 +537,7 @@ impl PartitionLog {
             }
             Operation::Recount { stream, recount } => {
                 self.change_keyed(|keyed| {
-                    keyed.change_tally(stream, at, |tally| tally.recount(recount))
+                    keyed.change_tally(stream, at, |tally| tally.recount(recount));
                 });
             }
             Operation::RememberId(id) => self.remember(*id, at, Author::BACKEND),

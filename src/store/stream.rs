@@ -348,8 +348,7 @@ impl Stream {
             let is_alike = |entry: &Entry| entry.message.is_of_backend() == message.is_of_backend();
             fit(limits, ids, &is_alike).map_err(|of_room| refusal(of_room, Outcome::InboxFull))?;
         }
-        // The user's share is reported last, so that a full stream gives all senders the same
-        // error.
+        // If both limits are exceeded, the sender has got the error of the full stream above.
         own.map_err(|of_room| refusal(of_room, Outcome::OverInboxShare))?;
         Ok(displaced)
     }

@@ -611,8 +611,7 @@ impl Founding {
                 attempt.phase = Phase::Accept;
                 Question::Accept(Proposed { ballot, plan })
             }
-            // All who have promised must accept. They are the voters and learners of the new
-            // generation.
+            // Unlike in plain Paxos, all who have promised must accept, not only a majority.
             Phase::Accept if is_complete => {
                 attempt.phase = Phase::Begin;
                 Question::Begin(ballot)

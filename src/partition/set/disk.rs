@@ -75,7 +75,7 @@ impl<T> PartitionSet<T> {
         }
         for (partition, through) in owned {
             self.change(ctx, partition, |machine, step| {
-                machine.written(step, through)
+                machine.written(step, through);
             });
         }
     }
@@ -114,7 +114,7 @@ impl<T> PartitionSet<T> {
     }
 
     /// Keeps all copies on disk from now on. Takes this shard's part of `copies`; see
-    /// [`Partition::attach_journal`].
+    /// [`crate::partition::Partition::attach_journal`].
     pub fn attach_journal(
         &mut self,
         journal: &Arc<Journal>,

@@ -11,7 +11,8 @@ use crate::store::{
 };
 
 impl<T> PartitionSet<T> {
-    /// Returns the offset from which a reader of this stream starts; see [`PartitionLog::resume`].
+    /// Returns the offset from which a reader of this stream starts; see
+    /// [`crate::store::PartitionLog::resume`].
     pub fn subscribe(
         &self,
         ctx: &Context<'_>,
