@@ -1,4 +1,4 @@
-//! What the tasks of this folder share.
+//! The state that the tasks of this folder share, and the server for the calls of other nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,9 +9,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tonic::Status;
 
 use super::disk::Disk;
+use super::instance::RaftInstance;
 use super::messages::{Reply, Request};
 use super::network::Network;
-use super::replica::Replica;
 use crate::id::NodeId;
 use crate::map::founding::{Answer, Question};
 use crate::map::{MapId, Record, Standing};
@@ -20,7 +20,7 @@ use crate::router::Router;
 use crate::wire::Wire as _;
 use crate::wire::proto::map as proto;
 
-/// Most records that wait for the coordinator, or at it.
+/// Maximum number of records that wait to be sent to the coordinator, or to be written by it.
 pub(super) const SUBMISSIONS_MAX: usize = 1024;
 
 /// A message to the task that drives the founding.
@@ -40,7 +40,8 @@ pub(super) enum Command {
 pub(super) struct Submission {
     pub map: MapId,
     pub record: Record,
-    /// It has come from another node, and is not sent on. So no record goes in a circle.
+    /// It has come from another node, and is not forwarded again. So no record goes round in a
+    /// circle.
     pub is_forwarded: bool,
 }
 
@@ -53,6 +54,7 @@ pub(super) enum Departure {
     RemovesItself,
 }
 
+/// The state that the tasks of this folder share.
 pub(super) struct Context {
     pub router: Arc<Router>,
     pub network: Network,
@@ -62,23 +64,27 @@ pub(super) struct Context {
     pub commands: mpsc::Sender<Command>,
     /// When it is full, records are dropped. Their senders repeat them.
     pub submissions: mpsc::Sender<Submission>,
-    /// `None` while the node knows no map, or has renounced its generation.
-    pub replica: watch::Sender<Option<Arc<Replica>>>,
-    /// The node that is taken for the coordinator of the replica's generation.
+    /// `None` while the node knows no map, or has promised a ballot.
+    pub instance: watch::Sender<Option<Arc<RaftInstance>>>,
+    /// The coordinator of the instance's generation, as far as this node knows.
     pub coordinator: watch::Sender<Option<NodeId>>,
-    /// When a coordinator has last confirmed its majority to this node. `None` once it has failed to.
+    /// When a coordinator has last confirmed its majority to this node. `None` once it has failed
+    /// to.
     pub confirmed_at: watch::Sender<Option<Duration>>,
-    /// The last node that has answered the renewal of the lease was the coordinator. No answer changes nothing: it may be busy.
+    /// True if the last node that answered a renewal of the lease was the coordinator. A renewal
+    /// without an answer leaves it unchanged, because the coordinator may only be busy.
     pub has_found_coordinator: AtomicBool,
     pub departure: watch::Sender<Departure>,
     pub standing: watch::Sender<Standing>,
 }
 
 impl Context {
+    /// Returns the time since the start of the node.
     pub fn now(&self) -> Duration {
         self.router.clock().since_start()
     }
 
+    /// Queues a record for the coordinator of the generation `map`. Drops it if the queue is full.
     pub fn submit(&self, map: MapId, record: Record, is_forwarded: bool) {
         let _ = self.submissions.try_send(Submission {
             map,
@@ -96,10 +102,11 @@ impl Context {
         }
     }
 
-    fn replica_of(&self, map: MapId) -> Result<Arc<Replica>, Status> {
-        let replica = self.replica.borrow().clone();
-        let replica = replica.filter(|replica| replica.map == map);
-        replica.ok_or_else(|| {
+    /// Returns the running Raft, if it belongs to this generation.
+    fn instance_of(&self, map: MapId) -> Result<Arc<RaftInstance>, Status> {
+        let instance = self.instance.borrow().clone();
+        let instance = instance.filter(|instance| instance.map == map);
+        instance.ok_or_else(|| {
             Status::failed_precondition("this node takes no part in that generation")
         })
     }
@@ -108,12 +115,14 @@ impl Context {
         match request {
             Request::Founding(question) => {
                 let (reply, answer) = oneshot::channel();
-                // Without the task, there is no answer either.
+                // If the driver has ended, `reply` is dropped and the next line fails.
                 let _ = (self.commands.send(Command::Question { question, reply })).await;
                 let answer = answer.await.map_err(|_| Status::unavailable("no answer"))?;
                 Ok(Reply::Founding(answer))
             }
-            Request::Attend(map, attendance) => self.replica_of(map)?.attend(attendance).await,
+            Request::RenewLease(map, lease_request) => {
+                self.instance_of(map)?.grant_lease(lease_request).await
+            }
             Request::Submit(map, records) => {
                 for record in records {
                     self.submit(map, record, true);
@@ -121,11 +130,11 @@ impl Context {
                 Ok(Reply::Taken)
             }
             Request::Raft { map, voter, call } => {
-                let replica = self.replica_of(map)?;
-                if replica.voter != voter {
+                let instance = self.instance_of(map)?;
+                if instance.voter != voter {
                     return Err(Status::unavailable("this node is another voter"));
                 }
-                replica.answer(call).await
+                instance.answer(call).await
             }
         }
     }
@@ -142,7 +151,7 @@ impl MapService for Context {
         let request = request.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let author = match &request {
             Request::Founding(Question::Hello(report)) => Some(&report.voter),
-            Request::Attend(_, attendance) => Some(&attendance.voter),
+            Request::RenewLease(_, lease_request) => Some(&lease_request.voter),
             Request::Founding(_) | Request::Submit(..) | Request::Raft { .. } => None,
         };
         if author.is_some_and(|author| author.node != *caller) {

@@ -1,4 +1,5 @@
-//! One voter's log of one generation, in memory: a snapshot, the entries around it, and the map that they have led to.
+//! One voter's log of one generation, in memory: a snapshot, the entries around it, and the map
+//! that they have led to.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::wire::{Wire as _, WireError};
 pub(super) struct RaftLog {
     pub vote: Vote,
     pub snapshot: MapSnapshot,
-    /// The last entry that was dropped. The snapshot has it.
+    /// The last entry that was dropped. The snapshot includes it.
     pub purged: LogId,
     /// The entries after that, without gaps.
     pub entries: VecDeque<Entry>,
@@ -31,7 +32,8 @@ impl RaftLog {
     pub fn from_snapshot(snapshot: MapSnapshot) -> Self {
         let last = snapshot.head.position.clone();
         Self {
-            // Raft expects a vote that is not behind the log. This one changes nothing: that leader has won already.
+            // Raft expects a vote that is not behind the log. A vote for the leader of the last
+            // entry is harmless, because that leader has already won its term.
             vote: Vote::new(last.term, last.leader.clone()),
             purged: log_id(last),
             entries: VecDeque::new(),
@@ -40,7 +42,8 @@ impl RaftLog {
         }
     }
 
-    /// Returns the same log with all that is applied in its snapshot, as the next run of Raft needs it.
+    /// Returns the same log with all that is applied in its snapshot, as the next run of Raft needs
+    /// it.
     pub fn compacted(&self) -> Self {
         let mut log = Self::from_snapshot(self.applied.clone());
         log.entries = self.after(&self.applied).cloned().collect();
@@ -50,7 +53,8 @@ impl RaftLog {
         log
     }
 
-    /// Returns the entries that continue a state. Right after a leader's snapshot, the log may still have others.
+    /// Returns the entries that continue a state. Right after a leader's snapshot, the log may
+    /// still have others.
     fn after(&self, state: &MapSnapshot) -> impl DoubleEndedIterator<Item = &Entry> + use<'_> {
         let last = log_id(state.head.position.clone());
         (self.entries.iter())
@@ -71,8 +75,9 @@ impl RaftLog {
         self.applied = state;
     }
 
-    /// Returns the record that says how far the log is committed. Raft does not need it. But a node that starts without a majority
-    /// would know only the members of its snapshot, and an operator could not remove the others.
+    /// Returns the record that says how far the log is committed. Raft does not need it. But
+    /// without it, a node that starts without a majority would know only the members in its
+    /// snapshot, and an operator could not remove the others.
     pub fn committed_record(&self) -> Saved {
         saved(Kind::Committed(self.applied.head.position.index))
     }
@@ -115,6 +120,7 @@ pub(super) fn apply(state: &mut MapSnapshot, entry: &Entry) -> Option<Change> {
     }
 }
 
+/// Wraps a record for the file.
 pub(super) fn saved(kind: Kind) -> Saved {
     Saved { kind: Some(kind) }
 }
@@ -136,14 +142,14 @@ pub(super) fn to_file(pledge: &Pledge, log: Option<&RaftLog>) -> Vec<Saved> {
 
 /// What a node has found in its file.
 #[derive(Debug, Default)]
-pub(super) struct Recovered {
+pub(super) struct RecoveredLog {
     pub pledge: Option<Pledge>,
     pub log: Option<RaftLog>,
     pub condition: Condition,
 }
 
-impl Recovered {
-    /// Repeats the records of a file, up to the first one that is invalid.
+impl RecoveredLog {
+    /// Replays the records of a file, up to the first one that is invalid.
     pub fn from_file(file: SavedLog) -> Self {
         let mut found = Self {
             condition: file.condition,

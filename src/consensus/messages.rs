@@ -1,5 +1,5 @@
-//! The calls between nodes as types, and the conversions of `consensus.proto`. They are not in `wire`, because they have
-//! openraft's types.
+//! The calls between nodes as types, and the conversions of `consensus.proto`. They are not in
+//! `wire`, because they have openraft's types.
 
 use std::sync::Arc;
 
@@ -20,14 +20,15 @@ use crate::wire::field::{at_most, ensure, number, optional, required};
 use crate::wire::proto::map::{self as proto, entry, reply, request};
 use crate::wire::{Wire, WireError};
 
-/// Most records in one call.
+/// Maximum number of records in one call.
 pub(super) const RECORDS_MAX: usize = 64;
 
+/// A call from one node to another.
 #[derive(Debug, Clone)]
 pub(super) enum Request {
     Founding(Question),
     /// To the coordinator of a generation.
-    Attend(MapId, Attendance),
+    RenewLease(MapId, LeaseRequest),
     Submit(MapId, Vec<Record>),
     Raft {
         map: MapId,
@@ -38,7 +39,7 @@ pub(super) enum Request {
 
 /// A process asks the coordinator for the log and for a lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Attendance {
+pub(super) struct LeaseRequest {
     pub voter: Voter,
     pub process: Generation,
     pub token: Token,
@@ -48,6 +49,7 @@ pub(super) struct Attendance {
     pub resigns: bool,
 }
 
+/// A call of Raft itself.
 #[derive(Debug, Clone)]
 pub(super) enum RaftCall {
     Append(AppendEntriesRequest<Types>),
@@ -57,14 +59,15 @@ pub(super) enum RaftCall {
     Transfer(TransferLeaderRequest<Types>),
 }
 
+/// The answer to a [`Request`].
 #[derive(Debug, Clone)]
 pub(super) enum Reply {
     Founding(Answer),
     /// The coordinator has heard from a majority since the request came.
-    Attended {
+    Lease {
         has_lease: bool,
     },
-    /// The result shows in the map, or in an election.
+    /// The request was received. Its result shows in the map, or in an election.
     Taken,
     Appended(AppendResult<Types>),
     Voted(VoteResponse<Types>),
@@ -154,7 +157,8 @@ impl Wire for AppendEntriesRequest<Types> {
             entries: at_most(RECORDS_MAX, proto.entries)?,
             leader_commit: optional(proto.committed)?,
         };
-        // Raft trusts its leader in all this.
+        // Raft assumes that a leader's entries are in order and not from a later term, so check
+        // that here.
         let mut last = append.prev_log_id.as_ref();
         for Entry { log_id, .. } in &append.entries {
             let follows = log_id.index == last.map_or(0, |last| last.index + 1);
@@ -207,7 +211,7 @@ impl RaftCall {
     }
 }
 
-impl Wire for Attendance {
+impl Wire for LeaseRequest {
     type Proto = request::Attend;
 
     fn into_proto(self) -> Self::Proto {
@@ -238,8 +242,8 @@ impl Wire for Request {
         use request::Kind;
         let (map, voter, kind) = match self {
             Self::Founding(question) => (None, None, Kind::Founding(question.into_proto())),
-            Self::Attend(map, attendance) => {
-                (Some(map), None, Kind::Attend(attendance.into_proto()))
+            Self::RenewLease(map, lease_request) => {
+                (Some(map), None, Kind::Attend(lease_request.into_proto()))
             }
             Self::Submit(map, records) => {
                 let records = records.into_proto();
@@ -259,7 +263,9 @@ impl Wire for Request {
         let map = required(proto.map);
         let call = match proto.kind.ok_or(WireError::UnknownKind("request"))? {
             Kind::Founding(question) => return Question::from_proto(question).map(Self::Founding),
-            Kind::Attend(attend) => return Ok(Self::Attend(map?, Attendance::from_proto(attend)?)),
+            Kind::Attend(attend) => {
+                return Ok(Self::RenewLease(map?, LeaseRequest::from_proto(attend)?));
+            }
             Kind::Submit(submit) => {
                 return Ok(Self::Submit(map?, at_most(RECORDS_MAX, submit.records)?));
             }
@@ -313,7 +319,7 @@ impl Wire for Reply {
         use reply::Kind;
         let kind = match self {
             Self::Founding(answer) => Kind::Founding(answer.into_proto()),
-            Self::Attended { has_lease } => Kind::Attended(has_lease),
+            Self::Lease { has_lease } => Kind::Attended(has_lease),
             Self::Taken => Kind::Taken(proto::Empty {}),
             Self::Appended(result) => Kind::Appended(result.into_proto()),
             Self::Voted(voted) => Kind::Voted(reply::Voted {
@@ -330,7 +336,7 @@ impl Wire for Reply {
         use reply::Kind;
         Ok(match proto.kind.ok_or(WireError::UnknownKind("reply"))? {
             Kind::Founding(answer) => Self::Founding(Answer::from_proto(answer)?),
-            Kind::Attended(has_lease) => Self::Attended { has_lease },
+            Kind::Attended(has_lease) => Self::Lease { has_lease },
             Kind::Taken(proto::Empty {}) => Self::Taken,
             Kind::Appended(result) => Self::Appended(Wire::from_proto(result)?),
             Kind::Voted(voted) => Self::Voted(VoteResponse {

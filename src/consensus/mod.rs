@@ -1,16 +1,18 @@
-//! Keeps the partition map among the nodes, by Raft (openraft). `docs/replication.md` has the rules, and `map` the decisions.
+//! Keeps the partition map among the nodes, by Raft (openraft). `docs/replication.md` has the
+//! rules, and `map` the decisions.
 //!
-//! The rest of a node knows only a [`MapHandle`]: it submits records, and watches its [`Standing`]. All tasks here run on
-//! one thread of their own, so that neither messages nor ticks delay a heartbeat. Syncs run on other threads.
+//! The rest of a node knows only a [`MapHandle`]: it submits records, and watches its [`Standing`].
+//! All tasks here run on one thread of their own, so that neither messages nor ticks delay a
+//! heartbeat. Syncs run on other threads.
 //!
 //! | | |
 //! | --- | --- |
 //! | `driver` | drives the founding, and starts and stops Raft |
 //! | `member` | this process as a member: joining, the lease, submitted records |
 //! | `context` | what these tasks share; answers the calls of other nodes |
-//! | `office` | the coordinator's work: records, learners and voters |
+//! | `leader` | the coordinator's work: records, learners and voters |
 //! | `election` | when a voter calls an election |
-//! | `replica` | one run of Raft, as one voter of one generation |
+//! | `instance` | one run of Raft, as one voter of one generation |
 //! | `network`, `messages` | the calls to other nodes |
 //! | `store`, `log`, `disk` | Raft's storage, the log in memory, and the task that writes it |
 //! | `raft_types` | openraft's types |
@@ -19,13 +21,13 @@ mod context;
 mod disk;
 mod driver;
 mod election;
+mod instance;
+mod leader;
 mod log;
 mod member;
 mod messages;
 mod network;
-mod office;
 mod raft_types;
-mod replica;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -41,8 +43,8 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use self::context::{Command, Context, Departure, SUBMISSIONS_MAX};
 use self::disk::Disk;
 use self::driver::Driver;
-use self::log::Recovered;
-use self::member::Member;
+use self::log::RecoveredLog;
+use self::member::MemberTask;
 use self::network::Network;
 use crate::id::NodeId;
 use crate::map::{Applicant, Place, Record, Removal, Standing, Token};
@@ -53,9 +55,10 @@ use crate::runtime::tasks::Tasks;
 use crate::storage::Keeper;
 use crate::storage::map_files::MapFiles;
 
-/// Most questions and answers of the founding that wait.
+/// Maximum number of questions and answers of the founding that wait for the driver.
 const COMMANDS_MAX: usize = 256;
-/// A node leaves the map no sooner after the start of its drain. By then it knows whether the others were stopped with it.
+/// Minimum time from the start of a drain until the node leaves the map. By then it knows whether
+/// the other nodes were stopped together with it.
 const DRAIN_MIN: Duration = Duration::from_millis(250);
 /// Longest time for leaving the map. One election fits into it.
 const LEAVE_MAX: Duration = Duration::from_secs(4);
@@ -78,7 +81,7 @@ pub(crate) struct Directory {
     pub keeper: Keeper,
 }
 
-/// The way to the partition map. Cheap to clone.
+/// The handle by which the rest of a node uses the partition map. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct MapHandle(Arc<Context>);
 
@@ -136,7 +139,7 @@ impl MapHandle {
             disk,
             commands,
             submissions,
-            replica: watch::Sender::default(),
+            instance: watch::Sender::default(),
             coordinator: watch::Sender::default(),
             confirmed_at: watch::Sender::default(),
             has_found_coordinator: false.into(),
@@ -148,11 +151,11 @@ impl MapHandle {
             shared(),
             tasks.clone(),
             setup.seeds,
-            Recovered::from_file(found),
+            RecoveredLog::from_file(found),
             directory.map(|directory| directory.keeper),
         );
         tasks.spawn_essential("founding", driver.run(command_queue));
-        tasks.spawn_essential("map member", Member::new(shared(), applicant).run());
+        tasks.spawn_essential("map member", MemberTask::new(shared(), applicant).run());
         tasks.spawn_essential("map records", member::pass_on(shared(), submission_queue));
         Self(context)
     }
@@ -167,18 +170,19 @@ impl MapHandle {
         self.0.standing.subscribe()
     }
 
-    /// Sends a record to the coordinator of the present standing's generation, without waiting. It may get lost, so repeat
-    /// it until the map shows its result.
+    /// Sends a record to the coordinator of the present standing's generation, without waiting. It
+    /// may get lost, so repeat it until the map shows its result.
     pub fn submit(&self, record: Record) {
         let map = self.0.standing.borrow().map.stamp.map;
         self.0.submit(map, record, false);
     }
 
-    /// Removes members on an operator's word that they are gone for good. Without a coordinator, that word lets the other
-    /// nodes found the map again. Like a record, this may get lost.
+    /// Removes members that an operator has declared to be gone for good. Without a coordinator,
+    /// this lets the other nodes found the map again. Like a record, the request may get lost.
     pub fn force_removal(&self, nodes: BTreeSet<NodeId>) {
         let standing = self.0.standing.borrow().clone();
-        // A coordinator that has lost its majority still sends heartbeats.
+        // Go by the last confirmation, not by `standing.coordinator`: a coordinator that has lost
+        // its majority still sends heartbeats.
         if self.0.confirmed_at.borrow().is_none() {
             return drop(self.0.commands.try_send(Command::Force(nodes)));
         }
@@ -191,8 +195,9 @@ impl MapHandle {
         self.depart(Departure::Drains);
     }
 
-    /// At the end of a drain that has begun at `since`, gives up this node's vote, and removes it from the map unless it
-    /// `restarts`. Does neither if no other member stays, or if there is no majority.
+    /// At the end of a drain that has begun at `since`, gives up this node's vote, and removes it
+    /// from the map unless it `restarts`. Does neither if no other member stays, or if there is no
+    /// majority.
     pub async fn leave(
         &self,
         since: std::time::Instant,
@@ -211,7 +216,8 @@ impl MapHandle {
         }
         sleep_until(deadline.min(Instant::from_std(since) + DRAIN_MIN)).await;
         let leaving = async {
-            // In this order, because a voter that is no member would be missed without being expected back.
+            // Give up the vote first. Otherwise the map would have a voter that is no member: it
+            // would be missing from each majority, and nobody would expect it back.
             self.depart(Departure::GivesUpVote);
             let has_no_vote = |standing: &Standing| !standing.voters.contains(me);
             drop(

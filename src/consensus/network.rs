@@ -24,11 +24,13 @@ use crate::ring::view::View;
 use crate::runtime::supervisor::propagate_panic;
 use crate::wire::Wire as _;
 
-/// Maximum time for a call. After a timeout the connection is opened anew, so this allows for a busy machine.
+/// Maximum time for a call. After a timeout the connection is opened anew, so this allows for a
+/// busy machine.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum time for a call that carries a whole map.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Least time between two heartbeats to a learner. It starts no election, and a cluster may have a hundred of them.
+/// Minimum time between two heartbeats to a learner. A learner starts no election, so it needs few,
+/// and a cluster may have a hundred learners.
 const LEARNER_HEARTBEAT: Duration = Duration::from_millis(900);
 
 /// Calls nodes at the addresses that gossip has for them. Cheap to clone.
@@ -39,10 +41,13 @@ pub(super) struct Network {
 }
 
 impl Network {
+    /// Returns the present view of gossip.
     pub fn view(&self) -> Arc<View> {
         Arc::clone(&self.views.borrow())
     }
 
+    /// Calls another node, and waits at most [`CALL_TIMEOUT`] or, with a whole map,
+    /// [`SNAPSHOT_TIMEOUT`].
     pub async fn call(&self, node: &NodeId, request: Request) -> Result<Reply, Status> {
         let member = self.view().member(node).cloned();
         let member = member.ok_or_else(|| Status::unavailable("gossip does not know the node"))?;
@@ -53,7 +58,9 @@ impl Network {
             } => SNAPSHOT_TIMEOUT,
             _ => CALL_TIMEOUT,
         };
-        // In a task of its own, the call may log, and HTTP/2 sees no reset when the caller gives up.
+        // The call gets a task of its own for two reasons. It may log, which Raft's tasks cannot.
+        // And if the caller gives up, the call still ends normally instead of resetting its HTTP/2
+        // stream.
         let calls = Arc::clone(&self.calls);
         let call =
             tokio::spawn(async move { calls.call(&member, request.into_proto(), limit).await });
@@ -72,18 +79,18 @@ pub(super) struct RaftNetwork {
 }
 
 impl RaftNetworkFactory<Types> for RaftNetwork {
-    type Network = Client;
+    type Network = RaftClient;
 
-    async fn new_client(&mut self, target: Voter, (): &()) -> Client {
-        Client {
+    async fn new_client(&mut self, target: Voter, (): &()) -> RaftClient {
+        RaftClient {
             raft: self.clone(),
             target,
             next_heartbeat: None,
         }
     }
 
-    async fn new_heartbeat_client(&mut self, target: Voter, (): &()) -> Client {
-        Client {
+    async fn new_heartbeat_client(&mut self, target: Voter, (): &()) -> RaftClient {
+        RaftClient {
             next_heartbeat: Some(Instant::now()),
             ..self.new_client(target, &()).await
         }
@@ -91,7 +98,7 @@ impl RaftNetworkFactory<Types> for RaftNetwork {
 }
 
 /// Raft's calls to one voter or learner.
-pub(super) struct Client {
+pub(super) struct RaftClient {
     raft: RaftNetwork,
     target: Voter,
     /// Only in a client for heartbeats: when the next one is due, if the target is a learner.
@@ -108,7 +115,7 @@ fn wrong_reply<T>() -> Called<T> {
     Err(unreachable("the reply is of another kind"))
 }
 
-impl Client {
+impl RaftClient {
     async fn call(&self, call: RaftCall) -> Called<Reply> {
         let (map, voter) = (self.raft.map, self.target.clone());
         let request = Request::Raft { map, voter, call };
@@ -123,6 +130,8 @@ impl Client {
         }
     }
 
+    /// Returns true if this is a heartbeat to a learner that has had one lately; see
+    /// [`LEARNER_HEARTBEAT`].
     fn skips_heartbeat(&mut self) -> bool {
         let Some(due) = &mut self.next_heartbeat else {
             return false;
@@ -137,7 +146,7 @@ impl Client {
     }
 }
 
-impl RaftNetworkV2<Types> for Client {
+impl RaftNetworkV2<Types> for RaftClient {
     type SnapshotData = Arc<PartitionMap>;
 
     async fn append_entries(

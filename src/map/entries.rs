@@ -1,4 +1,5 @@
-//! What the map says about each partition: its epoch, its owner, and the copies that have every committed operation.
+//! What the map says about each partition: its epoch, its owner, and the copies that have every
+//! committed operation.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -48,12 +49,13 @@ pub struct Entry {
     pub epoch: EpochId,
     /// The index of the record that has begun the epoch.
     pub elected: u64,
-    /// `None` until the first election of a generation. An owner that is not in sync only tries to rebuild the partition.
+    /// `None` until the first election of a generation. An owner that is not in sync only tries to
+    /// rebuild the partition.
     pub owner: Option<Owner>,
     /// The in-sync copies and the stand-ins. Their holders may be gone.
     pub named: Vec<NamedCopy>,
-    /// Nodes that may have the partition although they are not named: those that have left the entry while it has a stand-in,
-    /// and all that a map in doubt has named.
+    /// Nodes that may have the partition although they are not named: those that have left the
+    /// entry while it has a stand-in, and all that a map in doubt has named.
     pub former: Vec<NodeId>,
     /// False until the partition has had its first copy.
     pub has_past: bool,
@@ -116,14 +118,17 @@ pub enum EntryChangeKind {
     HandOver(Holder),
     /// The owner replaces the named copies. It stays in sync itself.
     Name(Vec<ProposedCopy>),
-    /// An owner that was not in sync has all that is left of the partition, and becomes its only named copy.
+    /// An owner that was not in sync has all that is left of the partition, and becomes its only
+    /// named copy.
     Rebuilt { is_loss: bool },
 }
 
-/// The changes of entries in one record: at most one for each partition, unless a node repeats itself.
+/// The changes of entries in one record: at most one for each partition, unless a node repeats
+/// itself.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct EntryChanges {
-    /// The wall clock of the node that submits them, in microseconds since the Unix epoch. It becomes a part of new epochs.
+    /// The wall clock of the node that submits them, in microseconds since the Unix epoch. It
+    /// becomes a part of new epochs.
     pub unix_us: u64,
     pub all: Vec<EntryChange>,
 }
@@ -139,7 +144,7 @@ pub struct Entries {
 
 /// What the rest of the map contributes to a change of entries.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Circumstances<'a> {
+pub(super) struct MapContext<'a> {
     /// The stamp of the map with this record.
     pub stamp: Stamp,
     pub members: &'a BTreeMap<NodeId, MapMember>,
@@ -147,7 +152,7 @@ pub(super) struct Circumstances<'a> {
     pub awaits_leases: bool,
 }
 
-impl<'a> Circumstances<'a> {
+impl<'a> MapContext<'a> {
     fn member(&self, holder: Holder) -> Option<(&'a NodeId, &'a MapMember)> {
         (self.members.iter()).find(|(_, member)| member.holder == holder)
     }
@@ -170,32 +175,35 @@ impl Entries {
     }
 
     /// Applies those changes that are meant for the present state of their entries.
-    pub(super) fn apply(&mut self, map: Circumstances<'_>, changes: &EntryChanges) -> Summary {
-        let mut summary = Summary::default();
+    pub(super) fn apply(&mut self, map: MapContext<'_>, changes: &EntryChanges) -> EntriesSummary {
+        let mut summary = EntriesSummary::default();
         for change in &changes.all {
             let old = self.of(change.partition);
             if (old.epoch, old.version) != (change.epoch, change.version) {
                 continue;
             }
-            // A refused change raises the version, too. Its owner waits for a newer entry, and would otherwise repeat it for ever.
+            // A change that breaks a rule still raises the version. Its owner waits for a newer
+            // entry, and would otherwise repeat the change for ever.
             let new = changed(old, &change.kind, map, changes.unix_us);
             let mut new = new.unwrap_or_else(|| Entry::clone(old));
             new.version = map.stamp.index;
-            // A later generation cannot tell a new partition from one whose every record was forgotten.
+            // In a later generation, an entry that has never changed may be one whose records were
+            // all lost. So assume that the partition had data.
             new.has_past |= old.version == 0 && map.stamp.map.generation > 1;
             summary.add(old, &new, &change.kind, map);
             self.last_election = self.last_election.max(new.elected);
-            let place = change.partition.get();
-            if self.all.len() <= place {
-                self.all.resize(place + 1, Arc::default());
+            let index = change.partition.get();
+            if self.all.len() <= index {
+                self.all.resize(index + 1, Arc::default());
             }
-            self.all[place] = Arc::new(new);
+            self.all[index] = Arc::new(new);
         }
         summary
     }
 
-    /// Returns the entries with which a later generation begins. No epoch goes on, because its owner may have a proposal open
-    /// that only the old generation knew. A map that is not exact may name the wrong copies, so it names none.
+    /// Returns the entries with which a later generation begins. Every partition needs a new
+    /// election, because its owner may have an open proposal that only the old generation knew. A
+    /// map that is not exact may name the wrong copies, so it names none.
     pub(super) fn refounded(&self, stamp: Stamp, is_exact: bool) -> Self {
         let refounded = |old: &Arc<Entry>| {
             let mut entry = Entry::clone(old);
@@ -220,7 +228,7 @@ impl Entries {
 fn changed(
     old: &Entry,
     kind: &EntryChangeKind,
-    map: Circumstances<'_>,
+    map: MapContext<'_>,
     unix_us: u64,
 ) -> Option<Entry> {
     let mut new = old.clone();
@@ -248,9 +256,11 @@ fn changed(
                 })
             };
             new.named = copies.iter().map(named).collect::<Option<_>>()?;
+            // Only an in-sync owner may change the named copies, and it must stay in sync itself.
             if !old.is_in_sync(owner) || !new.is_in_sync(owner) {
                 return None;
             }
+            // While there is a stand-in, remember the nodes that were in sync before (rule 8).
             let has_stand_in = new.stand_ins().next().is_some();
             let before = old.in_sync().map(|copy| &copy.node).chain(&old.former);
             let has_left = |node: &&NodeId| !new.in_sync().any(|copy| copy.node == **node);
@@ -262,6 +272,9 @@ fn changed(
         }
         EntryChangeKind::Rebuilt { is_loss } => {
             let holder = old.owner?.holder;
+            // A loss needs all in-sync copies gone, and their leases over (rules 10 and 11).
+            // Without a loss the partition must be new, or a stand-in must have had the last
+            // operations (rule 9).
             let is_allowed = if *is_loss {
                 old.in_sync().all(|copy| map.is_gone(copy)) && !map.awaits_leases
             } else {
@@ -293,7 +306,7 @@ pub enum Reason {
 
 /// What records have done to the entries, for the log and the metrics.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Summary {
+pub struct EntriesSummary {
     /// The number of partitions that each node has taken over, by the reason.
     pub elected: BTreeMap<Reason, BTreeMap<NodeId, usize>>,
     /// The number of partitions in which each node has become in sync.
@@ -306,8 +319,8 @@ pub struct Summary {
     pub losses: usize,
 }
 
-impl Summary {
-    fn add(&mut self, old: &Entry, new: &Entry, kind: &EntryChangeKind, map: Circumstances<'_>) {
+impl EntriesSummary {
+    fn add(&mut self, old: &Entry, new: &Entry, kind: &EntryChangeKind, map: MapContext<'_>) {
         let node_of = |entry: &Entry| {
             let holder = entry.owner?.holder;
             let named = entry.named.iter().find(|copy| copy.holder == holder);
@@ -363,9 +376,10 @@ impl Summary {
     }
 }
 
-/// Writes the first count as a sentence, and the others briefly: "n1 takes over 683 partitions, n3 681".
+/// Writes the first count as a sentence, and the others briefly: "n1 takes over 683 partitions, n3
+/// 681".
 fn sentence(counts: &BTreeMap<NodeId, usize>, verb: &str) -> String {
-    let part = |(place, (node, count)): (usize, (&NodeId, &usize))| match (place, count) {
+    let part = |(index, (node, count)): (usize, (&NodeId, &usize))| match (index, count) {
         (0, 1) => format!("{node} {verb} 1 partition"),
         (0, _) => format!("{node} {verb} {count} partitions"),
         _ => format!("{node} {count}"),
@@ -374,7 +388,7 @@ fn sentence(counts: &BTreeMap<NodeId, usize>, verb: &str) -> String {
     parts.join(", ")
 }
 
-impl fmt::Display for Summary {
+impl fmt::Display for EntriesSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let election = |(reason, counts)| {
             let who = sentence(counts, "takes over");

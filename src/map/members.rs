@@ -1,4 +1,5 @@
-//! The records about members, and what they do to the map. Each function returns `None` if it has changed nothing.
+//! The records about members, and what they do to the map. Each function returns `None` if it has
+//! changed nothing.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::{Holder, MapMember, PartitionMap, Place, Stamp, Token};
 use crate::id::{Generation, NodeId};
 
-/// Most members of a map. A further node cannot join until one is removed.
+/// Maximum number of members of a map. A further node cannot join until one is removed.
 pub const MEMBERS_MAX: usize = 1024;
 
 /// The request of a process to be the member with its `--id`.
@@ -17,7 +18,8 @@ pub struct Join {
     pub node: NodeId,
     pub process: Generation,
     pub token: Token,
-    /// The earlier processes of the data directory whose copies this one has completely.
+    /// The tokens of the earlier processes of this data directory, if this process has all their
+    /// copies.
     pub inherited: Vec<Token>,
     pub place: Place,
     pub has_disk: bool,
@@ -39,7 +41,7 @@ pub enum Removal {
 
 /// What a record has done to a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MemberChange {
+pub enum MapMemberChange {
     /// The node was no member before.
     Added,
     /// The same process has joined again, as it must after a founding.
@@ -61,7 +63,7 @@ pub enum MemberChange {
     Back,
 }
 
-impl fmt::Display for MemberChange {
+impl fmt::Display for MapMemberChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Added => "has joined",
@@ -80,38 +82,43 @@ impl fmt::Display for MemberChange {
     }
 }
 
-pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MemberChange> {
+/// Applies a [`Join`]. The process keeps the member's holder only if it has all of that holder's
+/// copies.
+pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MapMemberChange> {
     let (before, index) = (map.members.get(&join.node), map.stamp.index);
     // A late record would bring back a process that has since been replaced or removed.
     let version = before.map_or(map.last_removal, |member| member.version);
     if join.seen.map != map.stamp.map || join.seen.index < version {
         return None;
     }
-    // The index is a part of the number, so that a holder that is gone never returns, even if its process does.
+    // The index is a part of the number, so that a holder that is gone never returns, even if its
+    // process does.
     let new_holder = Holder(xxh3_64_with_seed(&index.to_le_bytes(), join.token.0));
     let (holder, change) = match before {
         None if map.members.len() >= MEMBERS_MAX => return None,
-        None => (new_holder, MemberChange::Added),
+        None => (new_holder, MapMemberChange::Added),
         Some(member) if member.token == join.token => {
             if member.has_joined && member.process >= join.process {
                 return None;
             }
-            (member.holder, MemberChange::Rejoined)
+            (member.holder, MapMemberChange::Rejoined)
         }
         // The token proves that this process is the later one, even if the clock was set back.
         Some(member) if join.inherited.contains(&member.token) => {
-            (member.holder, MemberChange::Restarted)
+            (member.holder, MapMemberChange::Restarted)
         }
-        // So does the place, in which only one process can run.
+        // A process with an earlier start is refused, unless it has the member's address or
+        // directory. That also proves that it is the later one.
         Some(member) if join.process < member.process && !join.place.excludes(&member.place) => {
             return None;
         }
         Some(member) => {
+            // The old process may still run somewhere else, under its lease (rule 11).
             if !join.place.excludes(&member.place) {
                 map.awaits_leases = Some(index);
             }
             let gone = member.holder;
-            (new_holder, MemberChange::Replaced { gone })
+            (new_holder, MapMemberChange::Replaced { gone })
         }
     };
     let member = MapMember {
@@ -140,43 +147,51 @@ fn unchanged<'a>(
     member.filter(|member| member.version == version)
 }
 
-pub(super) fn leave(map: &mut PartitionMap, node: &NodeId, version: u64) -> Option<MemberChange> {
+/// Marks a member as draining.
+pub(super) fn leave(
+    map: &mut PartitionMap,
+    node: &NodeId,
+    version: u64,
+) -> Option<MapMemberChange> {
     let index = map.stamp.index;
     let member = unchanged(map, node, version).filter(|member| !member.is_leaving)?;
     (member.is_leaving, member.version) = (true, index);
-    Some(MemberChange::Leaving)
+    Some(MapMemberChange::Leaving)
 }
 
+/// Removes a member. Unless it has removed itself, it may still have a lease (rule 11).
 pub(super) fn remove(
     map: &mut PartitionMap,
     node: &NodeId,
     version: u64,
     reason: Removal,
-) -> Option<MemberChange> {
+) -> Option<MapMemberChange> {
     let gone = unchanged(map, node, version)?.holder;
     if reason != Removal::Drained {
         map.awaits_leases = Some(map.stamp.index);
     } else if !map.goes_on_without(node) || map.entries.names(gone) {
-        // All nodes drain and expect each other back, or too few stay to do without the copies of this one.
+        // A node may not remove itself if all nodes drain, because they expect each other back. Nor
+        // may it while an entry still names its copies.
         return None;
     }
     map.members.remove(node);
     map.last_removal = map.stamp.index;
-    Some(MemberChange::Removed { gone, reason })
+    Some(MapMemberChange::Removed { gone, reason })
 }
 
+/// Records for how long a member has been absent.
 pub(super) fn note_absence(
     map: &mut PartitionMap,
     node: &NodeId,
     version: u64,
     absent: Duration,
-) -> Option<MemberChange> {
+) -> Option<MapMemberChange> {
     let index = map.stamp.index;
     let member = unchanged(map, node, version).filter(|member| member.absent != absent)?;
     (member.absent, member.version) = (absent, index);
     Some(if absent.is_zero() {
-        MemberChange::Back
+        MapMemberChange::Back
     } else {
-        MemberChange::Absent(absent)
+        MapMemberChange::Absent(absent)
     })
 }

@@ -1,8 +1,10 @@
-//! The partition map: what a majority of the nodes has agreed on. `docs/replication.md` has the rules.
+//! The partition map: what a majority of the nodes has agreed on. `docs/replication.md` has the
+//! rules.
 //!
-//! The map changes only by [`Record`]s, which all nodes apply in the same order. A node *submits* a record, and repeats that
-//! until its own map shows the result. So a record may come late, twice or never, and each one names the state that it is
-//! meant for. Who orders the records is not known here: in a node it is Raft, and in a simulation a list.
+//! The map changes only by [`Record`]s, which all nodes apply in the same order. A node *submits* a
+//! record, and repeats that until its own map shows the result. So a record may come late, twice or
+//! never, and each one names the state that it is meant for. This module does not order the
+//! records: in a node Raft does that, and in a simulation a list.
 //!
 //! | | |
 //! | --- | --- |
@@ -33,10 +35,10 @@ use std::time::Duration;
 pub use self::applicant::{Applicant, Place, TOKENS_MAX};
 pub use self::coordinator::{Coordinator, LEASE, LEASES_OVER};
 pub use self::entries::{
-    Entries, Entry, EntryChange, EntryChangeKind, EntryChanges, NamedCopy, Owner, ProposedCopy,
-    Reason, Summary,
+    Entries, EntriesSummary, Entry, EntryChange, EntryChangeKind, EntryChanges, NamedCopy, Owner,
+    ProposedCopy, Reason,
 };
-pub use self::members::{Join, MEMBERS_MAX, MemberChange, Removal};
+pub use self::members::{Join, MEMBERS_MAX, MapMemberChange, Removal};
 use crate::id::{Generation, NodeId};
 
 /// Names one generation of the map. Each founding begins one.
@@ -56,11 +58,13 @@ pub struct Stamp {
     pub index: u64,
 }
 
-/// What the map names in place of a node: one process without a disk, or an intact data directory. A random number.
+/// What the map names in place of a node: one process without a disk, or an intact data directory.
+/// A random number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Holder(pub u64);
 
-/// A random number by which the map knows one process. A data directory has those of its last processes.
+/// A random number by which the map knows one process. A data directory has those of its last
+/// processes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Token(pub u64);
 
@@ -79,11 +83,12 @@ pub struct MapMember {
     /// The process has joined this generation of the map, and not only an earlier one.
     pub has_joined: bool,
     pub token: Token,
-    /// Where the process runs.
+    /// The address and the data directory of the process.
     pub place: Place,
-    /// For how long coordinators have missed the process, as far as they have recorded it.
+    /// For how long the process has been absent, as far as coordinators have recorded it.
     pub absent: Duration,
-    /// The index of the last record that has changed this member. A record that was made before that is late.
+    /// The index of the last record that has changed this member. A record that was made before
+    /// that is late.
     pub version: u64,
 }
 
@@ -100,13 +105,15 @@ pub enum Record {
         version: u64,
         reason: Removal,
     },
-    /// A member has been absent for so long, or is back if the time is zero. The next coordinator counts on from there.
+    /// A member has been absent for so long, or is back if the time is zero. The next coordinator
+    /// counts on from there.
     Absence {
         node: NodeId,
         version: u64,
         absent: Duration,
     },
-    /// No holder that was gone at this value of [`PartitionMap::awaits_leases`] can still have a lease.
+    /// No holder that was gone at this value of [`PartitionMap::awaits_leases`] can still have a
+    /// lease.
     LeasesOver { index: u64 },
     /// The elections of the coordinator, or the proposals of an owner.
     Entries(EntryChanges),
@@ -115,9 +122,12 @@ pub enum Record {
 /// What a record has changed. Its text is the line of the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    Member { node: NodeId, change: MemberChange },
+    Member {
+        node: NodeId,
+        change: MapMemberChange,
+    },
     LeasesOver,
-    Entries(Summary),
+    Entries(EntriesSummary),
 }
 
 impl fmt::Display for Change {
@@ -138,9 +148,11 @@ pub struct PartitionMap {
     pub cluster: u64,
     /// A holder that no member has is *gone*.
     pub members: BTreeMap<NodeId, MapMember>,
-    /// The index of the last record by which a holder is gone that may still run under a lease; `None` when all such leases are over.
+    /// The index of the last record that has ended a holder which may still have a lease. `None`
+    /// when all such leases are over.
     pub awaits_leases: Option<u64>,
-    /// The index of the last record that has removed a member. It stands for the version of each node that is no member.
+    /// The index of the last record that has removed a member. It stands for the version of each
+    /// node that is no member.
     pub last_removal: u64,
     pub entries: Entries,
 }
@@ -159,8 +171,8 @@ impl PartitionMap {
         }
     }
 
-    /// Returns the first map of the generation `id`, which is founded from this map. Without `is_exact`, this map may lack
-    /// records that its generation has committed.
+    /// Returns the first map of the generation `id`, which is founded from this map. Without
+    /// `is_exact`, this map may lack records that its generation has committed.
     #[must_use]
     pub fn refounded(&self, id: MapId, is_exact: bool) -> Self {
         let mut map = self.clone();
@@ -171,14 +183,16 @@ impl PartitionMap {
         }
         map.entries = self.entries.refounded(map.stamp, is_exact);
         if !is_exact && self.members.len() > 1 {
-            // The forgotten records may have named holders that this map does not know. A node that was alone takes no part in
-            // this founding unless its last process has ended.
+            // The missing records may have named holders that this map does not know, and those may
+            // still have leases. That cannot happen with a single member: its last process must
+            // have ended, or there would be no new founding.
             map.awaits_leases = Some(index);
         }
         map
     }
 
-    /// Applies the next record. Returns `None` if it is late or repeated, and so has changed nothing but the index.
+    /// Applies the next record. Returns `None` if it is late or repeated, and so has changed
+    /// nothing but the index.
     pub fn apply(&mut self, record: &Record) -> Option<Change> {
         self.stamp.index += 1;
         let (node, change) = match record {
@@ -195,13 +209,13 @@ impl PartitionMap {
                 absent,
             } => (node, members::note_absence(self, node, *version, *absent)),
             Record::Entries(changes) => {
-                let circumstances = entries::Circumstances {
+                let context = entries::MapContext {
                     stamp: self.stamp,
                     members: &self.members,
                     awaits_leases: self.awaits_leases.is_some(),
                 };
-                let summary = self.entries.apply(circumstances, changes);
-                return (summary != Summary::default()).then_some(Change::Entries(summary));
+                let summary = self.entries.apply(context, changes);
+                return (summary != EntriesSummary::default()).then_some(Change::Entries(summary));
             }
             Record::LeasesOver { index } => {
                 let awaited = self.awaits_leases.take_if(|awaited| awaited == index);
@@ -212,8 +226,9 @@ impl PartitionMap {
         change.map(|change| Change::Member { node, change })
     }
 
-    /// Returns fewer records: all changes of entries are in the last one, without those that are late or repeated. Submitted
-    /// records have no order that could be broken. Each costs every node of the cluster some work, however small it is.
+    /// Merges all changes of entries into one last record, and leaves out those that are late or
+    /// repeated. Reordering is safe, because submitted records have no guaranteed order. Merging
+    /// pays, because each record costs every node of the cluster some work, however small it is.
     pub fn condense(&self, records: impl IntoIterator<Item = Record>) -> Vec<Record> {
         let (mut others, mut unix_us) = (Vec::new(), 0);
         let mut by_partition = BTreeMap::<_, EntryChange>::new();
@@ -245,25 +260,28 @@ impl PartitionMap {
         })
     }
 
-    /// Returns true if the cluster goes on without `node`: another member has joined, and does not drain.
+    /// Returns true if the cluster goes on without `node`: another member has joined, and does not
+    /// drain.
     pub fn goes_on_without(&self, node: &NodeId) -> bool {
         let mut others = self.members.iter().filter(|(id, _)| *id != node);
         others.any(|(_, member)| member.has_joined && !member.is_leaving)
     }
 }
 
-/// What one node knows of the map, and of its own place in it.
+/// What one node knows of the map, and of its own role in it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Standing {
     pub map: Arc<PartitionMap>,
     /// This node's holder, once this process has joined this generation of the map.
     pub holder: Option<Holder>,
-    /// The end of this node's lease, as time since the start of the node. Until then it counts as having a majority.
+    /// The end of this node's lease, as time since the start of the node. Until then it counts as
+    /// having a majority.
     pub lease_until: Duration,
     pub coordinator: Option<NodeId>,
     /// Sorted.
     pub voters: Vec<NodeId>,
-    /// How often this process has given up its map for one that does not descend from it. Its copies from before belong
-    /// to another history. [`PartitionMap::cluster`] does not always show that: two rivals may have a common ancestor.
+    /// How often this process has given up its map for one that does not descend from it. The
+    /// copies that it had before belong to another history. [`PartitionMap::cluster`] does not
+    /// always show that, because two rival maps may have a common ancestor.
     pub maps_given_up: u32,
 }

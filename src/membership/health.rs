@@ -1,13 +1,17 @@
-//! How far a node trusts itself: how long it waits for others, and whether it should stand aside.
+//! The health of this node: how long it waits before it suspects others, and whether it should give
+//! up its partitions.
 //!
-//! A node that is late, or that others suspect, waits longer before it suspects anybody. That is the *local health* of
-//! Lifeguard (A. Dadgar et al., "Lifeguard", DSN-W 2018). Unlike there, a probe without an answer does not count: in a
-//! cluster of three, a real death fails every second probe, and would be noticed late.
+//! A node that is late, or that others suspect, waits longer before it suspects anybody. That is
+//! the *local health* of Lifeguard (A. Dadgar et al., "Lifeguard", DSN-W 2018). Unlike there, a
+//! probe without an answer does not count: in a cluster of three, a real death fails every second
+//! probe, and would be noticed late.
 //!
-//! A node cannot tell alone whether it is the one that is unsteady. If it is late, all nodes may be. If it has lost the
-//! others, they may be the ones that were cut off. If it has crashed, it remembers nothing. So each answer of an exchange
-//! carries an [`Opinion`], and a node calls itself unsteady only if most opinions are against it. Opinions are no part of
-//! the identity, because packets to a former identity are lost: an overload of all nodes must not change them all.
+//! A node cannot tell alone whether it is the one that is unsteady. If it is late, all nodes may be
+//! late. If it has lost contact with the others, they may be the ones that were cut off. If it has
+//! crashed, it does not remember that. So each answer of an exchange carries an [`Opinion`], and a
+//! node calls itself unsteady only if most opinions are against it. Opinions are not part of the
+//! identity: packets to a former identity are lost, so an overload of all nodes must not change all
+//! identities.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,38 +19,45 @@ use std::time::Duration;
 use crate::id::NodeId;
 use crate::ring::view::{Member, MemberState, Unsteady, View};
 
-/// Lateness and denials lose about two thirds of their weight in this time.
+/// Lateness and refutations lose about two thirds of their weight in this time.
 const FADE: Duration = Duration::from_secs(5);
-/// One stall counts for at most this time. So a single pause, however long, does not make a node slow.
+/// One stall counts for at most this time. So a single pause, however long, does not make a node
+/// slow.
 const STALL_MAX: Duration = Duration::from_secs(1);
-/// A node that loses all of its time waits so many times longer, in addition to the configured time.
+/// A node that loses all of its time in stalls adds this many times the configured timeouts.
 const STRETCH_BY_LATENESS: f64 = 6.0;
-/// The same for each suspicion that the node has just denied.
-const STRETCH_BY_DENIAL: f64 = 0.5;
+/// The same for each suspicion that the node has just refuted.
+const STRETCH_BY_REFUTATION: f64 = 0.5;
 /// The bound of the factor. memberlist has the same one for suspicions.
 const STRETCH_MAX: f64 = 6.0;
 
-/// Share of lost time from which a node is no witness against others. It is far below [`SLOW_SHARE`], so that in an overload of all
-/// nodes each one says that it is late before the first one is slow.
+/// A node that loses this share of its time is *late*, and its opinion does not count against
+/// others. The share is far below [`SLOW_SHARE`], so that in an overload of all nodes each one is
+/// late before the first one is slow.
 const LATE_SHARE: f64 = 0.08;
-/// A node is slow if it has lost this share of its time for [`SLOW_AFTER`]. One that stands still for 400 ms of each 500 ms has about 0.4.
+/// A node is slow if it has lost this share of its time for [`SLOW_AFTER`]. One that stands still
+/// for 400 ms of each 500 ms has about 0.4.
 const SLOW_SHARE: f64 = 0.25;
 const SLOW_AFTER: Duration = Duration::from_secs(5);
-/// A member flaps from this number of falls on. A fall is a crash, or a time in which it counts as down.
+/// A member is *flapping* from this number of falls on. A *fall* is a crash, or a time in which the
+/// member counts as down.
 const FLAPPING_FALLS: u32 = 3;
 /// Time after a member's return in which it is told of its falls.
 const TELL_FALLS_FOR: Duration = Duration::from_secs(10);
 
 /// Number of members that a node asks when it doubts itself.
 pub(super) const WITNESSES: usize = 4;
-/// An opinion counts for this time. It is shorter than [`SLOW_AFTER`], so none is from before the slowness.
+/// An opinion counts for this time. It is shorter than [`SLOW_AFTER`], so a slow node never goes by
+/// an opinion from before it became slow.
 const OPINION_LASTS: Duration = Duration::from_secs(4);
-/// Time for which a node must be steady before it gets its partitions back. It doubles with each repeat. The first one is
-/// shorter than the default of `--repair-after` for a node with a disk, so that a short trouble copies no old data. For a node
-/// that flaps it begins when the others stop telling it of its falls.
+/// Time for which a node must be steady before it gets its partitions back. It doubles with each
+/// repeat. The first one is shorter than the default of `--repair-after` for a node with a disk, so
+/// that a short trouble copies no old data. For a node that flaps it begins when the others stop
+/// telling it of its falls.
 const STEADY_FOR: Duration = Duration::from_secs(30);
 const DOUBLINGS_MAX: u32 = 3;
-/// Falls and repeats are forgotten after this time without trouble. It is the longest time that a node must be steady for.
+/// Falls and repeats are forgotten after this time without trouble. It is the longest time that a
+/// node must be steady for.
 const FORGIVE_AFTER: Duration = Duration::from_secs(STEADY_FOR.as_secs() << DOUBLINGS_MAX);
 
 /// What a node that answers an exchange tells the one that has asked.
@@ -54,7 +65,8 @@ const FORGIVE_AFTER: Duration = Duration::from_secs(STEADY_FOR.as_secs() << DOUB
 pub struct Opinion {
     /// The answering node is late itself.
     pub is_late: bool,
-    /// Number of falls in a row that it has seen of the asking node, if that has just returned. Otherwise 0.
+    /// Number of falls in a row that it has seen of the asking node, if that has just returned.
+    /// Otherwise 0.
     pub falls: u32,
 }
 
@@ -66,12 +78,12 @@ impl Opinion {
 
 /// A sum whose parts fade exponentially, by [`FADE`].
 #[derive(Debug, Clone, Copy, Default)]
-struct Fading {
+struct DecayingSum {
     sum: f64,
     at: Duration,
 }
 
-impl Fading {
+impl DecayingSum {
     fn get(self, now: Duration) -> f64 {
         self.sum * (-now.saturating_sub(self.at).div_duration_f64(FADE)).exp()
     }
@@ -104,12 +116,13 @@ struct Episode {
     until: Duration,
 }
 
-/// The health of this node, and the falls of the others. Its maps have at most one entry for each member.
+/// The health of this node, and the falls of the others. Its maps have at most one entry for each
+/// member.
 #[derive(Debug, Default)]
 pub(super) struct Health {
     /// The share of recent time that this node has lost in stalls, 0 to about 1.
-    lateness: Fading,
-    denials: Fading,
+    lateness: DecayingSum,
+    refutations: DecayingSum,
     /// Since when `lateness` has been above [`SLOW_SHARE`].
     slow_since: Option<Duration>,
     falls: BTreeMap<NodeId, Falls>,
@@ -126,18 +139,19 @@ impl Health {
         self.slow_since = is_above.then(|| self.slow_since.unwrap_or(now));
     }
 
-    /// Notes that this node had to deny a suspicion.
-    pub fn note_denial(&mut self, now: Duration) {
-        self.denials.add(now, 1.0);
+    /// Notes that this node had to refute a suspicion.
+    pub fn note_refutation(&mut self, now: Duration) {
+        self.refutations.add(now, 1.0);
     }
 
     /// Returns the factor for the times of probes and suspicions, from 1 to [`STRETCH_MAX`].
     pub fn stretch(&self, now: Duration) -> f64 {
         let by_lateness = STRETCH_BY_LATENESS * self.lateness.get(now);
-        (1.0 + by_lateness + STRETCH_BY_DENIAL * self.denials.get(now)).min(STRETCH_MAX)
+        (1.0 + by_lateness + STRETCH_BY_REFUTATION * self.refutations.get(now)).min(STRETCH_MAX)
     }
 
-    /// Counts the falls and notes the returns between two views. The end of a member that drains is no fall.
+    /// Counts the falls and notes the returns between two views. The end of a member that drains is
+    /// no fall.
     pub fn note_view(&mut self, now: Duration, before: &View, after: &View) {
         (self.falls).retain(|node, falls| {
             falls.is_within(FORGIVE_AFTER, now) && after.member(node).is_some()
@@ -160,7 +174,8 @@ impl Health {
 
     /// Returns what this node tells a member that asks it.
     pub fn opinion_of(&self, now: Duration, node: &NodeId, view: &View) -> Opinion {
-        // If many members fall again and again, the cause is this node, the network, or the load on all.
+        // If many members fall again and again, the cause is this node, the network, or the load on
+        // all.
         let repeaters = (self.falls.values())
             .filter(|falls| falls.count > 1 && falls.is_within(FORGIVE_AFTER, now));
         let are_few = 2 * repeaters.count() < view.members.len();
@@ -205,7 +220,8 @@ impl Health {
             let repeats = repeats.max(earlier).min(DOUBLINGS_MAX);
             let present = self.episode.filter(|last| now < last.until);
             self.episode = Some(Episode {
-                // Another reason would be another identity, and tell nobody anything new.
+                // Keep the first reason. A new one would change the node's identity, and tell the
+                // others nothing that they need.
                 reason: present.map_or(reason, |present| present.reason),
                 repeats,
                 until: now + STEADY_FOR * 2_u32.pow(repeats),
@@ -215,14 +231,16 @@ impl Health {
         present.map(|episode| episode.reason)
     }
 
-    /// Returns what most witnesses hold against this node, with the number of repeats that they know of.
+    /// Returns why this node is unsteady, if most witnesses agree on that. Also returns the number
+    /// of earlier episodes that they know of.
     fn fault(&self, now: Duration, view: &View) -> Option<(Unsteady, u32)> {
         if !self.is_in_doubt(now) {
             return None;
         }
         let is_other = |member: &&Member| member.id != view.me && member.state != MemberState::Down;
         let others = view.members.iter().filter(is_other).count();
-        // A witness that has not answered is not against this node. Nor is one witness enough: it may be the unsteady one.
+        // A witness that has not answered counts for this node. One witness alone is not enough,
+        // because it may be the unsteady one itself.
         let witnesses = (self.opinions(now).count()).max(others.clamp(2, WITNESSES));
         let flapping = || self.opinions(now).filter(|opinion| opinion.says_flapping());
         if 2 * flapping().count() > witnesses {
@@ -263,7 +281,8 @@ mod tests {
     }
 
     impl Run {
-        /// Lets time pass, with this stall and these opinions of `n2` and `n3` at each tick. Returns the last verdict.
+        /// Lets time pass, with this stall and these opinions of `n2` and `n3` at each tick.
+        /// Returns the last verdict.
         fn pass(&mut self, secs: u32, stall: Duration, heard: [Opinion; 2]) -> Option<Unsteady> {
             let (view, mut verdict) = (view(|_| {}), None);
             for _ in 0..2 * secs {
@@ -286,7 +305,7 @@ mod tests {
         let mut run = Run::default();
         assert!(run.health.stretch(run.now) < 1.01);
         for _ in 0..100 {
-            run.health.note_denial(run.now);
+            run.health.note_refutation(run.now);
         }
         assert!((run.health.stretch(run.now) - STRETCH_MAX).abs() < 0.01);
         run.steady(40);

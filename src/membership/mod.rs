@@ -2,15 +2,18 @@
 //!
 //! foca is the failure detector. This module adds:
 //!
-//! - **Exchanges**: a node asks others for all their records. Nodes join this way, catch up on gossip that they have
-//!   missed, and find each other again after a network partition.
+//! - **Exchanges**: a node asks others for all their records. Nodes join this way, catch up on
+//!   gossip that they have missed, and find each other again after a network partition.
 //! - **Generations**: a restarted node is a new member that replaces the old one at once.
-//! - **Stale verdicts**: a member that was cut off has taken the others for dead, and says so when it returns. So for a
-//!   while after its return it is not believed about deaths. Otherwise each heal would make healthy nodes drop each other.
-//! - **Health**: a node that is late waits longer for others, and one that is slow or flaps says so. See `health.rs`.
+//! - **Stale verdicts**: a member that was cut off has taken the others for dead, and says so when
+//!   it returns. So for a while after its return it is not believed about deaths. Otherwise each
+//!   heal would make healthy nodes drop each other.
+//! - **Health**: a node that is late waits longer for others, and one that is slow or flaps says
+//!   so. See `health.rs`.
 //! - **Views**: every change becomes an immutable [`View`] with its ring.
-//! - **Checks**: a member may be malicious, so a record that would break others or could not be replaced never reaches
-//!   foca. Other processes with this node's name do not either: foca would spread that they are down, even a later one.
+//! - **Checks**: a member may be malicious, so a record that would break others or could not be
+//!   replaced never reaches foca. Other processes with this node's name do not either: foca would
+//!   spread that they are down, even a later one.
 //!
 //! Gossip says only who lives. Who belongs to the cluster is in the partition map.
 //!
@@ -52,34 +55,39 @@ use crate::util::networks::permits;
 
 pub use self::health::Opinion;
 
-/// Maximum size of a gossip packet, in bytes. gRPC has no MTU. With foca's default of 1,400, 100 nodes that join
-/// together took 67 s instead of 1.2 s (measured).
+/// Maximum size of a gossip packet, in bytes. gRPC has no MTU. With foca's default of 1,400, 100
+/// nodes that join together took 67 s instead of 1.2 s (measured).
 const PACKET_BYTES_MAX: NonZeroUsize = NonZeroUsize::new(32 * 1024).expect("a bound");
-/// Members that probe a silent one indirectly, and that get each round of gossip. foca and memberlist use 3.
+/// Members that probe a silent one indirectly, and that get each round of gossip. foca and
+/// memberlist use 3.
 const FANOUT: NonZeroUsize = NonZeroUsize::new(3).expect("a bound");
-/// Number of times that a node forwards an update. foca advises 5 for small clusters and 15 for very large ones.
+/// Number of times that a node forwards an update. foca advises 5 for small clusters and 15 for
+/// very large ones.
 const TRANSMISSIONS: NonZeroU8 = NonZeroU8::new(12).expect("a bound");
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(200);
 /// A member that is down is kept and contacted for this time.
 const FORGET_DOWN_AFTER: Duration = Duration::from_secs(3600);
-/// Interval of exchanges while others may be about to start: a node has no other members, or it is young and misses a seed,
-/// or it is young and its members have changed since the last round.
+/// Interval of exchanges while others may be about to start: a node has no other members, or it is
+/// young and misses a seed, or it is young and its members have changed since the last round.
 const EAGER_INTERVAL: Duration = Duration::from_millis(400);
 const YOUNG: Duration = Duration::from_secs(10);
 /// Number of seeds, and of members that are suspect or down, in each round of exchanges.
 const ASKED_AT_ONCE: usize = 3;
 /// Minimum time between two questions to a process that may have this node's name.
 const ASK_RIVAL_EVERY: Duration = Duration::from_secs(1);
-/// If a timer is later than this, the node did not run or is overloaded. Less than the timeout of a probe, and more than
-/// the usual delays of a busy machine, or the wait of a container that has used up its quota of processor time.
+/// If a timer fires later than this, the node was paused or is overloaded. The time is shorter than
+/// the timeout of a probe. It is longer than the usual delays of a busy machine, or the wait of a
+/// container that has used up its quota of processor time.
 const LATE: Duration = Duration::from_millis(100);
-/// Time after its return in which a member is not believed that others are down. A partition heals within this time, and
-/// then the member has heard from them itself.
+/// For this time after a member has returned, its reports that others are down are ignored. A
+/// network partition heals within this time, and then the member has heard from the others itself.
 const DOUBT_RETURNED_FOR: Duration = Duration::from_secs(10);
-/// Maximum difference of two clocks, in milliseconds. A node could not replace a generation that is further ahead.
+/// Maximum difference of two clocks, in milliseconds. A node could not replace a generation that is
+/// further ahead.
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// A node with all properties. If one of them changes, the node is another member for foca. Its state is always alive.
+/// The identity of a node for foca, which includes all its properties. If one of them changes, foca
+/// sees another member. The `state` in it is always alive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity(Arc<Member>);
 
@@ -90,7 +98,8 @@ impl Identity {
         Self(Arc::new(Member { state, ..node }))
     }
 
-    /// Returns whether this is a later process of the same name. If both started together, the greater address wins.
+    /// Returns whether this is a later process of the same name. If both started together, the
+    /// greater address wins.
     pub fn supersedes(&self, other: &Self) -> bool {
         (self.generation, &self.peer) > (other.generation, &other.peer)
     }
@@ -116,7 +125,8 @@ impl std::ops::Deref for Identity {
 impl foca::Identity for Identity {
     type Addr = NodeId;
 
-    /// A node that counted as dead rejoins with the next revision. It is the same process, so the generation stays.
+    /// A node that counted as dead rejoins with the next revision. It is the same process, so the
+    /// generation stays.
     fn renew(&self) -> Option<Self> {
         Some(self.revised(|_| {}))
     }
@@ -127,7 +137,13 @@ impl foca::Identity for Identity {
 
     /// All nodes must choose the same winner, or they would gossip about both for ever.
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
-        let order = |it: &Self| (it.generation, Arc::clone(&it.peer), it.revision);
+        let order = |identity: &Self| {
+            (
+                identity.generation,
+                Arc::clone(&identity.peer),
+                identity.revision,
+            )
+        };
         order(self) > order(adversary)
     }
 }
@@ -167,11 +183,13 @@ struct Rival {
     first_hand: bool,
 }
 
-/// The state that a membership shares with its codec.
+/// Checks records before foca sees them. A membership shares it with its codec, which decodes the
+/// records in packets.
 #[derive(Debug)]
-struct Watch {
+struct RecordFilter {
     identity: Identity,
-    /// Number of times that this node has denied to be down. foca only shows it in packets.
+    /// Number of times that this node has refuted a suspicion. foca shows it only in the packets
+    /// that it sends.
     incarnation: Incarnation,
     /// The latest process with this node's name, if it is later than this one.
     rival: Option<Rival>,
@@ -180,13 +198,14 @@ struct Watch {
     /// The wall clock, in milliseconds since 1970, if it is known.
     unix_ms: Option<u64>,
     refused: Option<Refused>,
-    /// The processes that are down or have just returned, each with the last time at which it was down.
+    /// The processes that are down or have just returned, each with the last time at which it was
+    /// down.
     away: BTreeMap<(NodeId, Generation), Duration>,
     /// The members that are suspect.
     suspects: BTreeSet<NodeId>,
 }
 
-impl Watch {
+impl RecordFilter {
     fn new(identity: Identity) -> Self {
         Self {
             identity,
@@ -205,7 +224,7 @@ impl Watch {
         self.unix_ms = self.unix_ms.max(Some(unix_ms));
     }
 
-    /// Returns whether the identity is another one.
+    /// Sets this node's identity. Returns true if it has changed.
     fn set_identity(&mut self, identity: Identity) -> bool {
         let changed = self.identity != identity;
         if changed {
@@ -215,14 +234,15 @@ impl Watch {
         changed
     }
 
-    /// Returns whether foca may see a record: one of this very identity, or a valid one of another node. Other records
-    /// with this node's name become the [`Rival`]. `first_hand` means that the node itself has sent the record.
+    /// Returns whether foca may see a record: one of this very identity, or a valid one of another
+    /// node. Other records with this node's name become the [`Rival`]. `first_hand` means that the
+    /// node itself has sent the record.
     fn admits(&mut self, record: &Record, first_hand: bool) -> bool {
         let identity = record.id();
         if *identity == self.identity {
             return true;
         }
-        if !self.believes(identity) {
+        if !self.validate(identity) {
             return false;
         }
         if identity.id != self.identity.id {
@@ -237,7 +257,8 @@ impl Watch {
         false
     }
 
-    /// Notes which members are suspect or down now, and forgets those that have been back for [`DOUBT_RETURNED_FOR`].
+    /// Notes which members are suspect or down now, and forgets those that have been back for
+    /// [`DOUBT_RETURNED_FOR`].
     fn observe(&mut self, now: Duration, members: &[Member]) {
         let in_state = |state| members.iter().filter(move |member| member.state == state);
         self.away
@@ -250,8 +271,9 @@ impl Watch {
             .collect();
     }
 
-    /// Returns true if a record says that a third node is down, and `sender` may have concluded that while it was cut off.
-    /// The news of a real death follows that of a suspicion, so it is believed.
+    /// Returns true if a record says that a third node is down, and `sender` may have concluded
+    /// that only because it was cut off itself. A real death is preceded by a suspicion, so the
+    /// record is believed if this node suspects that node, too.
     fn is_stale_verdict(&self, record: &Record, sender: &Identity) -> bool {
         let about = &record.id().id;
         record.state() == State::Down
@@ -263,7 +285,7 @@ impl Watch {
     }
 
     /// Returns whether an identity is valid, and counts those that are not.
-    fn believes(&mut self, identity: &Identity) -> bool {
+    fn validate(&mut self, identity: &Identity) -> bool {
         let checked = self.check(identity);
         let checked = checked.inspect_err(|reason| self.refuse(identity.id.clone(), reason));
         checked.is_ok()
@@ -312,16 +334,16 @@ pub fn clocks_differ(caller: &NodeId, caller_ms: u64, me: &NodeId, own_ms: u64) 
     })
 }
 
-/// Keeps refused records from foca.
+/// A codec that hides refused records from foca.
 #[derive(Debug)]
-struct Watched<C> {
+struct FilteringCodec<C> {
     codec: C,
-    watch: Arc<Mutex<Watch>>,
+    record_filter: Arc<Mutex<RecordFilter>>,
     /// The sender of the packet that is being decoded. foca decodes the header before the records.
     sender: Identity,
 }
 
-impl<C: foca::Codec<Identity>> foca::Codec<Identity> for Watched<C> {
+impl<C: foca::Codec<Identity>> foca::Codec<Identity> for FilteringCodec<C> {
     type Error = C::Error;
 
     fn encode_header(
@@ -329,9 +351,9 @@ impl<C: foca::Codec<Identity>> foca::Codec<Identity> for Watched<C> {
         header: &Header<Identity>,
         buf: impl BufMut,
     ) -> Result<(), C::Error> {
-        let mut watch = locked(&self.watch);
-        if header.src == watch.identity {
-            watch.incarnation = header.src_incarnation;
+        let mut record_filter = locked(&self.record_filter);
+        if header.src == record_filter.identity {
+            record_filter.incarnation = header.src_incarnation;
         }
         self.codec.encode_header(header, buf)
     }
@@ -346,11 +368,14 @@ impl<C: foca::Codec<Identity>> foca::Codec<Identity> for Watched<C> {
             _ => None,
         };
         self.sender = header.src.clone();
-        let mut watch = locked(&self.watch);
+        let mut record_filter = locked(&self.record_filter);
         let sender = Record::new(header.src.clone(), header.src_incarnation, State::Alive);
-        if !about.is_none_or(|about| watch.believes(about)) || !watch.admits(&sender, true) {
-            // foca drops packets with its own name as the sender.
-            header.src = watch.identity.clone();
+        if !about.is_none_or(|about| record_filter.validate(about))
+            || !record_filter.admits(&sender, true)
+        {
+            // A codec cannot drop a packet without an error. But foca drops packets that have its
+            // own name as the sender.
+            header.src = record_filter.identity.clone();
         }
         Ok(header)
     }
@@ -361,12 +386,14 @@ impl<C: foca::Codec<Identity>> foca::Codec<Identity> for Watched<C> {
 
     fn decode_member(&mut self, buf: impl Buf) -> Result<Record, C::Error> {
         let record = self.codec.decode_member(buf)?;
-        let mut watch = locked(&self.watch);
-        if !watch.is_stale_verdict(&record, &self.sender) && watch.admits(&record, false) {
+        let mut record_filter = locked(&self.record_filter);
+        if !record_filter.is_stale_verdict(&record, &self.sender)
+            && record_filter.admits(&record, false)
+        {
             return Ok(record);
         }
-        // foca ignores a record that says that this node is alive.
-        Ok(Record::alive(watch.identity.clone()))
+        // Replace the record by one that foca ignores: that this node is alive.
+        Ok(Record::alive(record_filter.identity.clone()))
     }
 }
 
@@ -388,7 +415,7 @@ pub enum Input {
     Leave,
 }
 
-/// A task for the shell.
+/// An action for the caller.
 #[derive(Debug)]
 pub enum Output {
     /// Send a gossip packet to this `host:port`, without retries.
@@ -419,21 +446,22 @@ pub struct Exchange {
     pub from: Record,
     /// Fingerprint of all live members that the sender knows.
     pub digest: u64,
-    /// All records of the sender. An answer has none if the fingerprints are equal, and a request of a node that has
-    /// other members has at most the record of the receiver.
+    /// All records of the sender. An answer has none if the fingerprints are equal, and a request
+    /// of a node that has other members has at most the record of the receiver.
     pub members: Vec<Record>,
-    /// What the sender of an answer thinks of the node that has asked. It means nothing in a request.
+    /// What the sender of an answer thinks of the node that has asked. It means nothing in a
+    /// request.
     pub opinion: Opinion,
 }
 
 /// The state machine of membership on one node. `C` encodes foca's packets.
 ///
-/// The caller passes events to [`Self::handle`], calls [`Self::on_timeout`] at [`Self::next_deadline`], and after each call
-/// takes all outputs with [`Self::poll_output`].
+/// The caller passes events to [`Self::handle`], calls [`Self::on_timeout`] at
+/// [`Self::next_deadline`], and after each call takes all outputs with [`Self::poll_output`].
 pub struct Membership<C: foca::Codec<Identity>> {
-    foca: Foca<Identity, Watched<C>, StdRng, NoCustomBroadcast>,
-    watch: Arc<Mutex<Watch>>,
-    effects: Effects,
+    foca: Foca<Identity, FilteringCodec<C>, StdRng, NoCustomBroadcast>,
+    record_filter: Arc<Mutex<RecordFilter>>,
+    runtime: FocaRuntime,
     rng: StdRng,
     view: Arc<View>,
     /// The seeds, as `host:port`.
@@ -443,7 +471,8 @@ pub struct Membership<C: foca::Codec<Identity>> {
     /// Fingerprint of the members at the last round of exchanges.
     exchanged: u64,
     ask_rival_at: Duration,
-    /// This node's incarnation when it last looked for denials.
+    /// This node's incarnation at the last check of its health. A higher one means that it has
+    /// refuted a suspicion since.
     incarnation: Incarnation,
     /// An exchange with another node has succeeded.
     accepted: bool,
@@ -464,10 +493,10 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         let seed = Seed::of_cluster(cluster);
         let members = vec![Member::clone(&identity)];
         let view = View::new(identity.id.clone(), seed, Partitions::DEFAULT, members);
-        let watch = Arc::new(Mutex::new(Watch::new(identity.clone())));
-        let codec = Watched {
+        let record_filter = Arc::new(Mutex::new(RecordFilter::new(identity.clone())));
+        let codec = FilteringCodec {
             codec,
-            watch: Arc::clone(&watch),
+            record_filter: Arc::clone(&record_filter),
             sender: identity.clone(),
         };
         let foca_config = foca::Config {
@@ -490,8 +519,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         let rng = StdRng::seed_from_u64(random);
         Self {
             foca: Foca::new(identity, foca_config, rng, codec),
-            watch,
-            effects: Effects::default(),
+            record_filter,
+            runtime: FocaRuntime::default(),
             rng: StdRng::seed_from_u64(!random),
             view: Arc::new(view),
             seeds,
@@ -508,19 +537,20 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
     /// Accepts only members in these networks, or from anywhere if the list is empty.
     #[must_use]
     pub fn with_networks(self, networks: Vec<IpNet>) -> Self {
-        self.watch().networks = networks;
+        self.record_filter().networks = networks;
         self
     }
 
-    /// Sets the wall clock, in milliseconds since 1970. Generations that are far ahead of it are refused.
+    /// Sets the wall clock, in milliseconds since 1970. Generations that are far ahead of it are
+    /// refused.
     pub fn set_wall_clock(&mut self, unix_ms: u64) {
-        self.watch().set_clock(unix_ms);
+        self.record_filter().set_clock(unix_ms);
         let own = self.foca.identity();
         if !self.accepted && !self.left && is_ahead(own.generation, unix_ms) {
             // The clock was ahead when this node started. Other nodes would refuse the generation.
             let own = own.revised(|own| own.generation = Generation(unix_ms));
             self.change_identity(own);
-            self.settle();
+            self.after_event();
         }
     }
 
@@ -536,17 +566,17 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
 
     /// Returns the records that were refused since the last call.
     pub fn take_refused(&mut self) -> Option<Refused> {
-        self.watch().refused.take()
+        self.record_filter().refused.take()
     }
 
     /// Takes the oldest task for the caller.
     pub fn poll_output(&mut self) -> Option<Output> {
-        self.effects.outputs.pop_front()
+        self.runtime.outputs.pop_front()
     }
 
     /// When to call [`Self::on_timeout`]; `None` after the node has left.
     pub fn next_deadline(&self) -> Option<Duration> {
-        let timer = self.effects.next_timer().unwrap_or(self.exchange_at);
+        let timer = self.runtime.next_timer().unwrap_or(self.exchange_at);
         (!self.left).then_some(timer.min(self.exchange_at))
     }
 
@@ -555,21 +585,22 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         if self.left {
             return;
         }
-        self.effects.set_now(now);
+        self.runtime.set_now(now);
         match input {
             Input::Packet(packet) => {
                 // A packet that cannot be decoded or is for another node changes nothing.
-                let taken = self.foca.handle_data(&packet, &mut self.effects);
+                let taken = self.foca.handle_data(&packet, &mut self.runtime);
                 if let Err(foca::Error::Decode(_)) = taken {
                     let own = self.foca.identity().id.clone();
-                    self.watch().refuse(own, "a packet cannot be decoded");
+                    self.record_filter()
+                        .refuse(own, "a packet cannot be decoded");
                 }
             }
             Input::ExchangeAnswered(answer) => {
                 let (from, opinion) = (answer.from.id().clone(), answer.opinion);
                 // This node may be one of its own seeds.
-                if from != *self.foca.identity() && self.take_in(answer) {
-                    self.face_rival();
+                if from != *self.foca.identity() && self.apply_exchange(answer) {
+                    self.handle_rival();
                     if from.id != self.foca.identity().id {
                         self.accepted = true;
                         self.hear(from.id.clone(), opinion);
@@ -598,16 +629,17 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
                 let members = self.foca.iter_members();
                 let some = members.map(|record| Arc::clone(&record.id().peer));
                 let some = some.sample(&mut self.rng, FANOUT.get());
-                let _ = self.foca.leave_cluster(&mut self.effects);
+                let _ = self.foca.leave_cluster(&mut self.runtime);
                 self.left = true;
                 self.gossip();
-                // Packets to members that drain at the same time are lost, because their identity changes.
+                // Also tell a few members by an exchange. A member that drains at the same time
+                // changes its identity, and so ignores packets to the old one.
                 for peer in some {
                     self.ask(Target::Peer(peer), Vec::new());
                 }
             }
         }
-        self.settle();
+        self.after_event();
     }
 
     /// Does the work that is due: probes, gossip and exchanges.
@@ -615,31 +647,32 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         if self.left {
             return;
         }
-        self.effects.set_now(now);
-        self.effects.postpone_late_timers();
-        while let Some(timer) = self.effects.due_timer() {
+        self.runtime.set_now(now);
+        self.runtime.postpone_late_timers();
+        while let Some(timer) = self.runtime.due_timer() {
             if !self.is_refuted(&timer) {
                 // foca recovers from its errors by itself, as documented.
-                let _ = self.foca.handle_timer(timer, &mut self.effects);
+                let _ = self.foca.handle_timer(timer, &mut self.runtime);
             }
         }
         if now >= self.exchange_at {
             self.exchange();
         }
-        self.settle();
+        self.after_event();
     }
 
-    /// Returns true for the end of a suspicion that the suspect has denied. foca 2.0 would tell the suspect that it is
-    /// down, and a healthy member would rejoin.
+    /// Returns true for the timer of a suspicion that the suspect has refuted meanwhile. foca 2.0
+    /// would still tell the suspect that it is down, and a healthy member would have to rejoin.
     fn is_refuted(&self, timer: &Timer<Identity>) -> bool {
         let mut all = self.foca.iter_membership_state();
         matches!(timer, Timer::ChangeSuspectToDown { member_id, incarnation, .. }
-            if !all.any(|it| it.id() == member_id && it.incarnation() == *incarnation))
+            if !all.any(|record| record.id() == member_id && record.incarnation() == *incarnation))
     }
 
-    /// Notes an opinion about this node. The first bad one makes it ask others at once, before it is given partitions.
+    /// Records another node's opinion about this one. After the first bad opinion this node asks
+    /// more nodes at once, so that it can stand aside before it is given partitions.
     fn hear(&mut self, from: NodeId, opinion: Opinion) {
-        let Effects { now, health, .. } = &mut self.effects;
+        let FocaRuntime { now, health, .. } = &mut self.runtime;
         let was_in_doubt = health.is_in_doubt(*now);
         health.hear(*now, from, opinion);
         if !was_in_doubt && health.is_in_doubt(*now) {
@@ -647,13 +680,14 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         }
     }
 
-    /// Notes a denial, and tells the others when this node has become unsteady or steady.
+    /// Counts a refuted suspicion, and tells the others when this node has become unsteady or
+    /// steady.
     fn check_health(&mut self) {
-        let (now, incarnation) = (self.effects.now, self.watch().incarnation);
+        let (now, incarnation) = (self.runtime.now, self.record_filter().incarnation);
         if std::mem::replace(&mut self.incarnation, incarnation) < incarnation {
-            self.effects.health.note_denial(now);
+            self.runtime.health.note_refutation(now);
         }
-        let unsteady = self.effects.health.judge(now, &self.view);
+        let unsteady = self.runtime.health.judge(now, &self.view);
         let own = self.foca.identity();
         if own.unsteady != unsteady && !own.draining && !self.left {
             let own = own.revised(|own| own.unsteady = unsteady);
@@ -662,14 +696,17 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         }
     }
 
-    fn settle(&mut self) {
-        self.face_rival();
+    /// Runs after each event: handles a rival, checks this node's health, and publishes a new view
+    /// if the members have changed.
+    fn after_event(&mut self) {
+        self.handle_rival();
         self.check_health();
         let own = self.foca.identity().clone();
-        if self.watch().set_identity(own) && !self.left {
-            // After a change of identity foca probes nobody until it hears from somebody. An empty update ends that.
+        if self.record_filter().set_identity(own) && !self.left {
+            // After a change of identity foca probes nobody until it hears from somebody. An empty
+            // update ends that.
             let none = std::iter::empty();
-            let _ = self.foca.apply_many(none, false, &mut self.effects);
+            let _ = self.foca.apply_many(none, false, &mut self.runtime);
         }
         let member_of = |record: Record| Member {
             state: record.state(),
@@ -677,23 +714,24 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         };
         let mut members: Vec<Member> = self.records().into_iter().map(member_of).collect();
         members.sort_by(|a, b| a.id.cmp(&b.id));
-        self.watch().observe(self.effects.now, &members);
+        self.record_filter().observe(self.runtime.now, &members);
         if self.accepted != self.view.accepted || members != self.view.members {
             let mut view = self.view.with_members(members);
             view.accepted = self.accepted;
-            (self.effects.health).note_view(self.effects.now, &self.view, &view);
+            (self.runtime.health).note_view(self.runtime.now, &self.view, &view);
             self.view = Arc::new(view);
-            (self.effects.outputs).push_back(Output::ViewChanged(self.view()));
+            (self.runtime.outputs).push_back(Output::ViewChanged(self.view()));
         }
     }
 
     /// Handles a later identity with this node's name.
     ///
-    /// If it has the same address or is down, or if this node has not joined yet, it is a former process of this node
-    /// and the clock was set back. Then this node takes a later generation. Otherwise a newer process runs elsewhere,
-    /// and this one must stop. Only that process itself can say so, since other nodes may be malicious.
-    fn face_rival(&mut self) {
-        let Some(Rival { record, first_hand }) = self.watch().rival.take() else {
+    /// If it has the same address or is down, or if this node has not joined yet, it is a former
+    /// process of this node and the clock was set back. Then this node takes a later generation.
+    /// Otherwise a newer process runs elsewhere, and this one must stop. Only that process itself
+    /// can say so, since other nodes may be malicious.
+    fn handle_rival(&mut self) {
+        let Some(Rival { record, first_hand }) = self.record_filter().rival.take() else {
             return;
         };
         let own = self.foca.identity().clone();
@@ -702,57 +740,63 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         }
         let (by, peer) = (record.id().generation, Arc::clone(&record.id().peer));
         let was_us = peer == own.peer || record.state() == State::Down || !self.accepted;
-        // The greatest generation has no successor. No clock returns it, so another process claims the name for ever.
+        // `by.next()` is `None` for the greatest generation. No clock gives that value, so it is
+        // from another process, which then keeps the name for ever.
         if let Some(next) = by.next()
             && was_us
         {
             self.change_identity(own.revised(|own| own.generation = next));
         } else if first_hand {
-            self.effects.outputs.clear();
+            self.runtime.outputs.clear();
             self.left = true;
-            (self.effects.outputs).push_back(Output::Replaced { by, peer });
-        } else if self.effects.now >= self.ask_rival_at {
-            // If that process does not answer, other nodes will find it down, and this node takes its name back.
-            self.ask_rival_at = self.effects.now + ASK_RIVAL_EVERY;
+            (self.runtime.outputs).push_back(Output::Replaced { by, peer });
+        } else if self.runtime.now >= self.ask_rival_at {
+            // If that process does not answer, other nodes will find it down, and this node takes
+            // its name back.
+            self.ask_rival_at = self.runtime.now + ASK_RIVAL_EVERY;
             self.ask(Target::Peer(peer), Vec::new());
         }
     }
 
     fn change_identity(&mut self, identity: Identity) {
-        // Fails only if the identity is the same, but the revision has changed.
-        let _ = self.foca.change_identity(identity, &mut self.effects);
+        // This fails only if the identity is unchanged, and each caller has raised the revision.
+        let _ = self.foca.change_identity(identity, &mut self.runtime);
     }
 
-    /// Spreads news of this node at once. foca would tell a few members, and leave the rest to them.
+    /// Spreads news of this node at once. foca would tell a few members, and leave the rest to
+    /// them.
     fn gossip(&mut self) {
         for _ in 0..FANOUT.get() {
-            let _ = self.foca.gossip(&mut self.effects);
+            let _ = self.foca.gossip(&mut self.runtime);
         }
     }
 
-    /// Asks a live member, some that are suspect or down, and some seeds, or all seeds if there is no other member.
-    /// A node that may be unsteady asks several live members.
+    /// Asks a live member, some that are suspect or down, and some seeds, or all seeds if there is
+    /// no other member. A node that may be unsteady asks several live members.
     ///
-    /// A node never stops asking its seeds: after a network partition only they know members of the other side.
+    /// A node never stops asking its seeds: after a network partition only they know members of the
+    /// other side.
     fn exchange(&mut self) {
         let alone = self.foca.num_members() == 0;
         let mut pause = self.exchange_interval;
         let (digest, members) = (self.digest(), &self.view.members);
         let has_changed = std::mem::replace(&mut self.exchanged, digest) != digest;
-        // Compares texts. So a seed counts as missing if it is a name for several nodes, or not the advertised address.
+        // Compares texts. So a seed counts as missing if it is a name for several nodes, or not the
+        // advertised address.
         let is_member = |seed: &String| {
-            (members.iter()).any(|it| *it.peer == **seed && it.state == MemberState::Alive)
+            (members.iter())
+                .any(|member| *member.peer == **seed && member.state == MemberState::Alive)
         };
         let is_forming = has_changed || !self.seeds.iter().all(is_member);
-        if alone || (is_forming && self.effects.now < YOUNG) {
+        if alone || (is_forming && self.runtime.now < YOUNG) {
             pause = pause.min(EAGER_INTERVAL);
         }
         // Jitter, since nodes may have been started together.
         pause = pause.mul_f64(self.rng.random_range(0.8..=1.2));
-        self.exchange_at = self.effects.now + pause;
+        self.exchange_at = self.runtime.now + pause;
         let count = self.seeds.len();
         let seeds = (0..count).sample(&mut self.rng, if alone { count } else { ASKED_AT_ONCE });
-        let live = if self.effects.health.is_in_doubt(self.effects.now) {
+        let live = if self.runtime.health.is_in_doubt(self.runtime.now) {
             self.foca.iter_members().sample(&mut self.rng, WITNESSES)
         } else {
             let one = self.foca.iter_members().choose(&mut self.rng);
@@ -768,14 +812,15 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         }
         for member in members {
             let target = Target::Peer(Arc::clone(&member.id().peer));
-            // The member learns its own state, and denies to be suspect or down. The gossip about it may be lost.
+            // Send the member its own record, so that it can refute being suspect or down. It may
+            // have missed the gossip about that.
             self.ask(target, if alone { known.clone() } else { vec![member] });
         }
     }
 
     fn ask(&mut self, target: Target, members: Vec<Record>) {
         let exchange = self.exchange_with(members);
-        (self.effects.outputs).push_back(Output::Exchange(target, exchange));
+        (self.runtime.outputs).push_back(Output::Exchange(target, exchange));
     }
 
     /// Returns this node's side of an exchange.
@@ -792,41 +837,43 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
     pub fn exchange_asked(&mut self, now: Duration, asked: Exchange) -> Exchange {
         let (known, from) = (asked.digest, asked.from.id().clone());
         if !self.left {
-            self.effects.set_now(now);
-            if self.take_in(asked) && !self.accepted && from.id != self.identity().id {
-                // The peer sends clients to this node now. They are refused until this node has joined.
+            self.runtime.set_now(now);
+            if self.apply_exchange(asked) && !self.accepted && from.id != self.identity().id {
+                // The caller now knows this node and may send clients to it. They are refused until
+                // this node has joined, so ask back at once.
                 let members = self.records();
                 self.ask(Target::Peer(from.peer.clone()), members);
             }
-            self.settle();
+            self.after_event();
         }
         let is_same = self.digest() == known;
         Exchange {
-            opinion: self.effects.health.opinion_of(now, &from.id, &self.view),
+            opinion: self.runtime.health.opinion_of(now, &from.id, &self.view),
             ..self.exchange_with(if is_same { Vec::new() } else { self.records() })
         }
     }
 
     /// Takes over the records of another node. Returns false if that node's own record is refused.
-    fn take_in(&mut self, exchange: Exchange) -> bool {
-        if !self.watch().believes(exchange.from.id()) {
+    fn apply_exchange(&mut self, exchange: Exchange) -> bool {
+        if !self.record_filter().validate(exchange.from.id()) {
             return false;
         }
         let mut records = exchange.members;
         records.retain(|record| {
-            // If a member that is down came back after this node has forgotten it, no node would ever forget it.
+            // Ignore unknown members that are down. Otherwise nodes would teach each other the dead
+            // members that they have forgotten, and no node would ever forget one for good.
             let is_known = self.view.member(&record.id().id).is_some();
             let is_news = record.state() != State::Down || !self.accepted || is_known;
-            let mut watch = self.watch();
+            let mut record_filter = self.record_filter();
             is_news
-                && !watch.is_stale_verdict(record, exchange.from.id())
-                && watch.admits(record, false)
+                && !record_filter.is_stale_verdict(record, exchange.from.id())
+                && record_filter.admits(record, false)
         });
-        if self.watch().admits(&exchange.from, true) {
+        if self.record_filter().admits(&exchange.from, true) {
             records.push(exchange.from);
         }
         let records = records.into_iter();
-        let _ = self.foca.apply_many(records, true, &mut self.effects);
+        let _ = self.foca.apply_many(records, true, &mut self.runtime);
         true
     }
 
@@ -837,12 +884,12 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
 
     fn own_record(&self) -> Record {
         let state = if self.left { State::Down } else { State::Alive };
-        let incarnation = self.watch().incarnation;
+        let incarnation = self.record_filter().incarnation;
         Record::new(self.foca.identity().clone(), incarnation, state)
     }
 
-    /// Fingerprint of all live members, including this node. It ignores suspicion, which changes too fast, and
-    /// members that are down, which each node forgets at another time.
+    /// Fingerprint of all live members, including this node. It ignores suspicion, which changes
+    /// too fast, and members that are down, which each node forgets at another time.
     pub fn digest(&self) -> u64 {
         let live = self.foca.iter_members().map(Record::id);
         let hashes = live.chain([self.foca.identity()]).map(|node| {
@@ -853,13 +900,14 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         hashes.fold(0, u64::wrapping_add)
     }
 
-    fn watch(&self) -> MutexGuard<'_, Watch> {
-        locked(&self.watch)
+    fn record_filter(&self) -> MutexGuard<'_, RecordFilter> {
+        locked(&self.record_filter)
     }
 }
 
+/// The runtime for foca: it collects the packets to send, and keeps the timers.
 #[derive(Debug, Default)]
-struct Effects {
+struct FocaRuntime {
     now: Duration,
     outputs: VecDeque<Output>,
     /// Ordered by time, then in the order that foca demands.
@@ -867,7 +915,7 @@ struct Effects {
     health: Health,
 }
 
-impl Effects {
+impl FocaRuntime {
     fn set_now(&mut self, now: Duration) {
         self.now = self.now.max(now);
     }
@@ -881,9 +929,9 @@ impl Effects {
         self.timers.pop().map(|Reverse((_, timer))| timer)
     }
 
-    /// Postpones all timers by the delay of the earliest one, if that is long. A process that was stopped finds all
-    /// timers due and its packets unread. It must read the packets before it suspects members. The delay also
-    /// counts against its health.
+    /// Postpones all timers by the delay of the earliest one, if that is long. A process that was
+    /// stopped finds all timers due and its packets unread. It must read the packets before it
+    /// suspects members. The delay also counts against its health.
     pub fn postpone_late_timers(&mut self) {
         let earliest = self.next_timer().unwrap_or(self.now);
         let missed = self.now.saturating_sub(earliest);
@@ -896,9 +944,9 @@ impl Effects {
     }
 }
 
-impl Runtime<Identity> for &mut Effects {
+impl Runtime<Identity> for &mut FocaRuntime {
     fn notify(&mut self, _: Notification<'_, Identity>) {
-        // `Membership::settle` finds all changes.
+        // `Membership::after_event` finds all changes.
     }
 
     fn send_to(&mut self, to: Identity, data: &[u8]) {
@@ -911,7 +959,7 @@ impl Runtime<Identity> for &mut Effects {
             Timer::ProbeRandomMember(_)
             | Timer::SendIndirectProbe { .. }
             | Timer::ChangeSuspectToDown { .. } => after.mul_f64(self.health.stretch(self.now)),
-            // Gossip keeps its pace, because it carries the denials.
+            // Gossip keeps its pace, because it carries the refutations.
             _ => after,
         };
         self.timers.push(Reverse((self.now + after, event)));

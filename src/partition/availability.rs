@@ -1,4 +1,5 @@
-//! What one node can tell an operator about all partitions, from its map and its view alone.
+//! How many partitions are unavailable or being copied. One node computes this for operators, from
+//! its map and its view alone.
 
 use std::collections::BTreeMap;
 
@@ -14,14 +15,17 @@ pub struct Availability {
     pub total: usize,
     /// Those without a live owner that is in sync.
     pub unavailable: usize,
-    /// For each member that does not take part, the unavailable ones that cannot go on without it or another such member.
+    /// For each member that is absent, the number of unavailable partitions that wait for it. A
+    /// partition may wait for several members.
     pub waiting_for: BTreeMap<NodeId, usize>,
-    /// For each live member, the available ones that the ring gives it and in which it is not in sync yet.
+    /// For each live member, the number of available partitions of which the ring gives it a copy
+    /// that is not in sync yet.
     pub copying: BTreeMap<NodeId, usize>,
 }
 
 impl Availability {
-    /// Counts the partitions. `placement` must be that of this view and of the map with these entries.
+    /// Counts the partitions. `placement` must be that of this view and of the map with these
+    /// entries.
     pub fn new(view: &View, placement: &Placement, entries: &Entries) -> Self {
         let mut counts = Self::default();
         let members = &placement.holders;
@@ -47,6 +51,7 @@ impl Availability {
     }
 }
 
+/// Returns true if a partition has a live owner that is in sync.
 fn is_served(entry: &Entry, members: &[Holding]) -> bool {
     entry.owner.is_some_and(|owner| {
         let is_owner = |member: &Holding| member.is_live && member.process == owner.process;
@@ -54,7 +59,8 @@ fn is_served(entry: &Entry, members: &[Holding]) -> bool {
     })
 }
 
-/// Returns the members for which an unavailable partition waits. There are none if it only waits for an election.
+/// Returns the members for which an unavailable partition waits. There are none if it only waits
+/// for an election.
 fn awaited<'a>(entry: &Entry, members: &'a [Holding]) -> Vec<&'a Holding> {
     let (live, away): (Vec<&Holding>, Vec<&Holding>) = (members.iter())
         .filter(|member| entry.is_in_sync(member.holder))
@@ -65,7 +71,8 @@ fn awaited<'a>(entry: &Entry, members: &'a [Holding]) -> Vec<&'a Holding> {
     if !away.is_empty() {
         return away;
     }
-    // All in-sync copies are gone. The partition begins again once each node that may have a part of it has answered.
+    // All in-sync copies are gone. The partition begins again once each node that may have a part
+    // of it has answered.
     (members.iter())
         .filter(|member| !member.is_live && entry.mentions(&member.node))
         .collect()

@@ -1,4 +1,5 @@
-//! What an owner remembers between two parts of a backup. Losing it costs only time.
+//! A cache of the streams that running backups have not reached yet. If an entry is lost, the owner
+//! lists the streams again.
 
 use std::collections::VecDeque;
 
@@ -6,24 +7,26 @@ use super::context::Context;
 use crate::config::millis;
 use crate::error::Outcome;
 use crate::ring::PartitionId;
-use crate::store::{Cursor, Listing, Millis, Moment, Offset, Part, PartitionLog};
+use crate::store::{ClockReading, Cursor, Listing, Millis, Offset, Part, PartitionLog};
 
 /// Maximum number of listings in a shard. One more replaces the oldest.
 const LISTINGS_MAX: usize = 4;
 /// Time after which a backup that does not ask for its next part is taken to have ended.
 const IDLE_MS: Millis = 30_000;
 
+/// The listing of one backup in one partition.
 #[derive(Debug)]
-struct Kept {
+struct CachedListing {
     backup: u64,
     partition: PartitionId,
     used: Millis,
     listing: Listing,
 }
 
-/// The listings of the backups that are within a partition of one shard, the least recently used first.
+/// The listings of the backups that are within a partition of one shard, the least recently used
+/// first.
 #[derive(Debug, Default)]
-pub(super) struct Listings(VecDeque<Kept>);
+pub(super) struct Listings(VecDeque<CachedListing>);
 
 impl Listings {
     /// Returns the part of a copy at a cursor.
@@ -39,7 +42,7 @@ impl Listings {
     ) -> Result<Part, Outcome> {
         let (own_ms, unix_ms) = (millis(ctx.now), ctx.unix_ms());
         let mut listing = self.take(cursor);
-        let now = Moment { own_ms, unix_ms };
+        let now = ClockReading { own_ms, unix_ms };
         let (streams, next) = copy.save(now, committed, cursor.place.clone(), &mut listing);
         let next = next.map(|place| Cursor { place, ..*cursor });
         if let Some(next) = &next {
@@ -55,15 +58,18 @@ impl Listings {
         })
     }
 
-    /// Removes and returns the listing for a cursor, or an empty one. That of another backup would lack newer streams.
+    /// Removes and returns the listing for a cursor, or an empty one. Backups do not share
+    /// listings, because an older listing would lack the streams that were created since.
     fn take(&mut self, cursor: &Cursor) -> Listing {
-        let fits = |it: &Kept| (it.backup, it.partition) == (cursor.backup, cursor.partition);
-        let kept = self
+        let fits = |cached: &CachedListing| {
+            (cached.backup, cached.partition) == (cursor.backup, cursor.partition)
+        };
+        let cached = self
             .0
             .iter()
             .position(fits)
             .and_then(|at| self.0.remove(at));
-        kept.map(|it| it.listing).unwrap_or_default()
+        cached.map(|cached| cached.listing).unwrap_or_default()
     }
 
     /// Keeps a listing for the next part.
@@ -71,7 +77,7 @@ impl Listings {
         if self.0.len() >= LISTINGS_MAX {
             self.0.pop_front();
         }
-        self.0.push_back(Kept {
+        self.0.push_back(CachedListing {
             backup: next.backup,
             partition: next.partition,
             used: now,
@@ -81,6 +87,6 @@ impl Listings {
 
     /// Forgets the listings of backups that have ended.
     pub fn expire(&mut self, now: Millis) {
-        self.0.retain(|it| now < it.used + IDLE_MS);
+        self.0.retain(|cached| now < cached.used + IDLE_MS);
     }
 }

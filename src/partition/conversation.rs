@@ -9,8 +9,9 @@ use crate::store::{
 
 /// A room that this node serves. It may have no members.
 ///
-/// It shows only committed messages, changes and memberships. The exception is a removal of messages: its mark takes them
-/// from the stream at once, so the last message of a summary may be an older one, or none, before the mark is committed.
+/// It shows only committed messages, changes and memberships. The exception is a removal of
+/// messages: its mark takes them from the stream at once, so the last message of a summary may be
+/// an older one, or none, before the mark is committed.
 #[derive(Debug, Clone)]
 pub struct Conversation<'a> {
     pub(super) room: StreamKey,
@@ -26,6 +27,8 @@ impl Conversation<'_> {
         self.copy.history().position(offset)
     }
 
+    /// Returns the committed state of a keyed entry. If the copy has an uncommitted one, the member
+    /// log has the state before it.
     fn state(&self, key: &Key) -> Option<&Versioned> {
         if self.copy.keyed_offset(&self.room, key) <= self.committed {
             self.copy.keyed(&self.room, key)
@@ -41,7 +44,7 @@ impl Conversation<'_> {
     /// Returns the version of the last stored message up to an offset, or 0.
     pub fn version_at(&self, offset: Offset) -> Version {
         let last = self.copy.last_message(&self.room, offset);
-        last.map_or_else(Version::default, |it| it.version)
+        last.map_or_else(Version::default, |entry| entry.version)
     }
 
     /// Returns the number of members.
@@ -55,24 +58,30 @@ impl Conversation<'_> {
         membership(self.state(&Key::Member(user.clone())), self.erased())
     }
 
-    /// Returns true if the user is no member, and a mark says so. Without a mark the owner may only lack the membership.
+    /// Returns true if a mark says that the user is no member. A missing membership alone does not
+    /// prove that, because the owner may have lost it.
     pub fn is_removed(&self, user: &UserId) -> bool {
         let state = self.state(&Key::Member(user.clone()));
         (state.is_some() || self.erased().is_some()) && self.member(user).is_none()
     }
 
-    /// Returns the position before the first message whose version is after this one, or the last position.
+    /// Returns the position before the first message whose version is after this one, or the last
+    /// position.
     pub fn start_after(&self, version: Version) -> Position {
         let entries = self.copy.stream(&self.room).into_iter();
-        let newest_first = entries.flat_map(|it| it.through(self.committed)).rev();
+        let newest_first = entries
+            .flat_map(|stream| stream.through(self.committed))
+            .rev();
         // Versions rise with offsets, except for the messages that a restore has brought.
-        let recent = newest_first.take_while(|it| it.version > version || it.is_restored());
-        let first = recent.filter(|it| it.version > version).last();
-        self.position(first.map_or(self.committed, |it| it.offset - 1))
+        let recent =
+            newest_first.take_while(|entry| entry.version > version || entry.is_restored());
+        let first = recent.filter(|entry| entry.version > version).last();
+        self.position(first.map_or(self.committed, |entry| entry.offset - 1))
     }
 
-    /// Returns true if the room may have dropped messages with a version after this one: it has later ones, and has dropped
-    /// one behind the last earlier one. The versions of dropped messages are not kept.
+    /// Returns true if the room may have dropped messages with a version after this one. The
+    /// versions of dropped messages are not kept, so this is a guess: the room has later messages,
+    /// and has dropped one after the last earlier message.
     pub fn may_have_dropped_after(&self, version: Version) -> bool {
         let entries = self.copy.stream(&self.room).into_iter();
         let mut newest_first = entries
@@ -105,19 +114,22 @@ impl Conversation<'_> {
         let Some(tally) = self.copy.tally(&self.room) else {
             return 0;
         };
+        // Messages whose delete is not committed yet still count.
         let runs = self.log.uncounted(&self.room);
-        let before = (!runs.is_empty()).then(|| tally.counting_again(runs));
+        let before = (!runs.is_empty()).then(|| tally.with_counted_again(runs));
         let tally = before.as_ref().unwrap_or(tally);
         (self.copy).unread_by(tally, &self.room, count, self.committed)
     }
 
-    /// Returns what a member's list shows of this room, or `None` if the user is no member. It copies no text, unless the last message is changing.
+    /// Returns what a member's list shows of this room, or `None` if the user is no member. It
+    /// copies no text, unless the last message is changing.
     pub fn summary(&self, user: &UserId) -> Option<Summary> {
         let state = self.state(&Key::Member(user.clone()));
         let (record, _) = record(state, self.erased())?;
         let visible_from = membership(state, None)?.visible_from();
         let stream = self.copy.stream(&self.room);
-        let last = stream.and_then(|it| it.visible(visible_from, self.committed).next_back());
+        let last =
+            stream.and_then(|stream| stream.visible(visible_from, self.committed).next_back());
         let served = Served {
             copy: self.copy,
             stream,
@@ -130,14 +142,16 @@ impl Conversation<'_> {
             unread: self.unread(record.count),
             read: self.position(record.read),
             last: last.map(|entry| (self.position(entry.offset), entry.as_of(self.committed))),
-            // Not the partition's commit: a client compares this with its position, to find the rooms that have gone on.
+            // This is the room's last change, not the partition's commit: a client compares it with
+            // its own position to find the rooms that have news.
             top: self.position(served.top().max(record.read)),
         })
     }
 
-    /// Returns the changes of members after one offset and up to another, in their order. It is one lookup if there are
-    /// none. Returns `None` if they are not known any more: after 5 s, after thousands of others, or if they were made by
-    /// an earlier owner. The reader then checks its members again.
+    /// Returns the changes of members after one offset and up to another, in their order. If there
+    /// are none, this takes one lookup. Returns `None` if the changes are no longer known: after 5
+    /// s, after thousands of other changes, or if an earlier owner made them. The caller then has
+    /// to check all its members again.
     pub fn changes(&self, after: Offset, through: Offset) -> Option<Vec<MemberChange>> {
         if self.copy.members_changed(&self.room) <= after {
             return Some(Vec::new());

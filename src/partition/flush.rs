@@ -1,4 +1,5 @@
-//! The owner's wait until an operation is on enough disks, whatever `--sync` says. Removals need that.
+//! Lets a request wait until its operation is on enough disks, whatever `--sync` says. Removals
+//! need that, because a crash must not bring removed data back.
 
 use super::message::{Attempt, ReplicaMessage};
 use super::step::{Output, Step};
@@ -9,17 +10,18 @@ use crate::store::{Millis, Offset, Process};
 const FLUSH_MS: Millis = 5000;
 
 #[derive(Debug)]
-struct Waiting<T> {
+struct FlushWaiter<T> {
     offset: Offset,
     to: T,
     since: Millis,
-    /// The nodes that were asked, each with the attempt under which it follows. `None` is the owner.
+    /// The nodes that were asked, each with the attempt under which it follows. `None` is the
+    /// owner.
     asked: Vec<(Option<Process>, Attempt)>,
     /// The nodes that have the operation on disk.
     flushed: Vec<Option<Process>>,
 }
 
-impl<T> Waiting<T> {
+impl<T> FlushWaiter<T> {
     fn settle(self, outcome: Outcome) -> Output<T> {
         Output::Settled {
             to: self.to,
@@ -30,9 +32,9 @@ impl<T> Waiting<T> {
     }
 }
 
-/// Those who wait for disks. Each waits for at most [`FLUSH_MS`], and holds up no message.
+/// The requests that wait for disks. Each waits for at most [`FLUSH_MS`], and delays no message.
 #[derive(Debug)]
-pub(super) struct Flushes<T>(Vec<Waiting<T>>);
+pub(super) struct Flushes<T>(Vec<FlushWaiter<T>>);
 
 impl<T> Default for Flushes<T> {
     fn default() -> Self {
@@ -47,7 +49,7 @@ impl<T> Flushes<T> {
 
     /// Lets `to` wait for the operation at `offset`. [`Self::advance`] has to follow.
     pub fn add(&mut self, now: Millis, to: T, offset: Offset) {
-        self.0.push(Waiting {
+        self.0.push(FlushWaiter {
             offset,
             to,
             since: now,
@@ -58,47 +60,50 @@ impl<T> Flushes<T> {
 
     /// Handles [`ReplicaMessage::Flushed`]. `from` is `None` for the owner itself.
     pub fn flushed(&mut self, from: Option<Process>, attempt: Attempt, offset: Offset) {
-        for waiting in self.0.iter_mut().filter(|it| it.offset == offset) {
-            if waiting.asked.contains(&(from, attempt)) && !waiting.flushed.contains(&from) {
-                waiting.flushed.push(from);
+        for waiter in self.0.iter_mut().filter(|waiter| waiter.offset == offset) {
+            if waiter.asked.contains(&(from, attempt)) && !waiter.flushed.contains(&from) {
+                waiter.flushed.push(from);
             }
         }
     }
 
     /// Stops counting the disk of a node whose copy the owner removes.
     pub fn forget(&mut self, node: Process) {
-        for waiting in &mut self.0 {
-            waiting.asked.retain(|(asked, _)| *asked != Some(node));
-            waiting.flushed.retain(|flushed| *flushed != Some(node));
+        for waiter in &mut self.0 {
+            waiter.asked.retain(|(asked, _)| *asked != Some(node));
+            waiter.flushed.retain(|flushed| *flushed != Some(node));
         }
     }
 
-    /// Asks the nodes that have not been asked, and answers those whose wait is over. `replicas` returns the replicas that
-    /// get an operation, with their attempts.
+    /// Sends `Flush` to the nodes that have not got it yet, and answers the requests that are done
+    /// or have timed out. `replicas` returns the replicas that get the operation at an offset, with
+    /// their attempts.
     pub fn advance(
         &mut self,
         step: &mut Step<'_, T>,
         committed: Option<Offset>,
         replicas: impl Fn(Offset) -> Vec<(Process, Attempt)>,
     ) {
-        for mut waiting in std::mem::take(&mut self.0) {
-            let offset = waiting.offset;
-            if Some(offset) <= committed && waiting.flushed.len() >= step.min_copies {
-                step.out.push(waiting.settle(Outcome::Done));
+        for mut waiter in std::mem::take(&mut self.0) {
+            let offset = waiter.offset;
+            if Some(offset) <= committed && waiter.flushed.len() >= step.min_copies {
+                step.out.push(waiter.settle(Outcome::Done));
                 continue;
             }
-            if step.now >= waiting.since + FLUSH_MS {
-                step.out.push(waiting.settle(Outcome::Unknown));
+            if step.now >= waiter.since + FLUSH_MS {
+                step.out.push(waiter.settle(Outcome::Unknown));
                 continue;
             }
             let replicas = replicas(offset)
                 .into_iter()
                 .map(|(node, attempt)| (Some(node), attempt));
             for (to, attempt) in replicas.chain([(None, 0)]) {
-                if waiting.asked.contains(&(to, attempt)) {
+                // A replica that follows under a new attempt is asked again, because it ignores
+                // requests of the old one.
+                if waiter.asked.contains(&(to, attempt)) {
                     continue;
                 }
-                waiting.asked.push((to, attempt));
+                waiter.asked.push((to, attempt));
                 match to {
                     Some(replica) => step.send(replica, ReplicaMessage::Flush { attempt, offset }),
                     None => step.out.push(Output::Flush {
@@ -108,12 +113,12 @@ impl<T> Flushes<T> {
                     }),
                 }
             }
-            self.0.push(waiting);
+            self.0.push(waiter);
         }
     }
 
     /// Ends all waits with an unknown outcome, because the owner stops.
     pub fn abandon(self) -> impl Iterator<Item = Output<T>> {
-        (self.0.into_iter()).map(|waiting| waiting.settle(Outcome::Unknown))
+        (self.0.into_iter()).map(|waiter| waiter.settle(Outcome::Unknown))
     }
 }

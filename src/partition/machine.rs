@@ -1,4 +1,5 @@
-//! A node's part in one partition. The partition's entry in the map gives it its role: replica, owner, or rebuilding owner.
+//! A node's part in one partition. The partition's entry in the map gives it its role: replica,
+//! owner, or rebuilding owner.
 
 use std::sync::Arc;
 
@@ -21,7 +22,7 @@ use crate::store::{
 
 /// Interval at which a proposal is repeated until the entry has changed.
 const PROPOSE_MS: Millis = 500;
-/// Interval at which a node reminds the owner of a copy that nobody needs.
+/// Interval at which a node reminds the owner that it has a copy which is no longer needed.
 const LEFTOVER_MS: Millis = 2000;
 
 /// What a node is for a partition.
@@ -35,7 +36,8 @@ enum Role<T> {
     Owner(Box<Owner<T>>),
 }
 
-/// A change of the entry that this node has asked for. It may be applied at any time until the entry has another version.
+/// A change of the entry that this node has asked for. The map may apply it at any time until the
+/// entry has another version, so the owner must keep awaiting the proposed copies until then.
 #[derive(Debug)]
 struct Proposal {
     kind: EntryChangeKind,
@@ -44,8 +46,9 @@ struct Proposal {
 
 /// The state machine of one node for one partition.
 ///
-/// It reads no clock and sends nothing. Each call that can change it gets a [`Step`], which has the time and the members,
-/// and collects the [`Output`]s. `T` identifies a sender that waits for the outcome of its messages.
+/// It reads no clock and sends nothing. Each call that can change it gets a [`Step`], which has the
+/// time and the members, and collects the [`Output`]s. `T` identifies a sender that waits for the
+/// outcome of its messages.
 #[derive(Debug)]
 pub struct Partition<T> {
     id: PartitionId,
@@ -75,7 +78,8 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Keeps all copies on disk from now on. `copies` are those of an earlier process, the oldest first.
+    /// Keeps all copies on disk from now on. `copies` are those of an earlier process, the oldest
+    /// first.
     pub fn attach_journal(&mut self, journal: &Arc<Journal>, mut copies: Vec<PartitionLog>) {
         self.replica.journal = Some((Arc::clone(journal), self.id));
         self.replica.copy = copies.pop().map(Box::new);
@@ -83,7 +87,8 @@ impl<T> Partition<T> {
         self.replica.former = former.map(Box::new);
     }
 
-    /// Handles that everything is on disk which was in the journal at an [`Output::AwaitDisk`] with this position.
+    /// Reports that the disk now has all changes that were in the journal when this partition gave
+    /// the [`Output::AwaitDisk`] with this position.
     pub fn written(&mut self, step: &mut Step<'_, T>, through: Position) {
         match &mut self.role {
             Role::Owner(owner) => owner.written(step, through),
@@ -95,8 +100,8 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Returns the partition's copies as records of about `part_bytes` each, which replace all its earlier records; see
-    /// [`Journal::checkpoint`].
+    /// Returns the partition's copies as records of about `part_bytes` each, which replace all its
+    /// earlier records; see [`Journal::checkpoint`].
     pub fn checkpoint(&self, now: Millis, clock: u64, part_bytes: usize) -> Vec<Changes> {
         let Some((journal, id)) = &self.replica.journal else {
             return Vec::new();
@@ -138,14 +143,15 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Returns the owner's work once it has opened the partition.
+    /// Returns the owner's state, if this node is the owner and has opened the partition.
     fn opened_mut(&mut self) -> Option<&mut Owner<T>> {
         self.as_owner_mut()
             .filter(|owner| owner.committed.is_some())
     }
 
-    /// Returns the copy and the last offset that readers may see, if this node has opened the partition. Another node may own it
-    /// by now, so an answer that has to be up to date needs [`Self::confirm`].
+    /// Returns the copy and the last offset that readers may see, if this node has opened the
+    /// partition. Another node may have become the owner without this one knowing, so an answer
+    /// that has to be up to date needs [`Self::confirm`].
     pub fn served(&self) -> Option<(&PartitionLog, Offset)> {
         let owner = self.as_owner()?;
         Some((&owner.copy, owner.committed?))
@@ -156,7 +162,8 @@ impl<T> Partition<T> {
         self.as_owner().is_some()
     }
 
-    /// Returns true if this node has asked the map for another owner, and has not seen the result yet.
+    /// Returns true if this node has asked the map for another owner, and has not seen the result
+    /// yet.
     pub fn has_proposed_hand_over(&self) -> bool {
         let kind = self.proposal.as_ref().map(|proposal| &proposal.kind);
         matches!(kind, Some(EntryChangeKind::HandOver(_)))
@@ -167,7 +174,8 @@ impl<T> Partition<T> {
         self.entry.owner.map(|owner| owner.process)
     }
 
-    /// Returns true if the partition has no live owner that is in sync, or this node owns it and lacks in-sync copies.
+    /// Returns true if the partition has no live owner that is in sync, or this node owns it and
+    /// lacks in-sync copies.
     pub fn lacks_copies(&self, members: &Members<'_>) -> bool {
         let live = self
             .entry
@@ -183,22 +191,24 @@ impl<T> Partition<T> {
         })
     }
 
-    /// Returns true if nothing is due until a message, a connection, or a change of the members or the map arrives.
+    /// Returns true if nothing is due until a message, a connection, or a change of the members or
+    /// the map arrives.
     pub fn is_settled(&self, members: &Members<'_>) -> bool {
         match &self.role {
             Role::Owner(owner) => self.proposal.is_none() && owner.is_settled(members, &self.entry),
             Role::Rebuilding(_) => false,
             Role::Replica => {
                 !self.replica.is_filling()
-                    && self.is_at_home(members)
+                    && self.has_wanted_role(members)
                     && (self.copy().is_none() || self.has_owner(members))
             }
         }
     }
 
-    /// Returns true if this node has the role that the ring gives it: owner, in-sync replica, or no copy. A node that restarts
-    /// keeps its copies as they are, and need not complete one.
-    pub fn is_at_home(&self, members: &Members<'_>) -> bool {
+    /// Returns true if this node has the role that the ring gives it: owner, in-sync replica, or no
+    /// copy. A node that drains for a restart keeps its copies as they are, and need not complete
+    /// any.
+    pub fn has_wanted_role(&self, members: &Members<'_>) -> bool {
         let is_in_sync = members.me.is_some_and(|me| self.entry.is_in_sync(me));
         match members.wanted().iter().position(|node| *node == self.me) {
             None if members.is_restarting() => !self.is_owner(),
@@ -208,7 +218,8 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Returns true if the partition is served with a stand-in, and this node has nothing to catch up on now.
+    /// Returns true if the partition is served with a stand-in, and this node has nothing to catch
+    /// up on now.
     pub fn awaits_repair(&self, members: &Members<'_>) -> bool {
         let has_done_its_part = if members.me.is_some_and(|me| self.entry.is_in_sync(me)) {
             !self.is_owner() || self.served().is_some()
@@ -218,19 +229,21 @@ impl<T> Partition<T> {
         has_done_its_part && self.has_owner(members) && self.entry.stand_ins().next().is_some()
     }
 
-    /// Returns true if this node owns the partition, or has a copy that others still take over.
+    /// Returns true if this node cannot stop yet: it owns the partition, or has a copy that others
+    /// still have to take over.
     pub fn is_needed(&self, members: &Members<'_>) -> bool {
         let is_named = members.me.is_some_and(|me| self.entry.names(me));
         // Too few nodes stay for `--min-copies`, so the map keeps naming this copy.
-        let stays_named =
-            members.is_at_home(&self.entry) && members.wanted().len() < members.min_copies.min(2);
+        let stays_named = members.are_wanted_in_sync(&self.entry)
+            && members.wanted().len() < members.min_copies.min(2);
         let has_data = !members.is_restarting() && self.all_copies().any(|copy| !copy.is_empty());
         self.is_owner() || if is_named { !stays_named } else { has_data }
     }
 
     // ---- clients -------------------------------------------------------------------------------
 
-    /// Returns the place from which a client reads on, or `None` if this node does not serve it now; see [`PartitionLog::resume`].
+    /// Returns the offset from which a client reads on, or `None` if this node cannot tell now; see
+    /// [`PartitionLog::resume`].
     pub fn subscribe(
         &self,
         now: Millis,
@@ -239,6 +252,8 @@ impl<T> Partition<T> {
         is_reader: bool,
     ) -> Option<Resumed> {
         let (copy, committed) = self.served()?;
+        // An uncommitted removal may be undone by a failover. A reader that began now would then
+        // have skipped these messages.
         if (copy.uncommitted_removals(committed)).any(|(of, _)| of == stream) {
             return None;
         }
@@ -247,14 +262,17 @@ impl<T> Partition<T> {
             if copy.history().knows(at) {
                 return at.offset > committed;
             }
-            // The position is of another cluster, or of an owner that has replaced this one unnoticed. Only replicas can tell.
+            // An unknown position with a later epoch is either from another cluster, or from an
+            // owner that has replaced this one without its knowledge. Only a recent confirmation by
+            // the replicas rules out the second case.
             at.epoch > self.entry.epoch && !self.as_owner().is_some_and(|owner| owner.is_fresh(now))
         };
         (!from.position().is_some_and(is_ahead))
             .then(|| copy.resume(stream, from, committed, is_reader))
     }
 
-    /// Asks the replicas whether this node is still the owner, so that [`Self::subscribe`] can soon judge a position of a later epoch.
+    /// Asks the replicas whether this node is still the owner, so that [`Self::subscribe`] can soon
+    /// judge a position of a later epoch.
     pub fn refresh(&mut self, step: &mut Step<'_, T>) {
         if let Some(owner) = self
             .as_owner_mut()
@@ -264,13 +282,15 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Returns the copy and the number of copies that a new message will have, if this node accepts messages now.
+    /// Returns the copy and the number of copies that a new message will have, if this node accepts
+    /// messages now.
     pub fn accepting(&self) -> Option<(&PartitionLog, usize)> {
         let owner = self.as_owner()?;
         Some((&owner.copy, owner.accepting()?))
     }
 
-    /// Applies an operation and sends it to the replicas. Returns its offset, or `None` if this node does not serve the partition.
+    /// Applies an operation and sends it to the replicas. Returns its offset, or `None` if this
+    /// node does not serve the partition.
     pub fn append(&mut self, step: &mut Step<'_, T>, operation: &Operation) -> Option<Offset> {
         let owner = self.opened_mut()?;
         let offset = owner.append(step, operation);
@@ -278,7 +298,7 @@ impl<T> Partition<T> {
         Some(offset)
     }
 
-    /// Like [`Self::append`], for operations that are committed together if the replicas get them together.
+    /// Like [`Self::append`], for several operations. It tries to commit only after the last one.
     pub fn append_all(&mut self, step: &mut Step<'_, T>, operations: &[Operation]) {
         if let Some(owner) = self.opened_mut() {
             for operation in operations {
@@ -301,8 +321,10 @@ impl<T> Partition<T> {
         })
     }
 
-    /// Tells a sender the outcomes of its messages once the accepted ones are committed. Each comes with the offset of the
-    /// message, or with 0 if it was refused. A final refusal waits for the commit of all that it may depend on, and is confirmed.
+    /// Tells a sender the outcomes of its messages, once the accepted ones are committed. Each
+    /// outcome comes with the offset of its message, or with 0 if that was refused. A final refusal
+    /// may depend on any operation so far, so it waits until all are committed and the replicas
+    /// have confirmed this owner (rule 7).
     pub fn wait(&mut self, step: &mut Step<'_, T>, to: T, outcomes: Vec<(Offset, Outcome)>) {
         self.wait_with(step, to, outcomes, false);
     }
@@ -336,8 +358,9 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Tells `to` one outcome: [`Outcome::Done`] once all awaited copies have said that they know no later owner, or else
-    /// [`Outcome::Busy`]. After `Done`, the state that this node has served at any time since this call was up to date (rule 7).
+    /// Tells `to` one outcome: [`Outcome::Done`] once all awaited copies have said that they know
+    /// no later owner, or else [`Outcome::Busy`]. After `Done`, the state that this node has served
+    /// at any time since this call was up to date (rule 7).
     pub fn confirm(&mut self, step: &mut Step<'_, T>, to: T) {
         let mut waiter = Waiter {
             last: 0,
@@ -358,8 +381,9 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Changes a keyed entry under a new version. A mark also removes the committed messages that it is about. Returns the
-    /// offset of the operation and the version, or `None` if this node does not serve the partition.
+    /// Changes a keyed entry under a new version. A mark also removes the committed messages that
+    /// it is about. Returns the offset of the operation and the version, or `None` if this node
+    /// does not serve the partition.
     pub fn put(
         &mut self,
         step: &mut Step<'_, T>,
@@ -378,8 +402,9 @@ impl<T> Partition<T> {
         Some((self.append(step, &operation)?, version))
     }
 
-    /// Tells `to` one outcome: [`Outcome::Done`] once the operation at `offset` is committed and on the disks of
-    /// [`Members::min_copies`] nodes, or [`Outcome::Unknown`] after 5 s. A node without a disk counts as having it there.
+    /// Tells `to` one outcome: [`Outcome::Done`] once the operation at `offset` is committed and on
+    /// the disks of [`Members::min_copies`] nodes, or [`Outcome::Unknown`] after 5 s. A node
+    /// without a disk counts as having it there.
     pub fn wait_for_disks(&mut self, step: &mut Step<'_, T>, to: T, offset: Offset) {
         if let Some(owner) = self.opened_mut() {
             owner.flushes.add(step.now, to, offset);
@@ -395,7 +420,8 @@ impl<T> Partition<T> {
         self.as_owner().is_some_and(Owner::are_replicas_complete)
     }
 
-    /// Records that every node with members of this room has its messages up to `through`. Returns true if this is new.
+    /// Records that every node with members of this room has its messages up to `through`. Returns
+    /// true if this is new.
     pub fn mark_delivered(&mut self, room: &StreamKey, through: Offset) -> bool {
         let owner = self.as_owner_mut();
         owner.is_some_and(|owner| owner.copy.mark_delivered(room, through))
@@ -403,17 +429,21 @@ impl<T> Partition<T> {
 
     // ---- the map, time and members -------------------------------------------------------------
 
-    /// Takes the partition's entry from this node's newest map, and does the work that is due. Call it when the entry, the
-    /// members or the ring have changed.
+    /// Takes the partition's entry from this node's newest map, and does the work that is due. Call
+    /// it when the entry, the members or the ring have changed.
     pub fn update(&mut self, step: &mut Step<'_, T>, entry: &Arc<Entry>) {
+        // A proposal names the version of the entry, so the map ignores it once the entry has
+        // changed.
         if self.entry != *entry {
             self.proposal = None;
         }
         self.entry = Arc::clone(entry);
+        // A newer epoch ends both the following of the old owner and this node's own epoch.
         if self.orders.note(step, entry.epoch) {
             self.replica.stop_following();
             self.stop_owning(step);
         }
+        // The map may still name this node as the owner after an order has shown it a newer epoch.
         let is_me = |owner: &crate::map::Owner| {
             owner.process == self.me && self.orders.is_latest(entry.epoch)
         };
@@ -422,8 +452,10 @@ impl<T> Partition<T> {
             return self.tick(step);
         };
         match self.role {
-            // The node was removed, and has joined again.
+            // The node was removed and has joined again as a new holder. The entry names its old
+            // holder.
             _ if step.me.is_some_and(|holder| holder != me) => self.stop_owning(step),
+            // A process takes no role before it has joined the map (rule 5).
             Role::Replica | Role::Rebuilding(_) if step.me.is_none() => {}
             Role::Replica | Role::Rebuilding(_) if entry.is_in_sync(me) => {
                 let is_loss = entry.loss == Some(entry.epoch);
@@ -444,7 +476,8 @@ impl<T> Partition<T> {
         self.tick(step);
     }
 
-    /// Does the work that is due. Call it every 250 ms, unless the partition [is settled](Self::is_settled).
+    /// Does the work that is due. Call it every 250 ms, unless the partition [is
+    /// settled](Self::is_settled).
     pub fn tick(&mut self, step: &mut Step<'_, T>) {
         if matches!(self.role, Role::Replica) {
             self.replica.fetch_missing(step, &self.entry);
@@ -463,12 +496,14 @@ impl<T> Partition<T> {
         self.advance(step);
     }
 
-    /// Requests the next chunk of what the copy lacks. Returns false if none is wanted from this node any more.
+    /// Requests the next chunk of what the copy lacks. Returns false if none is wanted from this
+    /// node any more.
     pub fn next_chunk(&mut self, step: &mut Step<'_, T>, from: Process) -> bool {
         self.replica.next_chunk(step, from)
     }
 
-    /// Ends the transfer from a node that sends no chunks. A later tick begins another one if it is still needed.
+    /// Ends the transfer from a node that sends no chunks. A later tick begins another one if it is
+    /// still needed.
     pub fn give_up_transfer(&mut self, from: Process) {
         self.replica.give_up_transfer(from);
     }
@@ -481,44 +516,48 @@ impl<T> Partition<T> {
         self.proposal = None;
     }
 
-    /// Asks the owner whether a copy can go that the entry does not name, and the ring does not want.
+    /// Asks the owner whether this node may drop its copy, if neither the entry nor the ring wants
+    /// it.
     fn report_leftover(&mut self, step: &mut Step<'_, T>) {
         let is_unnamed = step.me.is_some_and(|me| !self.entry.names(me));
-        let is_leftover = is_unnamed && !step.wanted().contains(&self.me) && !self.is_at_home(step);
+        let is_leftover =
+            is_unnamed && !step.wanted().contains(&self.me) && !self.has_wanted_role(step);
         let is_due = self
             .reminded_ms
             .is_none_or(|last| step.now >= last + LEFTOVER_MS);
         if let Some(owner) = self
             .owner()
-            .filter(|_| is_leftover && is_due && step.is_at_home(&self.entry))
+            .filter(|_| is_leftover && is_due && step.are_wanted_in_sync(&self.entry))
         {
             self.reminded_ms = Some(step.now);
             step.send(owner, ReplicaMessage::Leftover);
         }
     }
 
-    /// Continues the work of an owner, and proposes what that asks for.
+    /// Continues the work of an owner or a rebuilding owner, and proposes the change of the entry
+    /// that results.
     fn advance(&mut self, step: &mut Step<'_, T>) {
-        let wish = match &mut self.role {
+        let new_kind = match &mut self.role {
             Role::Replica => return,
-            // The copy that was proposed stays as it is.
+            // While its proposal is open, a rebuilding owner must not change the copy that it has
+            // proposed.
             Role::Rebuilding(_) if self.proposal.is_some() => None,
             Role::Rebuilding(rebuild) => {
                 rebuild.advance(step, &self.entry, &mut self.orders, &mut self.replica)
             }
             Role::Owner(owner) => owner.advance(step, &self.entry, &mut self.orders),
         };
-        self.propose(step, wish);
+        self.propose(step, new_kind);
     }
 
     /// Repeats the open proposal if that is due, or else makes a new one.
-    fn propose(&mut self, step: &mut Step<'_, T>, wish: Option<EntryChangeKind>) {
+    fn propose(&mut self, step: &mut Step<'_, T>, new_kind: Option<EntryChangeKind>) {
         if !step.has_majority {
             return;
         }
-        let kind = match (&self.proposal, wish) {
+        let kind = match (&self.proposal, new_kind) {
             (Some(open), _) if step.now >= open.sent_ms + PROPOSE_MS => open.kind.clone(),
-            (None, Some(wish)) => wish,
+            (None, Some(new_kind)) => new_kind,
             _ => return,
         };
         if let Role::Owner(owner) = &mut self.role {
@@ -532,7 +571,8 @@ impl<T> Partition<T> {
 
     // ---- other nodes ---------------------------------------------------------------------------
 
-    /// Handles a message from another node. Messages from one node must come in the order in which it sent them.
+    /// Handles a message from another node. Messages from one node must come in the order in which
+    /// it sent them.
     pub fn receive(&mut self, step: &mut Step<'_, T>, from: Process, message: ReplicaMessage) {
         match message {
             ReplicaMessage::Follow(follow) => {
@@ -548,7 +588,8 @@ impl<T> Partition<T> {
                 }
             }
             ReplicaMessage::Drop(order) => {
-                // The ring wants the copies again when a node that restarts is back.
+                // A node that drains for a restart keeps its copies, because the ring wants them
+                // again when it is back.
                 if self.obey(step, from, order) && !step.is_restarting() {
                     (self.replica.copy, self.replica.former) = (None, None);
                 }
@@ -654,7 +695,9 @@ impl<T> Partition<T> {
         self.advance(step);
     }
 
-    /// Returns true if this node obeys an order. From then on it takes nothing from an earlier order, and is no owner itself.
+    /// Returns true if this node obeys an order, and refuses the order otherwise. After it has
+    /// obeyed, the node is no longer an owner, and accepts no message that belongs to an earlier
+    /// order.
     fn obey(&mut self, step: &mut Step<'_, T>, from: Process, order: Order) -> bool {
         let is_own_epoch = order.epoch == self.entry.epoch && self.owner() == Some(self.me);
         let obeys = !is_own_epoch && self.orders.obey(step, order);

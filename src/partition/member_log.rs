@@ -1,5 +1,6 @@
-//! What an owner remembers of recent changes of members: the states before those that are not committed, and the changes
-//! that live readers have to get with the messages.
+//! What an owner remembers of recent changes of members, for two purposes. It answers reads with
+//! the committed state, which the copy no longer has after an uncommitted change. And it gives the
+//! changes to live readers together with the messages.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -23,7 +24,8 @@ pub struct MemberChange {
     pub kind: MemberChangeKind,
 }
 
-/// How a membership has changed. A member's own message is no such change, nor is a repeat that changes nothing.
+/// How a membership has changed. A member's own message is no such change, nor is a repeat that
+/// changes nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberChangeKind {
     /// The user was no member before.
@@ -36,18 +38,19 @@ pub enum MemberChangeKind {
     Read(Offset),
 }
 
-/// What an uncommitted operation has replaced.
+/// The state of a keyed entry before an uncommitted operation changed it.
 #[derive(Debug)]
 struct Replaced {
     offset: Offset,
     room: StreamKey,
     key: Key,
     state: Option<Versioned>,
-    /// Number of the room's members.
+    /// Number of the room's members before the operation.
     members: usize,
 }
 
-/// The messages that an uncommitted operation has stopped counting. The tally before it would be far larger.
+/// The messages that an uncommitted operation has taken out of a room's count. Only the difference
+/// is kept, because the whole tally before the operation would be far larger.
 #[derive(Debug)]
 struct Uncounted {
     offset: Offset,
@@ -74,7 +77,8 @@ pub(super) struct MemberLog {
     changes: VecDeque<(Millis, StreamKey, MemberChange)>,
     /// All changes after this offset are remembered.
     from: Offset,
-    /// The readers of a quiet room are before `from` although they have missed nothing. At most [`CHANGES_MAX`] rooms;
+    /// A lower bound of its own for each recently changed room. The readers of a quiet room may be
+    /// before `from` although they have missed nothing. There are at most [`CHANGES_MAX`] rooms;
     /// for further ones only `from` counts.
     rooms: BTreeMap<StreamKey, ActiveRoom>,
 }
@@ -96,7 +100,7 @@ impl MemberLog {
         self.changes.is_empty() && self.rooms.is_empty()
     }
 
-    /// Notes what the next operation of `copy` is about to do.
+    /// Records the effect of an operation. Call it before the operation is applied to `copy`.
     pub fn note(&mut self, now: Millis, copy: &PartitionLog, operation: &Operation) {
         let offset = copy.end() + 1;
         let (room, key) = match operation {
@@ -116,7 +120,9 @@ impl MemberLog {
                 (stream, key.clone())
             }
             Operation::Recount { stream, recount } if !recount.uncounted.is_empty() => {
-                let runs = copy.tally(stream).map(|it| it.counting(&recount.uncounted));
+                let runs = copy
+                    .tally(stream)
+                    .map(|tally| tally.still_counted(&recount.uncounted));
                 let room = stream.clone();
                 (self.uncounted).extend(runs.map(|runs| Uncounted { offset, room, runs }));
                 return;
@@ -148,10 +154,13 @@ impl MemberLog {
             self.rooms
                 .insert(room.clone(), ActiveRoom { from, last_ms });
         }
-        // Sessions keep a membership that the owner has lost.
+        // After a loss, sessions may still have a membership that this copy lacks. They have to
+        // hear of its removal all the same.
         let may_lack_members = copy.history().has_loss();
         if *key == Key::Members && (may_lack_members || copy.count_live(room) > CHANGES_MAX) {
-            // Readers check all their members. Too many removals would push each other out, and the changes of all other rooms.
+            // Do not list the removals: the list would be incomplete, or so long that it would push
+            // out the changes of all other rooms. Raising `from` makes the readers check all their
+            // members.
             self.from = offset;
             (self.rooms.entry(room.clone())).and_modify(|known| known.from = offset);
             return;
@@ -164,10 +173,11 @@ impl MemberLog {
             (self.changes).push_back((now, room.clone(), MemberChange { offset, user, kind }));
         };
         let removed = MemberChangeKind::Removed(state.version);
+        // The mark "all members" ends each membership that it covers.
         let Key::Member(user) = key else {
             for (key, before, _) in copy.keyed_of(room, Some(&Key::Members)) {
-                let ends =
-                    membership(Some(before), erased).filter(|it| it.version <= state.version);
+                let ends = membership(Some(before), erased)
+                    .filter(|member| member.version <= state.version);
                 if let (Key::Member(user), Some(_)) = (key, ends) {
                     add(user, removed);
                 }
@@ -192,12 +202,16 @@ impl MemberLog {
 
     /// Forgets the states that operations up to this offset have replaced.
     pub fn commit(&mut self, committed: Offset) {
-        let done = self.replaced.partition_point(|it| it.offset <= committed);
+        let done = self
+            .replaced
+            .partition_point(|replaced| replaced.offset <= committed);
         self.replaced.drain(..done);
         if self.replaced.is_empty() {
             self.replaced = VecDeque::new();
         }
-        let done = self.uncounted.partition_point(|it| it.offset <= committed);
+        let done = self
+            .uncounted
+            .partition_point(|uncounted| uncounted.offset <= committed);
         self.uncounted.drain(..done);
         if self.uncounted.is_empty() {
             self.uncounted = VecDeque::new();
@@ -207,12 +221,14 @@ impl MemberLog {
     /// Forgets old changes.
     pub fn expire(&mut self, now: Millis) {
         self.forget(self.changes.partition_point(|(at, ..)| at + KEPT_MS <= now));
-        self.rooms.retain(|_, it| now < it.last_ms + KEPT_MS);
+        self.rooms
+            .retain(|_, active| now < active.last_ms + KEPT_MS);
         if self.changes.len() < self.changes.capacity() / 4 || self.changes.is_empty() {
             self.changes.shrink_to_fit();
         }
     }
 
+    /// Drops the oldest `count` changes, and raises the bounds from which the log is complete.
     fn forget(&mut self, count: usize) {
         for (_, room, change) in self.changes.drain(..count) {
             self.from = self.from.max(change.offset);
@@ -225,35 +241,42 @@ impl MemberLog {
     /// Returns the committed state of an entry that an uncommitted operation has changed.
     pub fn committed(&self, room: &StreamKey, key: &Key) -> Option<&Versioned> {
         let mut replaced = self.replaced.iter();
-        let first = replaced.find(|it| it.key == *key && it.room == *room);
+        let first = replaced.find(|replaced| replaced.key == *key && replaced.room == *room);
         first?.state.as_ref()
     }
 
     /// Returns the messages of a room that have stopped counting by uncommitted operations.
     pub fn uncounted(&self, room: &StreamKey) -> Vec<Run> {
-        let own = self.uncounted.iter().filter(|it| it.room == *room);
-        own.flat_map(|it| &it.runs).copied().collect()
+        let own = self
+            .uncounted
+            .iter()
+            .filter(|uncounted| uncounted.room == *room);
+        own.flat_map(|uncounted| &uncounted.runs).copied().collect()
     }
 
-    /// Returns the committed number of a room's members, if an uncommitted operation may have changed it.
+    /// Returns the committed number of a room's members, if an uncommitted operation may have
+    /// changed it.
     pub fn committed_members(&self, room: &StreamKey) -> Option<usize> {
-        let first = self.replaced.iter().find(|it| it.room == *room);
-        first.map(|it| it.members)
+        let first = self.replaced.iter().find(|replaced| replaced.room == *room);
+        first.map(|replaced| replaced.members)
     }
 
-    /// Returns the changes of a room after one offset and up to another, or `None` if some may be forgotten.
+    /// Returns the changes of a room after one offset and up to another, or `None` if some may be
+    /// forgotten.
     pub fn between(
         &self,
         room: &StreamKey,
         after: Offset,
         through: Offset,
     ) -> Option<Vec<MemberChange>> {
-        let first = self.changes.partition_point(|(.., it)| it.offset <= after);
+        let first = self
+            .changes
+            .partition_point(|(.., change)| change.offset <= after);
         let later = self.changes.range(first..);
-        let within = later.take_while(|(.., it)| it.offset <= through);
+        let within = later.take_while(|(.., change)| change.offset <= through);
         let own = within.filter(|(_, of, _)| of == room);
-        let from = self.rooms.get(room).map_or(self.from, |it| it.from);
-        (after >= from.min(self.from)).then(|| own.map(|(.., it)| it.clone()).collect())
+        let from = self.rooms.get(room).map_or(self.from, |active| active.from);
+        (after >= from.min(self.from)).then(|| own.map(|(.., change)| change.clone()).collect())
     }
 }
 
@@ -265,7 +288,8 @@ mod tests {
     use crate::id::RoomName;
     use crate::store::EpochId;
 
-    /// Returns the number of changes that readers get for a removal which the owner of an empty copy makes.
+    /// Returns the number of changes that readers get for a removal which the owner of an empty
+    /// copy makes.
     fn changes_for(key: Key, is_after_loss: bool) -> Option<usize> {
         let room = StreamKey::Room(RoomName::new("r").unwrap());
         let mut copy = PartitionLog::new(&Arc::default());

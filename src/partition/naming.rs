@@ -1,17 +1,18 @@
-//! Decides which copies an owner's entry should name: rule 2 of `docs/replication.md`, as a pure function.
+//! Decides which copies an owner's entry should name: rule 2 of `docs/replication.md`, as a pure
+//! function.
 
 use super::follower::Follower;
 use super::step::Members;
 use crate::map::{Entry, Holder, ProposedCopy};
 use crate::store::{Offset, Process};
 
-/// What an owner knows when it chooses.
+/// What an owner knows when it chooses the named copies.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Situation<'a> {
+pub(super) struct NamingInputs<'a> {
     pub me: Holder,
     pub entry: &'a Entry,
     pub followers: &'a [Follower],
-    /// The nodes that should hold the partition, without those that fail.
+    /// The nodes that should hold the partition, with replacements for those that do not answer.
     pub home: &'a [Process],
     /// A copy is named only if it has acknowledged the operations up to here.
     pub committed: Offset,
@@ -20,15 +21,15 @@ pub(super) struct Situation<'a> {
 /// Returns the copies that the entry should name, or `None` if it should stay as it is for now.
 pub(super) fn next_named(
     members: &Members<'_>,
-    situation: Situation<'_>,
+    inputs: NamingInputs<'_>,
 ) -> Option<Vec<ProposedCopy>> {
-    let Situation {
+    let NamingInputs {
         me,
         entry,
         followers,
         home,
         committed,
-    } = situation;
+    } = inputs;
     let target = members.wanted().len();
     if target == 0 {
         // All nodes drain, and expect each other back.
@@ -43,12 +44,13 @@ pub(super) fn next_named(
     let copy = |holder, first| ProposedCopy { holder, first };
 
     // A copy that the ring no longer wants stays until all wanted ones are in sync.
-    let is_replaced = members.is_at_home(entry)
+    let is_replaced = members.are_wanted_in_sync(entry)
         && home == members.wanted()
         && working
             .clone()
             .filter(is_home)
             .all(|follower| has_all(&follower));
+    // The owner, the in-sync copies that stay, and the copies that have become whole are in sync.
     let mut named = vec![copy(me, 0)];
     for follower in working.clone() {
         let stays = entry.is_in_sync(follower.holder) && (is_home(&follower) || !is_replaced);
@@ -58,7 +60,7 @@ pub(super) fn next_named(
         }
     }
 
-    // Stand-ins fill the places that are left: first those that are named already.
+    // Stand-ins fill the remaining places. Those that are named already come first.
     let is_working = |holder| working.clone().any(|follower| follower.holder == holder);
     let old = entry.stand_ins().filter(|copy| is_working(copy.holder));
     let old = old.map(|stand_in| copy(stand_in.holder, stand_in.first));
@@ -75,7 +77,8 @@ pub(super) fn next_named(
     let has_more_soon = working
         .filter(is_home)
         .any(|follower| !is_kept(follower.holder));
-    // With one named copy, the death of that node would stop the partition.
+    // Do not remove a copy if too few would be left: with one named copy, the death of that node
+    // would stop the partition. Also wait if a replacement is about to be ready.
     let is_too_few =
         named.len() < members.min_copies.min(2) || (named.len() < target && has_more_soon);
     let is_known = |new: &ProposedCopy| {

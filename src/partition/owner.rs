@@ -1,4 +1,5 @@
-//! The work of an in-sync owner: orders operations, commits them, brings replicas up to date, and hands the partition over.
+//! The work of an in-sync owner: orders operations, commits them, brings replicas up to date, and
+//! hands the partition over.
 
 use std::collections::VecDeque;
 
@@ -6,7 +7,7 @@ use super::flush::Flushes;
 use super::follower::{Follower, Progress};
 use super::member_log::MemberLog;
 use super::message::{Attempt, Follow, IfBehind, ReplicaMessage, Report, TransferStart};
-use super::naming::{Situation, next_named};
+use super::naming::{NamingInputs, next_named};
 use super::orders::Orders;
 use super::snapshot::OutgoingSnapshot;
 use super::step::{Members, Output, Step};
@@ -20,22 +21,27 @@ use crate::store::{
 
 /// Time before a replica that was silent is tried again.
 const RETRY_MS: Millis = 5000;
-/// Least time between two orders to a replica that refuses them, as one does that has not seen its own join yet.
+/// Minimum time between two orders to a replica that refuses them. A node does that until it has
+/// seen its own join in the map.
 const PAUSE_MS: Millis = 100;
-/// Time that operations wait for another copy while fewer than wanted are named.
+/// Time for which commits wait for another copy, while fewer copies are named than are wanted.
 const SHORT_MS: Millis = 500;
 /// Time for which the ring's first node must have been ready before the owner hands over.
 const SETTLED_MS: Millis = 1000;
 /// Time after which an owner takes operations again although its hand-over has not ended.
 const HAND_OVER_MS: Millis = 1000;
-/// Time without a commit after which senders and readers no longer wait, although a copy still has to be replaced.
+/// Time without a commit after which senders and readers no longer wait, although a copy still has
+/// to be replaced.
 const STALLED_MS: Millis = 5000;
-/// Time after a confirmation in which no other owner can have opened without this one. That takes a longer silence.
+/// For this long after a confirmation, no other owner can have opened the partition, because
+/// replacing this one takes a longer silence.
 const FRESH_MS: Millis = 1000;
-/// Number of committed operations that a replica may keep until the next one tells it of their commit.
+/// A replica learns of commits with the next operation. If none comes, the owner tells it
+/// separately once it keeps more committed operations than this.
 const UNTOLD_MAX: Offset = 8;
 
-/// The disk of the owner's node under `--sync always`. Operations are committed only when they are on it.
+/// The disk of the owner's node under `--sync always`. Operations are committed only when they are
+/// on it.
 #[derive(Debug, Default)]
 struct StrictDisk {
     /// Last operation that is on it.
@@ -50,22 +56,26 @@ pub(super) struct Owner<T> {
     me: Holder,
     epoch: EpochId,
     pub(super) copy: Box<PartitionLog>,
-    /// Last operation that readers may see. `None` until the owner has *opened*: all that it holds is committed.
+    /// Last operation that readers may see. `None` until the owner has *opened* the partition,
+    /// which it does when all operations that it began with are committed.
     pub(super) committed: Option<Offset>,
     followers: Vec<Follower>,
     /// The other copies that the entry names.
     named: Vec<Holder>,
-    /// Those, and the ones in the open proposal. No operation is committed without all of them.
+    /// The named copies, and those in the open proposal. No operation is committed without all of
+    /// them.
     awaited: Vec<Holder>,
     /// Nodes that have failed as replicas, each with the time from which it is tried again.
     passed_over: Vec<(Process, Millis)>,
-    /// Time since which an awaited copy fails, or this node has no majority. Meanwhile the owner takes no request.
+    /// Time since which an awaited copy fails, or this node has no majority. Meanwhile the owner
+    /// takes no request.
     stalled_since: Option<Millis>,
     /// The number of the last [`ReplicaMessage::Confirm`].
     question: u64,
-    /// A question that is not confirmed yet, and its time.
+    /// A `Confirm` whose answers are still missing, and the time at which it was sent.
     timed_question: Option<(u64, Millis)>,
-    /// The time of a question that was confirmed.
+    /// The time at which the last timed `Confirm` was sent that all awaited copies have answered;
+    /// see [`FRESH_MS`].
     confirmed_ms: Option<Millis>,
     /// In the order of their arrival.
     waiters: VecDeque<Waiter<T>>,
@@ -74,11 +84,13 @@ pub(super) struct Owner<T> {
     pub(super) member_log: MemberLog,
     /// Number of other copies that should be named.
     wanted: usize,
-    /// Time since which fewer are.
+    /// Time since which fewer copies are named than `wanted`.
     short_since: Option<Millis>,
-    /// Time since which another node could take over: the ring's first one with all wanted copies in sync, or any heir in a drain.
+    /// Time since which another node could take over: the ring's first node once all wanted copies
+    /// are in sync or, in a drain, any in-sync node that stays.
     ready_since: Option<Millis>,
-    /// The owner accepts nothing new, so that no sender has to repeat its message.
+    /// The owner accepts nothing new, so that no operation is uncommitted at the hand-over and no
+    /// sender has to repeat its message.
     is_handing_over: bool,
     disk: Option<StrictDisk>,
 }
@@ -91,7 +103,8 @@ impl<T> Owner<T> {
         mut copy: Box<PartitionLog>,
         is_strict: bool,
     ) -> Self {
-        // The owner that has decided on a loss may have stopped before its copy had the mark.
+        // The owner that decided on the last loss may have stopped before it marked the loss in its
+        // copy. Then this epoch gets the mark.
         let is_unmarked = entry.loss > Some(copy.history().position(0).epoch);
         let is_loss = entry.loss == Some(entry.epoch) || is_unmarked || !copy.is_complete();
         copy.open(entry.epoch, is_loss);
@@ -130,7 +143,8 @@ impl<T> Owner<T> {
         step.out.extend(std::mem::take(&mut self.flushes).abandon());
     }
 
-    /// Sets the copies without which nothing is committed: those of the entry, and those of the open proposal.
+    /// Sets the copies without which nothing is committed: those of the entry, and those of the
+    /// open proposal.
     pub(super) fn await_copies(&mut self, entry: &Entry, proposal: Option<&EntryChangeKind>) {
         let named = entry.named.iter().map(|copy| copy.holder);
         self.named = named.filter(|holder| *holder != self.me).collect();
@@ -173,13 +187,15 @@ impl<T> Owner<T> {
 
     /// Returns true if no replica still has to fetch old data.
     pub(super) fn are_replicas_complete(&self) -> bool {
-        // An awaited copy that is absent has no follower, and is not reset when it returns.
+        // An awaited copy that is absent has no follower. It is not reset when it returns, so it
+        // may still need the marks.
         let is_present = |holder: &Holder| self.follower(*holder).is_some();
         let is_whole = |follower: &Follower| follower.tail() == Some(0);
         self.awaited.iter().all(is_present) && self.followers.iter().all(is_whole)
     }
 
-    /// Returns true if everything is committed, and exactly the wanted nodes have their copies in sync.
+    /// Returns true if everything is committed, and exactly the wanted nodes have their copies in
+    /// sync.
     pub(super) fn is_settled(&self, members: &Members<'_>, entry: &Entry) -> bool {
         let (end, wanted) = (self.copy.end(), members.wanted());
         let is_settled = |follower: &Follower| {
@@ -194,7 +210,7 @@ impl<T> Owner<T> {
             && self.flushes.is_empty()
             && self.passed_over.is_empty()
             && members.first() == Some(self.me)
-            && members.is_at_home(entry)
+            && members.are_wanted_in_sync(entry)
             && entry.named.len() == wanted.len()
             && self.followers.len() + 1 == wanted.len()
             && self.followers.iter().all(is_settled)
@@ -203,24 +219,29 @@ impl<T> Owner<T> {
 
     // ---- operations and reads ----------------------------------------------------------------------
 
-    /// Applies an operation and sends it to the replicas. If it takes messages from a conversation, a second one changes
-    /// the tally. Returns the last offset. [`Self::commit`] has to follow.
+    /// Applies an operation and sends it to the replicas. The operation may need others with it:
+    /// events for open messages that it drops come before it, and the change of a conversation's
+    /// tally comes after it. Returns the last offset. The caller has to call [`Self::commit`]
+    /// afterwards.
     pub(super) fn append(&mut self, step: &mut Step<'_, T>, operation: &Operation) -> Offset {
         assert!(
             self.committed.is_some(),
             "an owner appends only after it has made the named copies equal"
         );
-        for last_text in (self.copy).reporting_unfinished(operation, step.feed, step.clock) {
+        for last_text in (self.copy).report_unfinished_operations(operation, step.feed, step.clock)
+        {
             self.append_one(step, &last_text);
         }
-        let recount = self.copy.recounting(operation);
+        let recount = self.copy.recount_operation(operation);
         let offset = self.append_one(step, operation);
         recount.map_or(offset, |recount| self.append_one(step, &recount))
     }
 
     fn append_one(&mut self, step: &mut Step<'_, T>, operation: &Operation) -> Offset {
         (self.member_log).note(step.now, &self.copy, operation.plain());
-        let reported = self.copy.reporting(operation, step.feed, step.clock);
+        let reported = self
+            .copy
+            .reported_operation(operation, step.feed, step.clock);
         let before = self.copy.end();
         let offset = (self.copy).apply(step.now, reported.as_ref().unwrap_or(operation));
         let kept = self
@@ -233,13 +254,14 @@ impl<T> Owner<T> {
             .iter_mut()
             .filter(|follower| follower.is_listening())
         {
-            follower.excuse(step.now, before, self.question);
+            follower.reset_timeout_if_idle(step.now, before, self.question);
             follower.send(step, kept, self.committed.unwrap_or_default());
         }
         offset
     }
 
-    /// Asks the replicas whether they still follow this owner. Returns the question for [`Waiter::question`].
+    /// Asks the replicas whether they still follow this owner. Returns the question for
+    /// [`Waiter::question`].
     pub(super) fn ask_replicas(&mut self, step: &mut Step<'_, T>) -> u64 {
         let question = self.question + 1;
         for follower in self
@@ -247,7 +269,7 @@ impl<T> Owner<T> {
             .iter_mut()
             .filter(|follower| follower.is_listening())
         {
-            follower.excuse(step.now, self.copy.end(), self.question);
+            follower.reset_timeout_if_idle(step.now, self.copy.end(), self.question);
             let attempt = follower.attempt;
             step.send(
                 follower.process,
@@ -259,7 +281,7 @@ impl<T> Owner<T> {
         question
     }
 
-    /// Answers a waiter in its turn.
+    /// Queues a waiter. Waiters are answered in the order of their arrival.
     pub(super) fn wait(&mut self, step: &mut Step<'_, T>, waiter: Waiter<T>) {
         self.waiters.push_back(waiter);
         self.commit(step);
@@ -273,11 +295,13 @@ impl<T> Owner<T> {
         }
     }
 
-    /// Commits the operations that all awaited copies have acknowledged, and answers those who have waited for them.
+    /// Commits the operations that all awaited copies have acknowledged, and answers those who have
+    /// waited for them.
     pub(super) fn commit(&mut self, step: &mut Step<'_, T>) {
         let (epoch, offset) = (self.epoch, self.copy.end());
         if let Some(disk) = self.disk.as_mut().filter(|disk| disk.awaited < offset) {
             disk.awaited = offset;
+            // Waiting for this position includes the wait for an earlier one in the same step.
             step.out.pop_if(|last| matches!(last, Output::AwaitDisk(_)));
             step.out.push(Output::AwaitDisk(Position { epoch, offset }));
         }
@@ -301,6 +325,8 @@ impl<T> Owner<T> {
 
     /// Returns the last operation that may be committed, or `None` if no commit is possible now.
     fn acknowledged(&mut self, members: &Members<'_>) -> Option<Offset> {
+        // While too few copies are named, wait a moment for a stand-in, so that messages get the
+        // wanted number of copies.
         if self.named.len() >= self.wanted {
             self.short_since = None;
         } else if members.now < *self.short_since.get_or_insert(members.now) + SHORT_MS {
@@ -310,13 +336,16 @@ impl<T> Owner<T> {
         if !members.has_majority || !self.awaited.iter().all(follows) {
             return None;
         }
-        // Commits also wait for a replica that is not named yet. Otherwise a slow one would never have all that is committed, and
-        // nothing would bound the queue to it.
+        // Commits also wait for a replica that follows but is not named yet. Otherwise a slow one
+        // would never have all committed operations, which it needs to be named, and nothing would
+        // bound the queue to it.
         let end = self.copy.end();
         let acked = self.followers.iter().filter_map(Follower::acked);
         let acked = acked.chain(self.disk.as_ref().map(|disk| disk.written));
         let acked = acked.min().unwrap_or(end);
         match self.committed {
+            // The first commit opens the partition, and must include all that the owner began with
+            // (rule 4). Later, a new follower may be behind, but a commit is never taken back.
             None => (acked == end).then_some(end),
             Some(committed) => Some(acked.max(committed)),
         }
@@ -344,6 +373,7 @@ impl<T> Owner<T> {
             .awaited
             .iter()
             .filter_map(|holder| self.follower(*holder));
+        // A question counts as confirmed only when all awaited copies have answered it (rule 7).
         let confirmed = awaited.map(|follower| follower.confirmed).min();
         let confirmed = confirmed.unwrap_or(self.question);
         if let Some((_, asked_ms)) = self
@@ -364,11 +394,13 @@ impl<T> Owner<T> {
             (step.out).push(waiter.settle(step.min_copies, step.replicas, holders, positions));
         }
         if self.waiters.is_empty() {
+            // Free the capacity: a node has thousands of idle partitions.
             self.waiters = VecDeque::new();
         }
     }
 
-    /// Returns the number of named copies that have the operation at this offset, or get it before any later one.
+    /// Returns the number of named copies that have the operation at this offset, or get it before
+    /// any later one.
     fn holders(&self, offset: Offset) -> usize {
         1 + self
             .named_followers()
@@ -376,7 +408,8 @@ impl<T> Owner<T> {
             .count()
     }
 
-    /// Tells the stand-ins to fetch the old data now, if too few copies have an operation for which a sender waits.
+    /// Tells the stand-ins to fetch the old data now, if too few copies have an operation for which
+    /// a sender waits.
     pub(super) fn demand_copies(&self, step: &mut Step<'_, T>, offset: Offset) {
         if self.holders(offset) >= step.min_copies {
             return;
@@ -392,7 +425,8 @@ impl<T> Owner<T> {
 
     // ---- the answers of replicas -------------------------------------------------------------------
 
-    /// Returns the follower that answers its last order.
+    /// Returns the follower that an answer is from, or `None` if the answer belongs to an earlier
+    /// order.
     fn answering(&mut self, from: Process, attempt: Attempt) -> Option<&mut Follower> {
         let mut followers = self.followers.iter_mut();
         followers.find(|follower| {
@@ -400,7 +434,8 @@ impl<T> Owner<T> {
         })
     }
 
-    /// Handles an acknowledgement. Returns true if only [`Self::commit`] has to follow, and not [`Self::advance`].
+    /// Handles an acknowledgement. Returns true if it cannot change which copies should be named.
+    /// The caller then only calls [`Self::commit`], and saves the more expensive [`Self::advance`].
     pub(super) fn handle_ack(
         &mut self,
         now: Millis,
@@ -435,7 +470,8 @@ impl<T> Owner<T> {
         let (asked, end) = (self.question, self.copy.end());
         if let Some(follower) = self.answering(from, attempt).filter(|_| question <= asked) {
             follower.confirmed = follower.confirmed.max(question);
-            // A replica whose disk stands still confirms, and acknowledges nothing. It must count as silent.
+            // A replica whose disk hangs still answers `Confirm`, but acknowledges no operations.
+            // It must count as silent, so this answer counts only if the replica has them all.
             if follower.acked() == Some(end) {
                 follower.heard_ms = now;
             }
@@ -449,20 +485,23 @@ impl<T> Owner<T> {
         }
     }
 
-    /// Starts again with a replica at once, because messages on the old connection may be lost.
+    /// Makes the owner send a new `Follow` to a replica at once, because messages on the old
+    /// connection may be lost.
     pub(super) fn connected(&mut self, now: Millis, node: Process) {
         for follower in self
             .followers
             .iter_mut()
             .filter(|follower| follower.process == node)
         {
-            follower.excuse(now, self.copy.end(), self.question);
+            follower.reset_timeout_if_idle(now, self.copy.end(), self.question);
             (follower.progress, follower.attempt) = (Progress::Broken, 0);
         }
     }
 
-    /// Handles the report of an awaited copy that cannot follow. Before the owner has opened, it takes what continues its own
-    /// copy (rule 4). Returns a holder that should own the partition, because it has committed operations that this node lacks.
+    /// Handles the report of an awaited copy that cannot follow. If the owner has not opened yet
+    /// and that copy continues its own, it takes the additional operations (rule 4). Returns a
+    /// holder that should own the partition instead, if that has committed operations which this
+    /// node lacks.
     pub(super) fn handle_report(
         &mut self,
         now: Millis,
@@ -478,13 +517,17 @@ impl<T> Owner<T> {
         }
         self.copy
             .continue_with(now, &other.history, &report.operations);
-        // The epoch has had no operation and no reader yet, so it can begin later than the replicas were told.
+        // Begin this epoch again, after the new operations. That is safe although the replicas were
+        // told an earlier start, because the epoch has had no operation and no reader yet.
         self.copy.open(self.epoch, false);
         if self.copy.end() == end {
-            // This node's directory must be an old one that was put back without a word.
+            // The other copy no longer keeps the operations that this one lacks, so they were
+            // committed. This node's directory must be an old one that was restored without being
+            // declared.
             return (!other.has_gap()).then_some(holder);
         }
         self.member_log = MemberLog::new(self.copy.end());
+        // The owner's history has changed, so all replicas need a new `Follow`.
         for follower in &mut self.followers {
             (follower.progress, follower.attempt, follower.heard_ms) = (Progress::Broken, 0, now);
         }
@@ -516,7 +559,8 @@ impl<T> Owner<T> {
         step.send(to, ReplicaMessage::Snapshot(chunk));
     }
 
-    /// Tells a node to drop its copy, if the wanted ones are in sync and the owner does not count on this one (rule 6).
+    /// Tells a node to drop its copy, if the wanted ones are in sync and the owner does not count
+    /// on this one (rule 6).
     pub(super) fn release(
         &mut self,
         step: &mut Step<'_, T>,
@@ -526,7 +570,7 @@ impl<T> Owner<T> {
     ) {
         let member = step.others().find(|member| member.process == node);
         let is_needed = member.is_none_or(|member| self.awaited.contains(&member.holder));
-        if !is_needed && step.is_at_home(entry) && !step.wanted().contains(&node) {
+        if !is_needed && step.are_wanted_in_sync(entry) && !step.wanted().contains(&node) {
             self.followers.retain(|follower| follower.process != node);
             self.flushes.forget(node);
             let order = orders.next(step, self.epoch);
@@ -536,7 +580,8 @@ impl<T> Owner<T> {
 
     // ---- time and members ------------------------------------------------------------------------
 
-    /// Does the work that is due. Returns what the owner would propose now, if it has no proposal open.
+    /// Does the work that is due. Returns what the owner would propose now, if it has no proposal
+    /// open.
     pub(super) fn advance(
         &mut self,
         step: &mut Step<'_, T>,
@@ -570,35 +615,39 @@ impl<T> Owner<T> {
         for node in all.into_iter().filter(|node| !home.contains(node)) {
             self.release(step, entry, orders, node);
         }
-        for place in 0..self.followers.len() {
-            self.remind(step, entry, orders, place);
+        for index in 0..self.followers.len() {
+            self.send_due(step, entry, orders, index);
         }
         self.commit(step);
         self.note_stall(step);
-        let situation = Situation {
+        let inputs = NamingInputs {
             me: self.me,
             entry,
             followers: &self.followers,
             home: &home,
             committed: self.committed.unwrap_or(self.copy.end()),
         };
-        let named = next_named(step, situation).filter(|_| !self.has_unwritten_loss());
+        let named = next_named(step, inputs).filter(|_| !self.has_unwritten_loss());
         let named = named.map(EntryChangeKind::Name);
         let successor = if step.intent_of(self.me) == Intent::Stay {
-            let is_ready = out.is_empty() && step.is_at_home(entry);
+            let is_ready = out.is_empty() && step.are_wanted_in_sync(entry);
             step.first().filter(|first| is_ready && *first != self.me)
         } else {
-            // A node that drains or stands aside does not wait for new copies, which may never be filled if it restarts.
-            let mut heirs = step.heirs(entry);
-            let heir = heirs.find(|heir| !out.contains(&heir.process));
-            heir.map(|heir| heir.holder)
+            // A node that drains or stands aside does not wait until all wanted copies are in sync.
+            // If it is restarting, its stand-ins may never be filled.
+            let mut candidates = step.eligible_owners(entry);
+            let candidate = candidates.find(|candidate| !out.contains(&candidate.process));
+            candidate.map(|candidate| candidate.holder)
         };
+        // Only one proposal can be open, and a change of the named copies goes first.
         let successor = successor.filter(|_| named.is_none() && self.is_answering());
         let successor = self.hand_over(step.now, successor);
         named.or(successor.map(EntryChangeKind::HandOver))
     }
 
-    /// Returns true while this node, after a crash, would begin again once more. A copy that it had named would not fit then.
+    /// Returns true while this epoch follows a loss and the owner's disk does not have its copy
+    /// yet. After a crash now, this node would go on from another state, which a copy that it had
+    /// named meanwhile would contradict.
     fn has_unwritten_loss(&self) -> bool {
         let is_unwritten = |disk: &StrictDisk| disk.written < self.copy.end();
         self.committed.is_none()
@@ -606,7 +655,8 @@ impl<T> Owner<T> {
             && self.disk.as_ref().is_some_and(is_unwritten)
     }
 
-    /// Forgets the replicas that are dead, and those that are not awaited and fail, stand aside or are about to stop.
+    /// Forgets the followers that are dead. Also forgets those that fail, stand aside or are about
+    /// to stop, unless they are awaited. A failing one is then left out for [`RETRY_MS`].
     fn pass_over_failing(&mut self, step: &mut Step<'_, T>) {
         let (now, end) = (step.now, self.copy.end());
         self.passed_over
@@ -618,7 +668,7 @@ impl<T> Owner<T> {
             }) {
                 return false;
             }
-            follower.excuse(now, end, self.question);
+            follower.reset_timeout_if_idle(now, end, self.question);
             let is_awaited = self.awaited.contains(&follower.holder);
             if !follower.is_failing(step) {
                 return is_awaited || !step.intent_of(follower.holder).yields_to_stand_ins();
@@ -633,20 +683,28 @@ impl<T> Owner<T> {
         });
     }
 
-    /// Sends a follower what is due: the order to follow, or the news of commits that no operation has brought it.
-    fn remind(&mut self, step: &mut Step<'_, T>, entry: &Entry, orders: &mut Orders, place: usize) {
-        let (follower, end) = (&mut self.followers[place], self.copy.end());
+    /// Sends a follower what is due: a new `Follow`, or the commit offset if no operation has
+    /// carried it for a while.
+    fn send_due(
+        &mut self,
+        step: &mut Step<'_, T>,
+        entry: &Entry,
+        orders: &mut Orders,
+        index: usize,
+    ) {
+        let (follower, end) = (&mut self.followers[index], self.copy.end());
         let committed = self.committed.unwrap_or_default();
         let is_due = match follower.progress {
             Progress::Broken => follower.attempt == 0 || step.now >= follower.ordered_ms + PAUSE_MS,
-            // Its acknowledgement may be lost with a disk that has failed for a while.
+            // Repeat the order to a silent replica now and then: if its disk failed for a while,
+            // its acknowledgement was dropped.
             _ => {
                 follower.is_failing(step)
                     && step.now >= follower.ordered_ms.max(follower.heard_ms) + RETRY_MS
             }
         };
         if is_due {
-            self.order_to_follow(step, entry, orders, place);
+            self.order_to_follow(step, entry, orders, index);
         } else if follower.acked() == Some(end) && follower.told_committed + UNTOLD_MAX < committed
         {
             follower.told_committed = committed;
@@ -666,9 +724,9 @@ impl<T> Owner<T> {
         step: &mut Step<'_, T>,
         entry: &Entry,
         orders: &mut Orders,
-        place: usize,
+        index: usize,
     ) {
-        let follower = &mut self.followers[place];
+        let follower = &mut self.followers[index];
         let member = step
             .others()
             .find(|member| member.holder == follower.holder);
@@ -705,7 +763,8 @@ impl<T> Owner<T> {
         }
     }
 
-    /// Notes whether anything can be committed. If that takes long, nobody waits for it, so waiters cannot pile up.
+    /// Tracks whether commits are possible. After [`STALLED_MS`] without that, all waiters get an
+    /// unknown outcome, so that they cannot pile up.
     fn note_stall(&mut self, step: &mut Step<'_, T>) {
         let works = |holder: &Holder| {
             self.follower(*holder)
@@ -718,14 +777,17 @@ impl<T> Owner<T> {
         }
     }
 
-    /// Hands over to `to`, if there is one. Stops accepting messages, and returns `to` when all are committed.
+    /// Prepares the hand-over to `to`, if there is one. After [`SETTLED_MS`] the owner stops
+    /// accepting messages. Returns `to` once all operations are committed.
     fn hand_over(&mut self, now: Millis, to: Option<Holder>) -> Option<Holder> {
         if to.is_none()
             || self
                 .ready_since
                 .is_some_and(|since| now > since + SETTLED_MS + HAND_OVER_MS)
         {
-            // The replicas or the coordinator are too slow. An election is safe at any time, so this owner need not wait for it.
+            // There is no successor, or the replicas or the coordinator are too slow: accept
+            // messages again. That is allowed, because a change of owner is safe at any time. The
+            // pause only spares senders a repeat.
             self.ready_since = None;
         }
         let ready_since = to.map(|_| *self.ready_since.get_or_insert(now));

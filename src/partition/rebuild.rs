@@ -1,7 +1,13 @@
-//! The work of an owner that is not in sync: it finds out what is left of the partition, by rules 9 and 10 of `docs/replication.md`.
+//! The work of an owner that is not in sync: it finds out what is left of the partition, by rules 9
+//! and 10 of `docs/replication.md`.
 //!
-//! Its epoch fences all copies that report to it. Then it does one of three things. It hands the partition to a node with a better
-//! copy. Or it completes its own copy from the operations of others, and proposes that as the only in-sync one. Or it waits.
+//! The epoch of the rebuilding owner fences all copies that report to it. From the reports it
+//! decides on one of three actions:
+//!
+//! - It hands the partition over to a node with a better copy.
+//! - It completes its own copy with the operations of others, and proposes it as the only in-sync
+//!   copy.
+//! - It waits for more reports, or for absent nodes.
 
 use std::collections::BTreeMap;
 
@@ -14,12 +20,12 @@ use crate::store::{CopyExtent, Millis, Offset, PartitionLog, Position, Process};
 
 /// Interval at which a member is asked again. A new connection triggers it at once.
 const REPEAT_MS: Millis = 1000;
-/// Time for which a member is waited for that the entry does not mention.
+/// Time to wait for the report of a member that the entry does not mention.
 const PATIENCE_MS: Millis = 4000;
 
-/// The question to one member.
+/// The state of the `Query` to one member.
 #[derive(Debug)]
-struct Question {
+struct QueryState {
     /// The first attempt whose answer counts. Later ones only repeat the question.
     attempt: Attempt,
     since: Millis,
@@ -27,7 +33,7 @@ struct Question {
     report: Option<Report>,
 }
 
-impl Question {
+impl QueryState {
     fn new(now: Millis, attempt: Attempt) -> Self {
         Self {
             attempt,
@@ -38,17 +44,17 @@ impl Question {
     }
 }
 
-/// One copy that is left.
+/// A copy that a member has reported.
 #[derive(Debug, Clone, Copy)]
-struct Found<'a> {
+struct ReportedCopy<'a> {
     at: &'a Holding,
     extent: &'a CopyExtent,
     is_former: bool,
 }
 
-/// What the reports allow.
+/// The decision that follows from the reports so far.
 #[derive(Debug)]
-enum Verdict {
+enum Decision {
     Wait,
     /// This member has a better copy than this node.
     HandOver(Holder),
@@ -59,7 +65,8 @@ enum Verdict {
     },
 }
 
-/// How far this node's disk has the rebuilt copy. That matters only under `--sync always`.
+/// Whether this node's disk has the rebuilt copy, up to which position. That matters only under
+/// `--sync always`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OnDisk {
     No,
@@ -70,9 +77,10 @@ enum OnDisk {
 /// The state of one attempt to rebuild a partition, for one epoch.
 #[derive(Debug)]
 pub(super) struct Rebuild {
-    questions: BTreeMap<Process, Question>,
+    queries: BTreeMap<Process, QueryState>,
     on_disk: OnDisk,
-    /// The operations of others go to this node's former copy, which replaces the present one once the loss is decided.
+    /// The operations of others go to this node's former copy, which replaces the present one once
+    /// the loss is decided.
     extends_former: bool,
 }
 
@@ -80,7 +88,7 @@ impl Rebuild {
     /// Begins without a report. [`Self::advance`] has to follow.
     pub(super) fn new() -> Self {
         Self {
-            questions: BTreeMap::new(),
+            queries: BTreeMap::new(),
             on_disk: OnDisk::No,
             extends_former: false,
         }
@@ -88,16 +96,16 @@ impl Rebuild {
 
     /// Asks a member again soon, unless it has answered.
     pub(super) fn connected(&mut self, node: Process) {
-        if let Some(question) = self.questions.get_mut(&node) {
-            question.asked = None;
+        if let Some(query) = self.queries.get_mut(&node) {
+            query.asked = None;
         }
     }
 
     /// Takes a member's answer.
     pub(super) fn handle_report(&mut self, from: Process, report: Report) {
-        let question = self.questions.get_mut(&from);
-        if let Some(question) = question.filter(|question| report.attempt >= question.attempt) {
-            question.report = Some(report);
+        let query = self.queries.get_mut(&from);
+        if let Some(query) = query.filter(|query| report.attempt >= query.attempt) {
+            query.report = Some(report);
         }
     }
 
@@ -118,25 +126,28 @@ impl Rebuild {
     ) -> Option<EntryChangeKind> {
         self.ask(step, entry, orders, replica);
         let own = replica.report(0, Offset::MAX);
-        let (from_former, is_loss) = match self.judge(step, entry, &own) {
-            Verdict::Wait => return None,
-            Verdict::HandOver(to) => return Some(EntryChangeKind::HandOver(to)),
-            Verdict::GoOn {
+        let (from_former, is_loss) = match self.decide(step, entry, &own) {
+            Decision::Wait => return None,
+            Decision::HandOver(to) => return Some(EntryChangeKind::HandOver(to)),
+            Decision::GoOn {
                 from_former,
                 is_loss,
             } => (from_former, is_loss),
         };
-        // Without a loss only a stand-in's operations may be taken. Those of another copy could contradict them.
+        // Without a loss only a stand-in's operations may be taken. Those of another copy could
+        // contradict them.
         let is_source = |holder| is_loss || entry.names(holder);
         if let Some(former) = replica.former.as_mut().filter(|_| from_former) {
-            // The present copy goes only together with the operations that it gives to the former one.
+            // The present copy will be replaced by the former one, so the former one takes its
+            // operations first.
             let is_taken = step.me.is_some_and(is_source) && is_continued(former, &own);
             if let Some(copy) = replica.copy.as_ref().filter(|_| is_taken) {
                 let kept: Vec<_> = copy.kept_after(former.end()).cloned().collect();
                 former.continue_with(step.now, copy.history(), &kept);
             }
-            // Until the map has the loss, the present copy may be a stand-in. A former one in its place would pass for that
-            // stand-in by rule 9, and the loss would go unmarked.
+            // After a loss the copies are swapped only when the map has recorded it. Until then the
+            // present copy may be a named stand-in. A former copy in its place would pass for that
+            // stand-in by rule 9, and the loss would not be marked.
             if !is_loss {
                 replica.copy = replica.former.take();
             }
@@ -154,7 +165,8 @@ impl Rebuild {
             epoch: entry.epoch,
             offset: self.chosen(replica).map_or(0, |copy| copy.end()),
         };
-        // After a crash this node would be the same holder, and the only one in sync.
+        // Propose the copy only when it is on disk. After a crash this node would return as the
+        // same holder, and the map would have it as the only in-sync copy.
         let is_strict = replica
             .journal
             .as_ref()
@@ -186,23 +198,22 @@ impl Rebuild {
         replica: &mut Replica,
     ) {
         let (now, after) = (step.now, self.chosen(replica).map_or(0, |copy| copy.end()));
-        self.questions.retain(|node, _| step.is_live(*node));
+        self.queries.retain(|node, _| step.is_live(*node));
         for member in step.others().filter(|member| may_have_copy(entry, member)) {
-            let question = self
-                .questions
+            let query = self
+                .queries
                 .entry(member.process)
-                .or_insert(Question::new(now, orders.upcoming()));
-            if question.report.is_none()
-                && question.asked.is_none_or(|asked| now >= asked + REPEAT_MS)
-            {
-                question.asked = Some(now);
+                .or_insert(QueryState::new(now, orders.upcoming()));
+            if query.report.is_none() && query.asked.is_none_or(|asked| now >= asked + REPEAT_MS) {
+                query.asked = Some(now);
                 let order = orders.next(step, entry.epoch);
                 step.send(member.process, ReplicaMessage::Query { order, after });
             }
         }
     }
 
-    /// Applies the operations of the source that continues a copy furthest. Returns false if it has more, and has to be asked again.
+    /// Applies the operations of the source that continues `copy` furthest. Returns false if that
+    /// source has more operations than its report had space for, and has to be asked again.
     fn take_operations(
         &mut self,
         now: Millis,
@@ -210,7 +221,7 @@ impl Rebuild {
         sources: &[Process],
     ) -> bool {
         let continuing = sources.iter().filter_map(|node| {
-            let report = self.questions.get(node)?.report.as_ref()?;
+            let report = self.queries.get(node)?.report.as_ref()?;
             let history = &report.copy.as_ref()?.history;
             is_continued(copy, report).then_some((*node, report, history))
         });
@@ -221,17 +232,17 @@ impl Rebuild {
         copy.continue_with(now, history, &report.operations);
         let has_all = copy.end() == history.end();
         if !has_all {
-            self.questions
-                .insert(node, Question::new(now, report.attempt + 1));
+            self.queries
+                .insert(node, QueryState::new(now, report.attempt + 1));
         }
         has_all
     }
 
     /// Decides from the reports so far. `own` describes the copies of this node.
-    fn judge(&self, members: &Members<'_>, entry: &Entry, own: &Report) -> Verdict {
-        let report_of = |member: &Holding| match self.questions.get(&member.process) {
+    fn decide(&self, members: &Members<'_>, entry: &Entry, own: &Report) -> Decision {
+        let report_of = |member: &Holding| match self.queries.get(&member.process) {
             _ if Some(member.holder) == members.me => Some(own),
-            question => question?.report.as_ref(),
+            query => query?.report.as_ref(),
         };
         let reports = members
             .holders
@@ -241,17 +252,17 @@ impl Rebuild {
             let both = [(&report.copy, false), (&report.former, true)].into_iter();
             both.filter_map(move |(extent, is_former)| {
                 let extent = extent.as_ref()?;
-                Some(Found {
+                Some(ReportedCopy {
                     at,
                     extent,
                     is_former,
                 })
             })
         });
-        let is_own = |found: &Found<'_>| Some(found.at.holder) == members.me;
-        let verdict = |best: Option<Found<'_>>, is_loss| match best {
-            Some(found) if !is_own(&found) => Verdict::HandOver(found.at.holder),
-            _ => Verdict::GoOn {
+        let is_own = |found: &ReportedCopy<'_>| Some(found.at.holder) == members.me;
+        let decision = |best: Option<ReportedCopy<'_>>, is_loss| match best {
+            Some(found) if !is_own(&found) => Decision::HandOver(found.at.holder),
+            _ => Decision::GoOn {
                 from_former: best.is_some_and(|found| found.is_former),
                 is_loss,
             },
@@ -259,8 +270,10 @@ impl Rebuild {
 
         // Rule 9: a whole copy and the operations of a stand-in are the whole partition.
         let stand_ins = reports.filter(|(member, _)| entry.names(member.holder));
-        let is_enough = |found: &Found<'_>| {
-            // A former copy replaces the present one of its node. If that is a stand-in, it must lose nothing by that.
+        let is_enough = |found: &ReportedCopy<'_>| {
+            // A node that goes on from its former copy gives up its present one. If that is a
+            // stand-in, the former copy must reach up to this very stand-in, so that none of its
+            // operations is lost.
             let is_witness = |member: &Holding| {
                 !entry.names(found.at.holder) || member.holder == found.at.holder
             };
@@ -269,27 +282,29 @@ impl Rebuild {
         };
         let whole = found.clone().filter(is_enough);
         if let Some(best) = whole.max_by_key(|found| (is_own(found), !found.is_former)) {
-            return verdict(Some(best), false);
+            return decision(Some(best), false);
         }
 
-        // Rule 10: only a decision loses data.
-        let is_awaited = |member: &Holding| match self.questions.get(&member.process) {
+        // Rule 10: the partition goes on with a loss, but only when no better copy can appear any
+        // more.
+        let is_awaited = |member: &Holding| match self.queries.get(&member.process) {
             _ if report_of(member).is_some() => false,
             _ if entry.mentions(&member.node) => true,
-            Some(question) => !members.is_silent(member.process, question.since, PATIENCE_MS),
+            Some(query) => !members.is_silent(member.process, query.since, PATIENCE_MS),
             None => false,
         };
         let may_return = |member: &Holding| entry.is_in_sync(member.holder) || is_awaited(member);
         let best = found.max_by_key(|found| (found.extent.rank(), is_own(found), !found.is_former));
         let is_loss = entry.has_past || best.is_some();
         if members.holders.iter().any(may_return) || (is_loss && members.awaits_leases) {
-            return Verdict::Wait;
+            return Decision::Wait;
         }
-        verdict(best, is_loss)
+        decision(best, is_loss)
     }
 }
 
-/// Returns false for a member that is known to have nothing of a partition. So a new cluster begins without questions.
+/// Returns false for a member that is known to have no copy of a partition. This lets a new cluster
+/// begin without any queries.
 fn may_have_copy(entry: &Entry, member: &Holding) -> bool {
     entry.has_past || member.had_copies
 }

@@ -10,17 +10,18 @@ use crate::store::{
     Chunk, FeedEntry, Key, KeyedEntry, MessageKey, Millis, Offset, PartitionLog, StreamState,
 };
 
-/// What is left of the size of a chunk.
+/// The space that is left in a chunk.
 #[derive(Debug)]
-struct Space {
+struct ChunkSpace {
     bytes: usize,
-    /// The next item is taken whatever its size is. Otherwise a message that is larger than a chunk would never be sent.
+    /// The next item is taken whatever its size is. Otherwise a message that is larger than a chunk
+    /// would never be sent.
     takes_any: bool,
-    /// An item did not fit. No later one is taken, because they have an order.
+    /// An item did not fit. No later one is taken, because the items must be sent in their order.
     is_full: bool,
 }
 
-impl Space {
+impl ChunkSpace {
     /// Returns true if an item of this size goes into the chunk.
     fn take(&mut self, bytes: usize) -> bool {
         self.is_full |= !std::mem::take(&mut self.takes_any) && bytes > self.bytes;
@@ -29,26 +30,31 @@ impl Space {
     }
 }
 
-/// How far a transfer has come. The copy may change between two chunks: the replica gets these changes as operations.
+/// How far a transfer has come. The copy may change between two chunks: the replica gets these
+/// changes as operations.
 #[derive(Debug)]
 pub(super) struct OutgoingSnapshot {
     /// True once a chunk is sent.
     has_begun: bool,
     /// What the receiver has.
     start: TransferStart,
-    /// The end of the copy at its first chunk. Later events and messages are not sent: a transfer that followed them might never end.
+    /// The end of the copy at the first chunk. The replica gets later events and messages as
+    /// operations. A transfer that included them might never end.
     end: Offset,
     /// The last event that was sent.
     event: Option<FeedEntry>,
-    /// No event is left. Finding that out takes a walk through the whole feed, which must not happen for each chunk.
+    /// No event is left. Finding that out takes a walk through the whole feed, which must not
+    /// happen for each chunk.
     are_events_sent: bool,
     /// The last keyed entry that was sent.
     keyed: Option<(StreamKey, Key)>,
-    /// The remaining streams in their order, each with the offset after which its messages are still to be sent.
+    /// The remaining streams in their order, each with the offset after which its messages are
+    /// still to be sent.
     streams: VecDeque<(StreamKey, Offset)>,
     /// The last id that was sent.
     id: Option<(Offset, MessageKey)>,
-    /// The end of the copy when all streams were sent. A replica gets the ids of later messages and changes with these.
+    /// The end of the copy when all streams were sent. The replica gets later ids with their
+    /// operations.
     ids_end: Option<Offset>,
 }
 
@@ -57,7 +63,7 @@ impl OutgoingSnapshot {
     pub(super) fn new(copy: &PartitionLog, start: TransferStart) -> Self {
         let is_lacking = |key: &StreamKey| {
             let stream = copy.stream(key);
-            stream.is_some_and(|stream| stream.last > start.right_at(key, Offset::MAX))
+            stream.is_some_and(|stream| stream.last > start.up_to_date_at(key, Offset::MAX))
         };
         let lacking = copy
             .changed_after(start.whole)
@@ -76,7 +82,8 @@ impl OutgoingSnapshot {
         }
     }
 
-    /// Returns the chunk that answers the request `id`. `copy` is the one that the transfer began with, as it is now.
+    /// Returns the chunk that answers the request `id`. `copy` is the one that the transfer began
+    /// with, as it is now.
     pub(super) fn next_chunk(
         &mut self,
         members: &Members<'_>,
@@ -84,7 +91,7 @@ impl OutgoingSnapshot {
         copy: &PartitionLog,
     ) -> SnapshotChunk {
         let has_begun = std::mem::replace(&mut self.has_begun, true);
-        let space = &mut Space {
+        let space = &mut ChunkSpace {
             bytes: if has_begun {
                 members.chunk_bytes
             } else {
@@ -93,8 +100,9 @@ impl OutgoingSnapshot {
             takes_any: has_begun,
             is_full: false,
         };
-        // After a loss the partition may go on from a copy that has got only a part. So events and marks go before their
-        // messages, and ids last: an id without its message would pass a repeat for stored.
+        // After a loss, the partition may go on from a copy that has got only some of the chunks.
+        // So events and marks are sent before their messages. Ids come last, because an id without
+        // its message would make a repeat count as stored.
         let mut content = Chunk {
             feed: self.next_events(copy, space),
             keyed: self.next_keyed(copy, space),
@@ -112,7 +120,7 @@ impl OutgoingSnapshot {
         }
     }
 
-    fn next_events(&mut self, copy: &PartitionLog, space: &mut Space) -> Vec<FeedEntry> {
+    fn next_events(&mut self, copy: &PartitionLog, space: &mut ChunkSpace) -> Vec<FeedEntry> {
         if self.are_events_sent {
             return Vec::new();
         }
@@ -128,7 +136,7 @@ impl OutgoingSnapshot {
         taken
     }
 
-    fn next_keyed(&mut self, copy: &PartitionLog, space: &mut Space) -> Vec<KeyedEntry> {
+    fn next_keyed(&mut self, copy: &PartitionLog, space: &mut ChunkSpace) -> Vec<KeyedEntry> {
         let entries = copy.keyed_entries(self.keyed.as_ref());
         let entries = entries.filter(|entry| entry.offset > self.start.whole);
         let taken: Vec<_> = entries
@@ -144,18 +152,20 @@ impl OutgoingSnapshot {
         &mut self,
         now: Millis,
         copy: &PartitionLog,
-        space: &mut Space,
+        space: &mut ChunkSpace,
     ) -> Vec<StreamState> {
         let mut parts = Vec::new();
         while !space.is_full
             && let Some((key, after)) = self.streams.front_mut()
         {
-            // A stream that has become empty is sent, too: the receiver may have older messages of it.
+            // A stream that has become empty is sent, too: the receiver may have older messages of
+            // it.
             let stream = copy.stream(key).into_iter();
             let entries = stream.flat_map(|stream| stream.after(*after));
             let (mut changed, mut unchanged, mut last) = (Vec::new(), Vec::new(), None);
             for entry in entries.take_while(|entry| entry.offset <= self.end) {
-                let is_changed = entry.is_touched_after(self.start.right_at(key, entry.offset));
+                let is_changed =
+                    entry.is_touched_after(self.start.up_to_date_at(key, entry.offset));
                 let bytes = if is_changed {
                     StreamState::ENTRY_BYTES + entry.size()
                 } else {
@@ -187,7 +197,11 @@ impl OutgoingSnapshot {
         parts
     }
 
-    fn next_ids(&mut self, copy: &PartitionLog, space: &mut Space) -> Vec<(MessageKey, Offset)> {
+    fn next_ids(
+        &mut self,
+        copy: &PartitionLog,
+        space: &mut ChunkSpace,
+    ) -> Vec<(MessageKey, Offset)> {
         if space.is_full {
             return Vec::new();
         }

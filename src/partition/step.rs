@@ -9,13 +9,14 @@ use crate::ring::view::Intent;
 use crate::ring::zones::spread;
 use crate::store::{FeedFilter, Millis, Offset, Position, Process, Version};
 
-/// Maximum additional time for members that answer slowly, because they or the network have a lot to do.
+/// Maximum additional time for members that answer slowly, because they or the network have a lot
+/// to do.
 const SLOW_MAX_MS: Millis = 6000;
 
 /// What the state of this node's disk means for its partitions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum LocalDisk {
-    /// Nothing special, or the node has no disk.
+    /// The disk works, or the node has none, or the node goes on from memory.
     #[default]
     Usual,
     /// The disk has failed under `--sync always`, so this node acknowledges and commits nothing.
@@ -51,12 +52,13 @@ pub struct Members<'a> {
     pub me: Option<Holder>,
     /// All members of the map, this node included. Any other holder is gone.
     pub holders: &'a [Holding],
-    /// This node has a lease, and sees a majority of the voters. Otherwise it commits and confirms nothing.
+    /// This node has a lease, and sees a majority of the voters. Otherwise it commits and confirms
+    /// nothing.
     pub has_majority: bool,
     /// A holder that is gone may still run under its lease.
     pub awaits_leases: bool,
-    /// Live members in the ring's order for this partition. Draining members come last, and are left out in the end. Empty
-    /// if all members drain.
+    /// Live members in the ring's order for this partition. Draining members come last, and are
+    /// left out in the end. Empty if all members drain.
     pub preference: &'a [Process],
     /// The zones of the members that have one. `preference` is already spread over them.
     pub zones: &'a [(Process, ZoneName)],
@@ -66,7 +68,8 @@ pub struct Members<'a> {
     pub min_copies: usize,
     /// `--repair-after`, if it is given.
     pub repair_after_ms: Option<Millis>,
-    /// Size of one chunk of a copy, in bytes. Only a chunk with a single message, or with [`crate::store::SnapshotMeta`], is larger.
+    /// Size of one chunk of a copy, in bytes. Only a chunk with a single message, or with
+    /// [`crate::store::SnapshotMeta`], is larger.
     pub chunk_bytes: usize,
     /// Time that each node has taken for its latest answer.
     pub delays: &'a [(Process, Millis)],
@@ -108,8 +111,9 @@ impl<'a> Members<'a> {
         self.me.is_some_and(|me| self.intent_of(me).is_restart())
     }
 
-    /// Returns the members that could own the partition for long, in the ring's order: they live, stay, and are in sync.
-    pub(super) fn heirs(&self, entry: &Entry) -> impl Iterator<Item = &'a Holding> {
+    /// Returns the members that could take over as the owner, in the ring's order: they live, are
+    /// not about to stop, and are in sync.
+    pub(super) fn eligible_owners(&self, entry: &Entry) -> impl Iterator<Item = &'a Holding> {
         let members = self.preference.iter().filter_map(|node| self.live(*node));
         members.filter(|member| member.intent == Intent::Stay && entry.is_in_sync(member.holder))
     }
@@ -120,7 +124,7 @@ impl<'a> Members<'a> {
     }
 
     /// Returns true if there are nodes that should hold the partition, and all of them are in sync.
-    pub(super) fn is_at_home(&self, entry: &Entry) -> bool {
+    pub(super) fn are_wanted_in_sync(&self, entry: &Entry) -> bool {
         let is_in_sync = |node: &Process| {
             self.live(*node)
                 .is_some_and(|member| entry.is_in_sync(member.holder))
@@ -133,8 +137,8 @@ impl<'a> Members<'a> {
         &self.preference[..self.replicas.min(self.preference.len())]
     }
 
-    /// Returns the nodes that should hold the partition while some members are silent. The stand-in for a silent node is
-    /// the next one in a zone that has the fewest copies.
+    /// Returns the nodes that should hold the partition while some members are silent. The stand-in
+    /// for a silent node is the next one in a zone that has the fewest copies.
     pub(super) fn wanted_without(&self, silent: &[Process]) -> Vec<Process> {
         let answers = |node: &Process| !silent.contains(node);
         let mut order: Vec<Process> = self.preference.iter().copied().filter(answers).collect();
@@ -147,8 +151,9 @@ impl<'a> Members<'a> {
         order
     }
 
-    /// Returns true if a member has owed an answer since `since` for longer than `time` and twice the time of its last
-    /// answer. A busy member must not be given up early, because new questions would make it busier still.
+    /// Returns true if a member has owed an answer since `since` for too long: for more than `time`
+    /// plus twice the delay of its last answer. A busy member must not be replaced early, because
+    /// the work of replacing it and asking it again would make it busier still.
     pub(super) fn is_silent(&self, node: Process, since: Millis, time: Millis) -> bool {
         let delay = self.delays.iter().find(|(from, _)| *from == node);
         let delay = delay.map_or(0, |(_, delay)| 2 * delay);
@@ -195,8 +200,9 @@ pub enum Output<T> {
         to: Process,
         message: ReplicaMessage,
     },
-    /// Send an acknowledgement, after all earlier ones. It waits for the disk if the node's journal asks for that, and if the copy
-    /// `is_just_filled`: the owner may then let other copies go.
+    /// Send an acknowledgement, after all earlier ones. It waits for the disk if the node's journal
+    /// demands that. It also does if the copy `is_just_filled`, because the owner may then drop
+    /// other copies.
     Acknowledge {
         to: Process,
         message: ReplicaMessage,
@@ -206,19 +212,23 @@ pub enum Output<T> {
     Propose(EntryChange),
     /// Call [`super::Partition::written`] with this position when all changes so far are on disk.
     AwaitDisk(Position),
-    /// Call [`super::Partition::next_chunk`] when [`super::Transfers`] has space for a chunk from this node.
+    /// Call [`super::Partition::next_chunk`] when [`super::Transfers`] has space for a chunk from
+    /// this node.
     WantsChunk(Process, ChunkWish),
-    /// Tell the sender the outcomes of its messages. It repeats those whose outcome is unknown, with the same ids.
+    /// Tell the sender the outcomes of its messages. It repeats those whose outcome is unknown,
+    /// with the same ids.
     Settled {
         to: T,
         /// Number of nodes that hold all accepted ones.
         copies: usize,
         outcomes: Vec<Outcome>,
-        /// One for each outcome if the sender wants them, else none. Only those of accepted messages mean something.
+        /// One for each outcome if the sender wants them, else none. Only those of accepted
+        /// messages mean something.
         positions: Vec<Position>,
     },
-    /// Send [`ReplicaMessage::Flushed`] with these fields when all changes so far are on disk: at once if the node has no
-    /// disk, and never if it has failed. If `to` is `None`, give it to [`super::Partition::receive`] as from this node.
+    /// Send [`ReplicaMessage::Flushed`] with these fields when all changes so far are on disk: at
+    /// once if the node has no disk, and never if it has failed. If `to` is `None`, give it to
+    /// [`super::Partition::receive`] as from this node.
     Flush {
         to: Option<Process>,
         attempt: Attempt,

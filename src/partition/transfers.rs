@@ -1,11 +1,14 @@
 //! Decides when this node asks another one for the next chunk of a copy.
 //!
-//! Chunks share their connection, and the network, with new messages. So all partitions together have one **window** for each
-//! node: the bytes that are asked for and have not arrived. The window is what that node has delivered in its last round trip
-//! and [`QUEUE_MS`] more. It grows while the network has capacity to spare, and a new message finds at most about [`QUEUE_MS`] of
-//! old data before it, however many nodes send. LEDBAT (RFC 6817) gives way to other traffic by the same measure.
+//! Chunks share their connection, and the network, with new messages. So all partitions together
+//! have one **window** for each node, which limits the bytes that are requested and have not
+//! arrived. Its size is what that node has delivered in its last round trip plus [`QUEUE_MS`]. So
+//! it grows while the network has spare capacity, and a new message waits behind at most about
+//! [`QUEUE_MS`] of old data, however many nodes send. LEDBAT (RFC 6817) yields to other traffic in
+//! the same way.
 //!
-//! All windows together stay within `--repair-rate`, because old data also costs processor time and writes to the disk.
+//! All windows together stay within `--repair-rate`, because old data also costs processor time and
+//! writes to the disk.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -17,28 +20,34 @@ use crate::store::{Millis, Process};
 pub(super) const CHUNK_BYTES: usize = 64 * 1024;
 /// Time for which chunks may queue in the network.
 const QUEUE_MS: Millis = 50;
-/// A longer round trip is taken for a queue, not for distance.
+/// A longer round trip is assumed to come from a queue and not from distance, so it does not
+/// enlarge the window.
 const ROUND_TRIP_MAX_MS: Millis = 250;
-/// The smallest window, in bytes: one chunk travels while the one before it is applied. That is 21 ms at 50 Mbit/s.
+/// The smallest window, in bytes: one chunk travels while the one before it is applied. That is 21
+/// ms at 50 Mbit/s.
 const WINDOW_BYTES_MIN: usize = 2 * CHUNK_BYTES;
 /// The largest window, in bytes. Flow control lets no more than this be under way on a link.
 const WINDOW_BYTES_MAX: usize = 1024 * 1024;
-/// After a pause, what `--repair-rate` allows in this time may arrive at once. Two ticks, because these end a wait for the rate.
+/// After a pause, as much may arrive at once as `--repair-rate` allows in this time. It is two
+/// ticks, because only a tick ends a wait for the rate.
 const BURST_MS: Millis = 100;
-/// The transfers from a node are given up when it has owed a chunk, and has sent none at all, for this long.
+/// The transfers from a node are given up when it has owed a chunk, and has sent none at all, for
+/// this long.
 const STALLED_MS: Millis = 10_000;
 
-/// Returns the size of a transfer's first chunk. Most transfers are small, and many of these fit into a window at once.
+/// Returns the size of a transfer's first chunk. Most transfers are small, and many of these fit
+/// into a window at once.
 pub(super) const fn first_chunk_bytes(chunk_bytes: usize) -> usize {
     chunk_bytes / 16
 }
 
-/// A partition's wish for a chunk. Lesser wishes are served first.
+/// The priority of a partition's next chunk. The smallest value is served first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ChunkWish {
     /// Number of live copies that are in sync. The partition that is closest to a loss goes first.
     pub copies: usize,
-    /// False for the first chunk of a transfer. That is small, so a copy that lacks little does not wait for large ones.
+    /// False for the first chunk of a transfer. That is small, so a copy that lacks little does not
+    /// wait for large ones.
     pub has_begun: bool,
 }
 
@@ -53,7 +62,7 @@ impl ChunkWish {
     }
 }
 
-/// A request for a chunk that has its place in the window.
+/// A request for a chunk that counts in the window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChunkRequest {
     pub from: Process,
@@ -66,8 +75,8 @@ pub struct ChunkRequest {
 /// The transfers from one node.
 #[derive(Debug)]
 struct Window {
-    /// Few wishes for each partition. Among equal wishes the lowest partition goes first, so that one copy after the
-    /// other becomes complete.
+    /// The partitions that want a chunk, with at most a few entries for each. Among equal
+    /// priorities the lowest partition goes first, so that copies become whole one after the other.
     waiting: BTreeSet<(ChunkWish, PartitionId)>,
     /// The requests without an answer, the oldest first.
     asked: VecDeque<ChunkRequest>,
@@ -106,7 +115,8 @@ impl Window {
     }
 }
 
-/// The transfers of copies to this node, for all its partitions. Times are those of the node's own clock.
+/// The transfers of copies to this node, for all its partitions. Times are those of the node's own
+/// clock.
 #[derive(Debug)]
 pub struct Transfers {
     /// `--repair-rate`, in bytes a second.
@@ -133,8 +143,8 @@ impl Transfers {
         window.waiting.insert((wish, partition));
     }
 
-    /// Takes a request that may be sent now. The caller calls
-    /// [`super::Partition::next_chunk`], and [`Self::withdraw`] if the partition no longer wants the chunk.
+    /// Takes a request that may be sent now. The caller calls [`super::Partition::next_chunk`], and
+    /// [`Self::withdraw`] if the partition no longer wants the chunk.
     pub fn next_request(&mut self, now: Millis) -> Option<ChunkRequest> {
         if self.used_until_us > (now + BURST_MS) * 1000 {
             return None;
@@ -156,16 +166,17 @@ impl Transfers {
         Some(request)
     }
 
-    /// Frees the place of a request that was not sent.
+    /// Takes a request that was not sent out of the window.
     pub fn withdraw(&mut self, request: ChunkRequest) {
         if let Some(window) = self.windows.get_mut(&request.from)
-            && let Some(place) = window.asked.iter().rposition(|asked| *asked == request)
+            && let Some(index) = window.asked.iter().rposition(|asked| *asked == request)
         {
-            window.asked.remove(place);
+            window.asked.remove(index);
         }
     }
 
-    /// Frees the place of the request that a message answers; see [`ReplicaMessage::answers_fetch`].
+    /// Takes the request that a message answers out of the window; see
+    /// [`ReplicaMessage::answers_fetch`].
     pub fn answered(
         &mut self,
         now: Millis,
@@ -178,8 +189,8 @@ impl Transfers {
         let Some(window) = self.windows.get_mut(&from) else {
             return;
         };
-        let place = (window.asked.iter()).position(|request| request.partition == partition);
-        if let Some(request) = place.and_then(|place| window.asked.remove(place)) {
+        let index = (window.asked.iter()).position(|request| request.partition == partition);
+        if let Some(request) = index.and_then(|index| window.asked.remove(index)) {
             let taken_ms = now.saturating_sub(request.asked_ms);
             window.round_trip_ms = window.round_trip_ms.min(taken_ms);
             window.answered_ms = window.answered_ms.max(now);
@@ -189,8 +200,8 @@ impl Transfers {
         }
     }
 
-    /// Forgets the transfers from a node, because there is a new connection. Call it before [`super::Partition::connected`],
-    /// after which the partitions may have new wishes.
+    /// Forgets the transfers from a node, because there is a new connection. Call it before
+    /// [`super::Partition::connected`], after which the partitions may ask for chunks again.
     pub fn connected(&mut self, node: Process) {
         self.windows.remove(&node);
     }
@@ -245,8 +256,9 @@ mod tests {
         requests.map(|request| request.partition.0).collect()
     }
 
-    /// Fetches without end from three nodes, through one network that takes `chunk_ms` for a chunk. Returns the percentage
-    /// of the time in which the network was used, and the longest time for which a chunk has waited in it.
+    /// Fetches without end from three nodes, through one network that takes `chunk_ms` for a chunk.
+    /// Returns the percentage of the time in which the network was used, and the longest time for
+    /// which a chunk has waited in it.
     fn fetch_through(chunk_ms: Millis, round_trip_ms: Millis) -> (Millis, Millis) {
         const END_MS: Millis = 60_000;
         let (mut transfers, chunk) = (Transfers::new(usize::MAX), full_chunk());

@@ -108,8 +108,9 @@ fn some_nodes() -> impl Strategy<Value = Vec<RingNode>> {
         .prop_shuffle()
 }
 
-// Nodes with other golden values would send the same user to different places, so a change of them needs a new protocol
-// version. The values come from an independent implementation of the same rules, which uses the reference xxHash in C.
+// Nodes with other golden values would send the same user to different places, so a change of them
+// needs a new protocol version. The values come from an independent implementation of the same
+// rules, which uses the reference xxHash in C.
 
 #[test]
 fn golden_owners_and_successors_never_change() {
@@ -525,7 +526,7 @@ fn the_smallest_node_id_wins_if_points_collide() {
     ];
     for order in orders {
         let mut points: Vec<_> = order.map(|(hash, node)| point(hash, node)).into();
-        settle(&mut points);
+        sort_points(&mut points);
         assert!(points == [point(3, 2), point(5, 0)]);
     }
 }

@@ -8,7 +8,8 @@ use crate::id::{NodeId, ZoneName};
 /// Zones are even while the heaviest has at most this percentage of the weight of the lightest.
 const EVEN_PERCENT: u64 = 120;
 
-/// Why the zones of a ring protect less than they could, or load some nodes more than others. The text is for operators.
+/// Why the zones of a ring protect less than they could, or load some nodes more than others. The
+/// text is for operators.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnevenZones {
     /// Only some nodes have a zone.
@@ -37,7 +38,8 @@ pub enum UnevenZones {
 }
 
 impl UnevenZones {
-    /// Examines the nodes of a ring. Returns `None` if their zones are even, or if none of them has a zone.
+    /// Examines the nodes of a ring. Returns `None` if their zones are even, or if none of them has
+    /// a zone.
     pub fn among(nodes: &[RingNode]) -> Option<Self> {
         let mut weights = BTreeMap::<&ZoneName, u64>::new();
         for node in nodes {
@@ -76,7 +78,7 @@ mod tests {
                 weight: *weight,
                 zone: ZoneName::new(zone).ok(),
             });
-            UnevenZones::among(&nodes.collect::<Vec<_>>()).map(|it| it.to_string())
+            UnevenZones::among(&nodes.collect::<Vec<_>>()).map(|uneven| uneven.to_string())
         };
         assert_eq!(uneven(&[("", 1), ("", 5)]), None);
         assert_eq!(uneven(&[("a", 1), ("a", 5)]), None);

@@ -7,7 +7,8 @@ use super::{PartitionId, Partitions, Ring, RingNode, Seed};
 use crate::config::address;
 use crate::id::{Generation, NodeId, ZoneName};
 
-/// The state of a member as this node knows it. A suspect stays on the ring, and has some time to deny that it is down.
+/// The state of a member as this node knows it. A suspect stays on the ring, and has some time to
+/// refute the suspicion.
 pub use foca::State as MemberState;
 
 /// A node as the others see it.
@@ -20,6 +21,7 @@ pub struct Member {
     pub revision: u32,
     /// `host:port` for other nodes.
     pub peer: Arc<str>,
+    /// The URL at which clients reach the node.
     pub url: Arc<str>,
     /// Share of the ring, relative to other members.
     pub weight: u16,
@@ -33,7 +35,8 @@ pub struct Member {
     pub leaving: bool,
     /// The node drains, and is expected back with its data directory.
     pub restarts: bool,
-    /// Why the node asks to be left off the ring for now. [`View::stands_aside`] says whether it is.
+    /// Why the node asks to be left off the ring for now. [`View::stands_aside`] says whether it
+    /// is.
     pub unsteady: Option<Unsteady>,
     /// The node's data directory, if it has one.
     pub disk: Option<Disk>,
@@ -101,7 +104,8 @@ impl Member {
         self.state != MemberState::Down && !self.draining && !self.refuses_copies()
     }
 
-    /// Returns true if the node can confirm no message, because its disk has failed under `--sync always`.
+    /// Returns true if the node can confirm no message, because its disk has failed under
+    /// `--sync always`.
     pub fn refuses_copies(&self) -> bool {
         (self.disk).is_some_and(|disk| disk.state == DiskState::Refusing)
     }
@@ -123,8 +127,8 @@ pub enum DiskState {
     Refusing,
 }
 
-/// A ring that is built on first use. Building takes milliseconds and views come in bursts, so the publisher of a view
-/// builds its ring beforehand ([`LazyLock::force`]).
+/// A ring that is built on first use. Building takes milliseconds and views come in bursts, so the
+/// publisher of a view builds its ring beforehand ([`LazyLock::force`]).
 pub type LazyRing = LazyLock<Ring, Box<dyn FnOnce() -> Ring + Send>>;
 
 /// The members and the ring at one moment.
@@ -132,7 +136,8 @@ pub struct View {
     pub me: NodeId,
     /// All members, sorted by id. Includes this node and members that are down.
     pub members: Vec<Member>,
-    /// This node has received the member list of another node. Until then `members` may be incomplete.
+    /// This node has received the member list of another node. Until then `members` may be
+    /// incomplete.
     pub accepted: bool,
     pub seed: Seed,
     pub partitions: Partitions,
@@ -140,14 +145,15 @@ pub struct View {
     /// The nodes of the ring, sorted by id.
     nodes: Vec<RingNode>,
     /// The index in `members` of each of `nodes`.
-    places: Vec<usize>,
+    member_indexes: Vec<usize>,
     /// The normalized URL of each of `members`.
-    entrances: Vec<String>,
-    /// The ring does without the unsteady members.
+    normalized_urls: Vec<String>,
+    /// The unsteady members are left off the ring.
     spares_unsteady: bool,
 }
 
-/// Returns true if the steady members can hold all copies, and are the majority. Otherwise they would only be overloaded in turn.
+/// Returns true if the unsteady members can be left off the ring: the steady ones can hold all
+/// copies, and are the majority. Otherwise the steady ones would become overloaded in their turn.
 fn can_spare_unsteady(members: &[Member]) -> bool {
     let live = (members.iter()).filter(|member| member.state != MemberState::Down);
     let replicas = live.map(|member| member.replicas).max().unwrap_or(1);
@@ -157,18 +163,19 @@ fn can_spare_unsteady(members: &[Member]) -> bool {
 }
 
 impl View {
-    /// Creates the view of the node `me`. The ring has the members that are neither down nor draining, whose ids must
-    /// differ. It leaves out those that refuse copies, unless all of them do, and those that [stand aside](Self::stands_aside).
+    /// Creates the view of the node `me`. The ring has the members that are neither down nor
+    /// draining, whose ids must differ. It leaves out those that refuse copies, unless all of them
+    /// do, and those that [stand aside](Self::stands_aside).
     pub fn new(me: NodeId, seed: Seed, partitions: Partitions, mut members: Vec<Member>) -> Self {
         members.sort_by(|a, b| a.id.cmp(&b.id));
-        let (mut places, mut nodes) = (Vec::new(), Vec::new());
+        let (mut member_indexes, mut nodes) = (Vec::new(), Vec::new());
         let all_refuse = !members.iter().any(Member::takes_copies);
         let spares_unsteady = can_spare_unsteady(&members);
-        for (place, member) in members.iter().enumerate() {
+        for (index, member) in members.iter().enumerate() {
             let stays = member.state != MemberState::Down && !member.draining;
             let is_spared = spares_unsteady && member.unsteady.is_some();
             if stays && !is_spared && (all_refuse || !member.refuses_copies()) {
-                places.push(place);
+                member_indexes.push(index);
                 nodes.push(RingNode {
                     id: member.id.clone(),
                     weight: member.weight,
@@ -180,22 +187,23 @@ impl View {
         assert!(distinct, "two live members have the same id");
         let ring_nodes = nodes.clone();
         let build = move || Ring::build(seed, partitions, ring_nodes);
-        let entrances = members.iter().map(|member| address::place_of(&member.url));
+        let normalized_urls = members.iter().map(|member| address::place_of(&member.url));
         Self {
             me,
-            entrances: entrances.collect(),
+            normalized_urls: normalized_urls.collect(),
             members,
             accepted: false,
             seed,
             partitions,
             ring: Arc::new(LazyLock::new(Box::new(build))),
             nodes,
-            places,
+            member_indexes,
             spares_unsteady,
         }
     }
 
-    /// Returns true if a member is off the ring only because it is unsteady. It is back at once when the others need it.
+    /// Returns true if a member is off the ring only because it is unsteady. It returns to the ring
+    /// at once if too few steady members are left.
     pub fn stands_aside(&self, member: &Member) -> bool {
         self.spares_unsteady && member.unsteady.is_some() && member.takes_copies()
     }
@@ -218,8 +226,8 @@ impl View {
 
     /// The node that should own a user, then its successors.
     pub fn preference(&self, user: &str) -> impl Iterator<Item = &Member> {
-        let places = self.home(self.partition(user));
-        places.map(|place| &self.members[place])
+        let member_indexes = self.home(self.partition(user));
+        member_indexes.map(|index| &self.members[index])
     }
 
     /// Returns the partition of a user id or room name.
@@ -231,22 +239,25 @@ impl View {
     /// Returns the ring's order of preference for a partition, as indexes of `members`.
     pub fn home(&self, partition: PartitionId) -> impl Iterator<Item = usize> + Clone {
         let indexes = self.ring.preference(partition).iter();
-        indexes.map(|index| self.places[usize::from(*index)])
+        indexes.map(|index| self.member_indexes[usize::from(*index)])
     }
 
     /// Returns a member, also one that is down.
     pub fn member(&self, id: &NodeId) -> Option<&Member> {
-        let place = self.members.binary_search_by(|m| m.id.cmp(id)).ok()?;
-        self.members.get(place)
+        let index = self
+            .members
+            .binary_search_by(|member| member.id.cmp(id))
+            .ok()?;
+        self.members.get(index)
     }
 
     /// The other live members with the URL of `id`, as behind a load balancer.
     pub fn at_url_of(&self, id: &NodeId) -> impl Iterator<Item = &Member> {
-        let place = self.members.binary_search_by(|m| m.id.cmp(id));
-        let entrance = place.ok().map(|place| &self.entrances[place]);
-        let members = self.members.iter().zip(&self.entrances);
+        let index = self.members.binary_search_by(|member| member.id.cmp(id));
+        let url = index.ok().map(|index| &self.normalized_urls[index]);
+        let members = self.members.iter().zip(&self.normalized_urls);
         let others = members.filter(move |(member, at)| {
-            Some(*at) == entrance && member.id != *id && member.state != MemberState::Down
+            Some(*at) == url && member.id != *id && member.state != MemberState::Down
         });
         others.map(|(member, _)| member)
     }
@@ -263,8 +274,8 @@ impl View {
 
     /// The share of all users that a member should own, 0 to 1.
     pub fn share(&self, id: &NodeId) -> f64 {
-        let place = self.nodes.binary_search_by(|node| node.id.cmp(id));
-        place.map_or(0.0, |place| self.ring.share(place))
+        let index = self.nodes.binary_search_by(|node| node.id.cmp(id));
+        index.map_or(0.0, |index| self.ring.share(index))
     }
 }
 

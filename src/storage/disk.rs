@@ -1,11 +1,14 @@
-//! The files of a running node: appends to the journal, and replaces it by checkpoints. All calls block.
+//! The files of a running node: appends to the journal, and replaces it by checkpoints. All calls
+//! block.
 //!
-//! A *compaction* begins a new journal, writes a new checkpoint for each group of partitions that has changed, and then
-//! deletes the older journals. It goes in short steps between the commits, and each group replaces its old file at once.
-//! A *repair* is a compaction after records were lost, by damage or by a failure of the disk. Until it has finished, new
-//! changes follow a gap and do not count as written.
+//! A *compaction* begins a new journal, writes a new checkpoint for each group of partitions that
+//! has changed, and then deletes the older journals. It runs in short steps between the commits,
+//! and each new checkpoint replaces its group's old file as soon as it is complete. A *repair* is a
+//! compaction after records were lost, by damage or by a failure of the disk. Until it has
+//! finished, a replay would stop at the missing records, so new changes do not count as written.
 //!
-//! *Invariant:* a file is deleted only after a manifest without it is on disk. So a crash at any point loses nothing.
+//! *Invariant:* a file is deleted only after a manifest without it is on disk. So a crash at any
+//! point loses nothing.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -17,7 +20,7 @@ use std::time::Duration;
 use super::data_dir::{self, Lock};
 use super::manifest::{self, COMPLETE, FileName, Files, GROUPS, MANIFEST, RESTORED, group_of};
 use super::record::RecordWriter;
-use super::recovery::Recovered;
+use super::recovery::RecoveredDirectory;
 use super::set_aside::{self, SetAside};
 use crate::ring::PartitionId;
 use crate::router::Compactions;
@@ -30,11 +33,14 @@ const MIB: u64 = 1024 * 1024;
 const COMMIT_BYTES: usize = 4 * 1024 * 1024;
 /// The journals are compacted when they are larger than the checkpoints, and than this.
 const JOURNAL_BYTES_MIN: u64 = 32 * MIB;
-/// Bytes that a step of a compaction writes at least. Commits wait for a step. A file counts as at least so much, too.
+/// Minimum number of bytes that one step of a compaction writes. Commits wait while a step runs. A
+/// smaller file also counts as this size, because each file costs a sync.
 const STEP_BYTES: u64 = MIB;
-/// A compaction writes this many bytes for each byte of new changes, so that it ends before the journal has grown much.
+/// A compaction writes this many bytes for each byte of new changes, so that it ends before the
+/// journal has grown much.
 const PACE: u64 = 2;
-/// A checkpoint is synced whenever so much of it is not, because one long sync would hold up commits.
+/// A checkpoint is synced whenever it has so many unsynced bytes, because one long sync would hold
+/// up commits.
 const UNSYNCED_BYTES_MAX: u64 = 4 * MIB;
 /// Shortest time between two periodic checks that no file was deleted.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -98,23 +104,25 @@ struct Checkpoint {
     records: VecDeque<Changes>,
 }
 
-/// A request of an operator, which is carried out once the changes before it are written.
+/// An operator's request for a compaction. It is carried out once all changes up to `after_count`
+/// are written.
 #[derive(Debug, Clone, Copy)]
-struct Request {
+struct CompactionRequest {
     number: u64,
     after_count: u64,
 }
 
-/// What the file [`COMPLETE`] says.
+/// The state of the marker file [`COMPLETE`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Marker {
-    /// It may be there, and would be wrong. Nothing else is written before it is deleted.
+    /// It may exist although it must not. Nothing else is written before it is deleted.
     Wrong,
     Absent,
     Present,
 }
 
-/// The data directory of a running node. After any error, [`Self::fail`] must be called; the next commit tries a repair.
+/// The data directory of a running node. After any error, [`Self::fail`] must be called; the next
+/// commit tries a repair.
 #[derive(Debug)]
 pub(super) struct Disk {
     settings: Settings,
@@ -125,7 +133,8 @@ pub(super) struct Disk {
     last_number: u64,
     /// The journal that grows. `None` before the first one and after a failure.
     current: Option<OpenFile>,
-    /// A journal that has ended, and may have more than its length in `files`.
+    /// A journal that has ended, and whose file may be longer than `files` says. It is cut to that
+    /// length before the next journal begins.
     unsealed: Option<FileName>,
     /// Files to delete after the next manifest.
     obsolete: Vec<FileName>,
@@ -133,14 +142,16 @@ pub(super) struct Disk {
     damaged: BTreeSet<String>,
     set_aside: SetAside,
     marker: Marker,
-    /// Groups that need a new checkpoint before the older journals can go. The journal knows of further ones.
+    /// Groups that need a new checkpoint before the older journals can go. The journal knows of
+    /// further ones.
     stale: BTreeSet<usize>,
     needs_repair: bool,
-    /// Time at which a compaction has to begin, because the files have content that is gone from the copies.
+    /// Time at which a compaction has to begin, because the files have content that was removed
+    /// from the copies.
     erase_at: Option<Duration>,
     /// Time of the next check that no file was deleted.
     check_at: Duration,
-    request: Option<Request>,
+    request: Option<CompactionRequest>,
     /// True from the beginning of a compaction until one has finished, also in a later process.
     is_compacting: bool,
     compaction: Option<Compaction>,
@@ -148,7 +159,12 @@ pub(super) struct Disk {
 
 impl Disk {
     /// Takes over what was found in the directory. The map's files must know of a loss by now.
-    pub fn new(settings: Settings, lock: Option<Lock>, found: Recovered, has_gaps: bool) -> Self {
+    pub fn new(
+        settings: Settings,
+        lock: Option<Lock>,
+        found: RecoveredDirectory,
+        has_gaps: bool,
+    ) -> Self {
         let stays_complete = settings.journal.is_strict && found.loss.is_none();
         let is_new = found.files.is_empty();
         Self {
@@ -157,7 +173,7 @@ impl Disk {
             last_number: found.last_number,
             current: None,
             unsealed: found.open_journal,
-            obsolete: found.leftovers,
+            obsolete: found.orphans,
             damaged: found.damaged.into_iter().map(|(name, _)| name).collect(),
             set_aside: SetAside::find(&settings.directory),
             marker: if stays_complete && !is_new {
@@ -171,7 +187,7 @@ impl Disk {
                 found.changed
             },
             needs_repair: has_gaps,
-            // Nobody knows how long that content has been gone.
+            // It is unknown when that content was removed, so compact at once.
             erase_at: found.has_erased.then_some(Duration::ZERO),
             check_at: Duration::ZERO,
             request: None,
@@ -208,7 +224,7 @@ impl Disk {
         let number = self.settings.requests.requested.load(Ordering::Acquire);
         if self.request.is_none() && number > self.last_request_begun() {
             let after_count = journal.count();
-            self.request = Some(Request {
+            self.request = Some(CompactionRequest {
                 number,
                 after_count,
             });
@@ -221,13 +237,17 @@ impl Disk {
         if journal.is_strict && written.is_some() {
             self.mark_complete()?;
         }
-        let request = self.request.filter(|it| it.after_count <= taken.count);
+        let request = self
+            .request
+            .filter(|request| request.after_count <= taken.count);
         if self.compaction.is_none() && (request.is_some() || self.is_compaction_due(source)) {
             self.check_files()?;
-            self.begin_compaction(source, request.map(|it| it.number))?;
+            self.begin_compaction(source, request.map(|request| request.number))?;
             self.request.take_if(|_| request.is_some());
         }
-        // Such a file may have text that was removed half an interval before, and a commit may come a tenth late.
+        // Removed text must leave the disk within `--compact-interval`. A damaged file may have
+        // text that was removed half an interval before it was set aside, and this check may come a
+        // tenth late. That leaves four tenths.
         let (now_s, age_max) = (unix_s(source), self.settings.compact_interval / 10 * 4);
         (self.set_aside).delete(|at_s| now_s.abs_diff(at_s) >= age_max.as_secs())?;
         Ok(Commit {
@@ -256,14 +276,16 @@ impl Disk {
         if let Some(name) = self.end_journal()
             && self.needs_repair
         {
-            // Nothing in it has counted as written, and a disk that stays full must not get a file with each attempt.
+            // Nothing in this journal has counted as written, so drop it. Otherwise a disk that
+            // stays full would get another file with each attempt.
             self.files.remove(&name);
             self.obsolete.push(name);
         }
         self.needs_repair = true;
     }
 
-    /// Records the exact length of the journal, and that nothing is missing. All changes must be written.
+    /// Records the exact length of the journal, and that nothing is missing. All changes must be
+    /// written.
     pub fn close(&mut self, source: &impl Source) -> io::Result<()> {
         self.check_files()?;
         self.abandon_compaction();
@@ -272,8 +294,8 @@ impl Disk {
         self.mark_complete()
     }
 
-    /// Makes a data directory with the present copies inside this one, and returns its path. Its files are hard links, so it
-    /// takes space only when this directory moves on.
+    /// Makes a data directory with the present copies inside this one, and returns its path. Its
+    /// files are hard links, so it takes space only when this directory moves on.
     pub fn keep_aside(&mut self, source: &impl Source) -> io::Result<PathBuf> {
         self.cut_journal(source).inspect_err(|_| self.fail())?;
         let aside = set_aside::create_given_up(&self.settings.directory, unix_s(source))?;
@@ -286,18 +308,25 @@ impl Disk {
         Ok(aside)
     }
 
-    /// Writes all that waits, and goes on in a new journal, so that no file with the present copies grows any more.
+    /// Writes all waiting changes, and begins a new journal. The files with the present copies then
+    /// no longer change.
     fn cut_journal(&mut self, source: &impl Source) -> io::Result<()> {
         self.commit(source)?;
-        // After a failure the journal has a gap, and only the checkpoints of the repair make up for it.
+        // After a failure the journal lacks changes, and only the checkpoints of the repair have
+        // them.
         while self.needs_repair && self.compaction.is_some() {
             self.compact(source)?;
         }
         let count = self.settings.journal.count();
-        let is_short = |it: Commit| it.has_more && it.written.is_some_and(|end| end < count);
+        let is_short =
+            |commit: Commit| commit.has_more && commit.written.is_some_and(|end| end < count);
         while is_short(self.commit(source)?) {}
-        // A compaction ends by deleting all journals but the last, so it must have begun with that one.
-        let request = self.compaction.as_ref().and_then(|it| it.request);
+        // A compaction ends by deleting all journals but the last, so it must have begun with that
+        // one.
+        let request = self
+            .compaction
+            .as_ref()
+            .and_then(|compaction| compaction.request);
         self.abandon_compaction();
         self.begin_compaction(source, request)
     }
@@ -324,12 +353,12 @@ impl Disk {
         if let Some(compaction) = &mut self.compaction {
             compaction.debt += PACE * (current.writer.bytes() - before);
         }
-        // Writing to a deleted file succeeds.
+        // A write to a deleted file succeeds, so check that the file still exists.
         let name = current.name.to_string();
         self.check_file(&name)
     }
 
-    /// Ends the journal that grows at what is synced of it, and returns its name.
+    /// Ends the present journal at its synced length, and returns its name.
     fn end_journal(&mut self) -> Option<FileName> {
         let OpenFile { name, writer } = self.current.take()?;
         self.files.insert(name, Some(writer.synced_bytes()));
@@ -339,6 +368,7 @@ impl Disk {
         Some(name)
     }
 
+    /// Ends the present journal, if there is one, and begins a new one that the manifest names.
     fn begin_journal(&mut self, source: &impl Source) -> io::Result<()> {
         let directory = self.settings.directory.clone();
         if let Some(lock) = &mut self.lock {
@@ -353,14 +383,19 @@ impl Disk {
             && let Some(Some(bytes)) = self.files.get(&name)
             && data_dir::cut(&self.path(&name.to_string()), *bytes).is_err()
         {
-            // Its end may not be on disk, so nothing may build on it.
+            // The end of that file may not be on disk, so later changes must not depend on it.
+            // Suspending the journal forces a repair.
             self.settings.journal.suspend();
         }
         if self.files.is_empty() || !self.obsolete.is_empty() {
-            // A journal without a manifest would look like damage. And on a full disk the space comes first.
+            // Write the manifest first in two cases. In a new directory, a journal without a
+            // manifest would look like damage. And on a full disk, obsolete files have to be
+            // deleted before there is space for a new one.
             self.write_manifest(source)?;
         }
         let mut file = self.create(|number| FileName::Journal { number })?;
+        // If the first write fails, the file stays in `obsolete`, and is deleted with the next
+        // manifest.
         self.obsolete.push(file.name);
         file.writer.commit()?;
         self.obsolete.pop();
@@ -372,22 +407,27 @@ impl Disk {
     // ---- compaction ------------------------------------------------------------------------------
 
     fn last_request_begun(&self) -> u64 {
-        let begun = self.compaction.as_ref().and_then(|it| it.request);
+        let begun = self
+            .compaction
+            .as_ref()
+            .and_then(|compaction| compaction.request);
         begun.unwrap_or_else(|| self.settings.requests.done.load(Ordering::Acquire))
     }
 
     fn is_compaction_due(&self, source: &impl Source) -> bool {
-        let growing = self.current.as_ref().map_or(0, |it| it.writer.bytes());
+        let growing = self.current.as_ref().map_or(0, |file| file.writer.bytes());
         let (mut journals, mut checkpoints) = (growing, 0);
         for (name, bytes) in &self.files {
             match (name, bytes) {
                 (FileName::Checkpoint { .. }, Some(bytes)) => checkpoints += bytes,
-                // So that restarts do not leave ever more small files.
+                // Each journal counts with a minimum size, so that restarts do not leave ever more
+                // small files.
                 (FileName::Journal { .. }, Some(bytes)) => journals += STEP_BYTES.max(*bytes),
                 (_, None) => {}
             }
         }
-        // What is only in the journals needs space a second time, so a disk that fills up is compacted early.
+        // A compaction needs space for a second copy of what is only in the journals. So compact
+        // early if the disk is filling up.
         let is_short = |free: u64| journals > free / 2;
         self.erase_at.is_some_and(|at| at <= source.now())
             || journals > checkpoints.max(JOURNAL_BYTES_MIN)
@@ -414,7 +454,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Writes checkpoints until the step has done its share. Returns true if the compaction has finished.
+    /// Writes checkpoints until the step has done its share. Returns true if the compaction has
+    /// finished.
     fn advance(&mut self, source: &impl Source, compaction: &mut Compaction) -> io::Result<bool> {
         let mut left = std::mem::take(&mut compaction.debt).max(STEP_BYTES);
         while left > 0 {
@@ -455,7 +496,7 @@ impl Disk {
         Ok(false)
     }
 
-    /// Deletes the older journals, for which the checkpoints stand now.
+    /// Deletes the older journals, whose changes are all in checkpoints now.
     fn finish(&mut self, source: &impl Source, request: Option<u64>) -> io::Result<()> {
         let current = self.current.as_ref().map(|file| file.name);
         self.retire(|name| name.group().is_none() && Some(name) != current);
@@ -473,7 +514,11 @@ impl Disk {
     }
 
     fn abandon_compaction(&mut self) {
-        if let Some(checkpoint) = self.compaction.take().and_then(|it| it.checkpoint) {
+        if let Some(checkpoint) = self
+            .compaction
+            .take()
+            .and_then(|compaction| compaction.checkpoint)
+        {
             // No manifest has named it, and a full disk needs the space for the next one.
             let name = checkpoint.file.name;
             drop(checkpoint);
@@ -510,7 +555,7 @@ impl Disk {
         }
     }
 
-    /// Takes files off the list. They go with the next manifest.
+    /// Takes files off the list. They are deleted after the next manifest is written.
     fn retire(&mut self, goes: impl Fn(FileName) -> bool) {
         let names = self.files.keys().copied();
         self.obsolete.extend(names.filter(|name| goes(*name)));
@@ -541,8 +586,9 @@ impl Disk {
         Ok(())
     }
 
-    /// Deletes a marker that says more than this process can promise. The next one then assumes a loss, so what told
-    /// this one of a loss may go afterwards.
+    /// Deletes the marker [`COMPLETE`] if this process cannot guarantee what it says. The next
+    /// process then assumes a loss in any case, so the file [`RESTORED`] is deleted, too, but only
+    /// afterwards.
     fn withdraw_marker(&mut self) -> io::Result<()> {
         if self.marker == Marker::Wrong {
             for name in [COMPLETE, RESTORED] {

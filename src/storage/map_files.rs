@@ -1,6 +1,8 @@
-//! The files `map` and `tokens`: this node's log of the partition map, and the processes whose copies the directory has.
+//! The files `map` and `tokens`: this node's log of the partition map, and the processes whose
+//! copies the directory has.
 //!
-//! `proto/ringpost/map/v1/consensus.proto` describes them. Each write is synced, whatever `--sync` says.
+//! `proto/ringpost/map/v1/consensus.proto` describes them. Each write is synced, whatever `--sync`
+//! says.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -9,7 +11,7 @@ use prost::Message as _;
 
 use super::data_dir;
 use super::record::{RecordReader, RecordWriter};
-use super::recovery::Loss;
+use super::recovery::LossReason;
 use crate::config::{Config, read_file};
 use crate::map::{TOKENS_MAX, Token};
 use crate::ring::Partitions;
@@ -20,17 +22,20 @@ use crate::wire::proto::{FileHeader, map as proto};
 const MAP: &str = "map";
 /// The next content, until it is complete and replaces the file.
 const NEW_MAP: &str = "map.new";
-/// A log that may be older than what its voter has said. It is still a map, but no longer that voter's.
+/// A log that may lack votes or entries that its voter has acknowledged. The node still reads its
+/// map, but becomes a new voter.
 const DOUBTED_MAP: &str = "map.old";
 const TOKENS: &str = "tokens";
 const NEW_TOKENS: &str = "tokens.new";
 const TOKENS_BYTES_MAX: u64 = 4096;
 
-/// Takes back what the files say about a directory that has had a loss. This comes before the journal's repair, after
-/// which the next process would see no sign of the loss. Deleting and renaming work on a full disk.
-pub(super) fn note_loss(directory: &Path, loss: Option<Loss>) -> io::Result<()> {
-    // Damage hides whether the directory is a copy, too.
-    let may_be_old = matches!(loss, Some(Loss::Restored | Loss::Damage));
+/// Records that a directory has had a loss: deletes its tokens, so that the node becomes a new
+/// holder, and marks its log as doubted if it may be an old one. This must come before the
+/// journal's repair, after which the next process would see no sign of the loss. It only deletes
+/// and renames, which works on a full disk.
+pub(super) fn note_loss(directory: &Path, loss: Option<LossReason>) -> io::Result<()> {
+    // A damaged directory may be a copy, too: the manifest that would show it may be unreadable.
+    let may_be_old = matches!(loss, Some(LossReason::Restored | LossReason::Damage));
     let (map, tokens) = (directory.join(MAP), directory.join(TOKENS));
     let doubts_map = may_be_old && map.exists();
     if doubts_map {
@@ -92,7 +97,8 @@ impl MapFiles {
         read().unwrap_or_default()
     }
 
-    /// Replaces the tokens. If that fails, tries to delete them: the next process is then a new holder.
+    /// Replaces the tokens. If that fails, tries to delete them: the next process is then a new
+    /// holder.
     pub fn write_tokens(&self, tokens: Vec<Token>) -> io::Result<()> {
         let tokens = tokens.into_proto();
         let content = proto::Tokens { tokens }.encode_to_vec();
@@ -120,7 +126,8 @@ impl MapFiles {
         SavedLog::default()
     }
 
-    /// Returns `None` if something is missing that was synced. A flaw after that is a write that was never finished.
+    /// Reads the records into `records`. Returns `None` if something is missing that was synced. A
+    /// flaw after the synced length is only a write that was never finished.
     fn read_records(
         &self,
         mut reader: RecordReader,
@@ -225,8 +232,8 @@ mod tests {
     #[test]
     fn any_loss_costs_the_tokens_and_a_restore_also_the_vote() {
         for (loss, condition) in [
-            (Loss::Unfinished, Condition::Whole),
-            (Loss::Restored, Condition::Doubted),
+            (LossReason::Unfinished, Condition::Whole),
+            (LossReason::Restored, Condition::Doubted),
         ] {
             let Directory(files) = &mut Directory::new();
             assert_eq!(files.read_tokens(), [Token(7)]);

@@ -1,6 +1,8 @@
-//! Keeps the copies of a node on disk: checkpoints of whole copies, and a journal of their changes since.
+//! Keeps the copies of a node on disk: checkpoints of whole copies, and a journal of their changes
+//! since.
 //!
-//! `proto/ringpost/disk/v1/files.proto` describes the files. What the records say is the subject of `store`.
+//! `proto/ringpost/disk/v1/files.proto` describes the files. What the records say is the subject of
+//! `store`.
 //!
 //! | | |
 //! | --- | --- |
@@ -34,7 +36,7 @@ use self::data_dir::Lock;
 use self::disk::{Disk, Settings};
 pub(crate) use self::error::OpenError;
 use self::error::{FORMAT, Unusable, is_fault_of_disk};
-use self::recovery::Recovered;
+use self::recovery::RecoveredDirectory;
 pub(crate) use self::writer::{JournalWriter, Keeper};
 use crate::config::{Config, DiskSync};
 use crate::ring::Partitions;
@@ -54,15 +56,17 @@ fn header(config: &Config, partitions: usize) -> FileHeader {
     }
 }
 
-/// Checks that this node could use a data directory. Creates nothing that lasts. A directory that a process uses passes:
-/// operators check new settings while the node runs.
+/// Checks that this node could use a data directory, and leaves no files behind. The check passes
+/// even if a process has locked the directory, because operators check new settings while the node
+/// runs.
 pub(crate) fn check(directory: &Path, config: &Config) -> Result<(), Unusable> {
     data_dir::check_writable(directory)?;
     recovery::check(directory, &header(config, Partitions::DEFAULT.all().len()))
 }
 
-/// Opens the data directory, if there is one, and gives the node the copies that it had before. A node starts in spite
-/// of damaged files and of a disk that cannot be written for now; both are logged and counted.
+/// Opens the data directory, if there is one, and gives the node the copies that it had before. A
+/// node starts in spite of damaged files and of a disk that cannot be written for now; both are
+/// logged and counted.
 pub(crate) fn open(
     router: Router,
     config: &Config,
@@ -87,7 +91,7 @@ fn open_directory(router: Router, config: &Config, path: &Path) -> Result<Journa
     let lock = lock(path)?;
     let found = match lock {
         Some(_) => recovery::read(path, &header, &mut replay)?,
-        None => Recovered::default(),
+        None => RecoveredDirectory::default(),
     };
     for (file, damage) in &found.damaged {
         tracing::error!(node = %config.id, file = %path.join(file).display(), %damage,
@@ -127,7 +131,8 @@ fn open_directory(router: Router, config: &Config, path: &Path) -> Result<Journa
     };
     let started = noted.and_then(|()| locked(&writer.disk).start(&*writer.router));
     if let Err(error) = started {
-        // The kernel makes a file system read-only when its disk fails. One without files was mounted so by mistake.
+        // The kernel makes a file system read-only when its disk fails, so the node starts as with
+        // any failed disk. But a read-only directory without files was mounted that way by mistake.
         let was_writable = error.kind() == io::ErrorKind::ReadOnlyFilesystem && !is_new;
         if !is_fault_of_disk(&error) && !was_writable {
             return Err(error.into());

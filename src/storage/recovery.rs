@@ -28,7 +28,7 @@ pub(super) enum Damage {
 
 /// Why the copies on disk may lack messages that the node has accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Loss {
+pub(super) enum LossReason {
     #[error("files are damaged")]
     Damage,
     #[error("the directory is a copy, or was restored")]
@@ -41,18 +41,19 @@ pub(super) enum Loss {
 
 /// What a directory has, apart from the copies.
 #[derive(Debug, Default)]
-pub(super) struct Recovered {
+pub(super) struct RecoveredDirectory {
     /// The files that count, each with the length that it should have from now on.
     pub files: Files,
-    /// The journal that was still growing, if it is not damaged. It may end with a write that was never finished.
+    /// The journal that was still growing, if it is not damaged. It may end with a write that was
+    /// never finished.
     pub open_journal: Option<FileName>,
     /// Files that a crash has left behind, and that do not count.
-    pub leftovers: Vec<FileName>,
+    pub orphans: Vec<FileName>,
     /// The highest number of any file.
     pub last_number: u64,
     /// The names of damaged files.
     pub damaged: Vec<(String, Damage)>,
-    pub loss: Option<Loss>,
+    pub loss: Option<LossReason>,
     /// The groups of partitions that have changes in a journal.
     pub changed: BTreeSet<usize>,
     /// True if the files may have content that is gone from the copies.
@@ -69,7 +70,7 @@ pub(super) fn read(
     directory: &Path,
     own: &FileHeader,
     replay: &mut Replay,
-) -> Result<Recovered, Unusable> {
+) -> Result<RecoveredDirectory, Unusable> {
     let manifest = read_manifest(directory, own)?;
     let mut present = BTreeSet::new();
     for entry in fs::read_dir(directory)? {
@@ -77,7 +78,7 @@ pub(super) fn read(
     }
     let is_complete = directory.join(COMPLETE).exists();
     let mut is_restored = directory.join(RESTORED).exists();
-    let mut found = Recovered::default();
+    let mut found = RecoveredDirectory::default();
     let listed = match manifest {
         Ok(listing) => {
             is_restored |= listing.is_copy;
@@ -90,9 +91,15 @@ pub(super) fn read(
             present.iter().map(|name| (*name, None)).collect()
         }
     };
-    let numbers = present.iter().chain(listed.keys()).map(|it| it.number());
+    let numbers = present
+        .iter()
+        .chain(listed.keys())
+        .map(|name| name.number());
     found.last_number = numbers.max().unwrap_or(0);
-    found.leftovers = (present.into_iter().filter(|it| !listed.contains_key(it))).collect();
+    found.orphans = (present
+        .into_iter()
+        .filter(|name| !listed.contains_key(name)))
+    .collect();
     for (name, bytes) in listed {
         let damage = match open(directory, &name.to_string(), name.number())? {
             Ok(reader) => found.read_file(reader, name, bytes, own, replay)?,
@@ -107,16 +114,16 @@ pub(super) fn read(
     found.has_erased |= replay.is_ahead_of_journal();
     if !found.damaged.is_empty() {
         replay.mark_damaged();
-        found.loss = Some(Loss::Damage);
+        found.loss = Some(LossReason::Damage);
     } else if is_restored {
-        found.loss = Some(Loss::Restored);
+        found.loss = Some(LossReason::Restored);
     } else if !is_complete {
-        found.loss = Some(Loss::Unfinished);
+        found.loss = Some(LossReason::Unfinished);
     }
     Ok(found)
 }
 
-impl Recovered {
+impl RecoveredDirectory {
     /// Reads a file that should have so many bytes, or was still growing. Returns its first damage.
     fn read_file(
         &mut self,
@@ -129,19 +136,23 @@ impl Recovered {
         let header = read_header(&mut reader, own)?;
         let mut damage = header.is_none().then_some(Damage::Record(0));
         let header = header.filter(|_| name.group().is_none());
-        // Where nothing says how far the file was synced, all of it was.
-        let synced = bytes.or(header.as_ref().and_then(|it| it.synced_bytes));
+        // If neither the manifest nor the header says how far the file was synced, assume that all
+        // of it was.
+        let synced = bytes.or(header.as_ref().and_then(|header| header.synced_bytes));
         let synced = synced.unwrap_or(reader.length());
-        let written = header.and_then(|it| it.written_bytes).unwrap_or(0);
+        let written = header.and_then(|header| header.written_bytes).unwrap_or(0);
         let mut end = reader.length();
         loop {
             let at = reader.position();
-            match reader.next_record().map(|it| it.map(Changes::decode)) {
+            match reader
+                .next_record()
+                .map(|content| content.map(Changes::decode))
+            {
                 None => break,
                 Some(Ok(Ok(changes))) => {
                     if name.group().is_none() {
                         self.changed.insert(group_of(changes.partition));
-                        self.has_erased |= changes.all.iter().any(|(_, it)| it.may_erase());
+                        self.has_erased |= changes.all.iter().any(|(_, change)| change.may_erase());
                     }
                     replay.repeat(changes);
                 }
@@ -150,12 +161,16 @@ impl Recovered {
                     return Err(Unusable::UnknownContent { file, error });
                 }
                 Some(Err(flaw)) if bytes.is_none() && at >= synced => {
-                    // A crash has interrupted this write. Or it was synced, the power failed before the header said
-                    // so, and it was damaged afterwards: that cannot be told apart, but it would not be cut off.
+                    // A flaw after the synced length is normally a write that a crash has
+                    // interrupted. But the write may also have been synced and confirmed just
+                    // before a power failure, and damaged afterwards. The two cases look alike,
+                    // except that a synced record cannot be cut off. So a garbled one counts as a
+                    // possible loss.
                     if flaw == Flaw::Garbled && at < written {
-                        self.loss = Some(Loss::LastWrite);
+                        self.loss = Some(LossReason::LastWrite);
                     }
-                    // What is cut off may be a part of a message that nothing will ever remove.
+                    // The rest of the file may have a part of a message that no copy has, so no
+                    // removal would ever erase it. A compaction does.
                     (end, self.has_erased) = (at, true);
                     break;
                 }
@@ -175,13 +190,16 @@ impl Recovered {
 }
 
 /// What the manifest says.
-struct Listing {
+struct ManifestContent {
     files: Files,
     is_copy: bool,
     is_compacting: bool,
 }
 
-fn read_manifest(directory: &Path, own: &FileHeader) -> Result<Result<Listing, Damage>, Unusable> {
+fn read_manifest(
+    directory: &Path,
+    own: &FileHeader,
+) -> Result<Result<ManifestContent, Damage>, Unusable> {
     let mut reader = match open(directory, MANIFEST, 0)? {
         Ok(reader) => reader,
         Err(damage) => return Ok(Err(damage)),
@@ -192,7 +210,8 @@ fn read_manifest(directory: &Path, own: &FileHeader) -> Result<Result<Listing, D
     let at = reader.position();
     let manifest = reader.next_record().and_then(Result::ok);
     let manifest = manifest.and_then(|content| Manifest::decode(content).ok());
-    let Some((files, manifest)) = manifest.and_then(|it| Some((manifest::files_of(&it)?, it)))
+    let Some((files, manifest)) =
+        manifest.and_then(|decoded| Some((manifest::files_of(&decoded)?, decoded)))
     else {
         return Ok(Err(Damage::Record(at)));
     };
@@ -201,14 +220,15 @@ fn read_manifest(directory: &Path, own: &FileHeader) -> Result<Result<Listing, D
         return Ok(Err(Damage::Length { found, expected }));
     }
     let is_copy = manifest::is_copy(&manifest, &directory.join(MANIFEST).metadata()?);
-    Ok(Ok(Listing {
+    Ok(Ok(ManifestContent {
         files,
         is_copy,
         is_compacting: manifest.is_compacting,
     }))
 }
 
-/// Opens a file. One that the node may not open is not damaged, and must not be replaced.
+/// Opens a file. If the node lacks the right to open it, the whole directory is unusable: the file
+/// is not damaged, and must not be replaced.
 fn open(
     directory: &Path,
     file: &str,
@@ -225,7 +245,8 @@ fn open(
     }
 }
 
-/// Reads the first record of a file. Returns `None` if it is damaged, and fails if it is not this node's.
+/// Reads the first record of a file. Returns `None` if it is damaged, and fails if it is not this
+/// node's.
 fn read_header(
     reader: &mut RecordReader,
     own: &FileHeader,

@@ -1,7 +1,10 @@
-//! *Amendments:* edits and deletes of messages that only the archive has.
+//! *Amendments:* edits and deletes of messages that have left their stream and are only in the
+//! archive.
 //!
-//! An amendment is an event of the feed and nothing else, apart from the mark of a delete. It goes to the archive, to the
-//! webhook, and for a while to the readers of its stream. For so long it counts in the share of its sender, as the mark does.
+//! There is no stored message to change, so an amendment exists only as an event of the feed. (A
+//! delete also leaves a mark.) The event goes to the archive and to the webhook, and stays for a
+//! while for the readers of its stream. While it stays, it counts in its sender's share of the
+//! memory.
 
 use indexmap::IndexMap;
 
@@ -21,19 +24,23 @@ use crate::config::WebhookEvent;
 use crate::error::Outcome;
 use crate::id::StreamKey;
 
-/// Maximum number of amendments that a stream keeps for its readers. Each delivery of one reads them all.
+/// Maximum number of amendments that a stream keeps for its readers. It bounds the work of a
+/// delivery, which reads all amendments of the stream.
 const AMENDMENTS_MAX: usize = 256;
 
 impl PartitionLog {
-    /// Returns the target of an edit or a delete, if the stream has no message with that name.
+    /// Returns the name of the message that an edit or a delete is about, if the stream does not
+    /// have that message. The caller then has to look for it in the archive.
     pub(crate) fn absent_target(&self, key: &StreamKey, change: &Message) -> Option<MessageName> {
         let (kind, from, id) = change.target()?;
-        let is_here = || (self.stream(key)).is_some_and(|it| it.named(from, id).next().is_some());
+        let is_here =
+            || (self.stream(key)).is_some_and(|stream| stream.named(from, id).next().is_some());
         (matches!(kind, ChangeKind::Edit | ChangeKind::Delete) && !is_here())
             .then(|| MessageName::new(from, id))
     }
 
-    /// Returns the messages that are on their way to the archive, up to an offset, the last event first.
+    /// Returns the messages that still wait in the feed for the archive, up to an offset, the
+    /// newest event first.
     pub fn unarchived(
         &self,
         key: &StreamKey,
@@ -44,10 +51,12 @@ impl PartitionLog {
         events.filter_map(|(_, event)| event.record())
     }
 
-    /// Checks whether an archived message may get an edit or a delete. The result may have `bytes_max` bytes.
+    /// Checks whether an archived message may get an edit or a delete. The result may have
+    /// `bytes_max` bytes.
     ///
     /// # Errors
-    /// [`Outcome::NotFound`], [`Outcome::TooLarge`], and those of a full node or share.
+    /// [`Outcome::NotFound`] if the message is deleted or removed, [`Outcome::TooLarge`], and the
+    /// errors of a full node or a full share.
     pub(crate) fn admit_amendment(
         &self,
         stream: &StreamKey,
@@ -65,12 +74,14 @@ impl PartitionLog {
         } else if target.message.meta_and_body().0.text_bytes() + change.body_len() > bytes_max {
             Err(Outcome::TooLarge)
         } else {
-            self.budget.takes(change.charge())
+            self.budget.check_fits(change.charge())
         }
     }
 
-    /// Checks whether a user's edit stays within `user_percent` of the amendments that a stream keeps. An edit can be repeated
-    /// at will, and would push out those of all others. A delete cannot, and must not wait for an hour.
+    /// Checks whether a user's edit stays within `user_percent` of the amendments that a stream
+    /// keeps. A user can edit a message any number of times, and would push out the amendments of
+    /// all other users. Deletes are not limited: a message can be deleted only once, and a delete
+    /// must not have to wait until older amendments expire.
     ///
     /// # Errors
     /// [`Outcome::RateLimited`] until the user's earlier amendments have gone.
@@ -95,18 +106,20 @@ impl PartitionLog {
     }
 
     /// Returns the operation that applies an edit or a delete with this key to an archived message.
-    pub(crate) fn amending(
+    pub(crate) fn amend_operation(
         stream: &StreamKey,
         (target, change): (&MessageRecord, &Message),
         key: MessageKey,
         version: Version,
         filter: FeedFilter,
     ) -> Operation {
+        // The amendment must win over every earlier state of the message, even if this node's clock
+        // is behind.
         let version = version.max(target.version.max(target.revision).next());
         let old = &target.message;
         let (mut message, operation) = if change.deletes() {
             let name = Key::Message(MessageName::new(old.from(), old.id()));
-            let mark = Self::putting(stream, name, Versioned::removed(version));
+            let mark = Self::put_operation(stream, name, Versioned::removed(version));
             (old.deleted(), mark)
         } else {
             let edited = old.in_state(Some(MessageState::Edited), change.body());
@@ -134,11 +147,12 @@ impl PartitionLog {
         self.feed.lane(Consumer::Readers, key)
     }
 
-    /// Returns the operation that has to precede an amendment, if the readers of its stream have too many.
-    pub(crate) fn limiting_amendments(&self, key: &StreamKey) -> Option<Operation> {
+    /// Returns the operation that drops the oldest quarter of a stream's amendments, if the stream
+    /// has the maximum number. It has to precede the next amendment.
+    pub(crate) fn limit_amendments_operation(&self, key: &StreamKey) -> Option<Operation> {
         let lane = self
             .amendments(key)
-            .filter(|it| it.len() >= AMENDMENTS_MAX)?;
+            .filter(|lane| lane.len() >= AMENDMENTS_MAX)?;
         Some(Operation::Settle {
             consumer: Consumer::Readers,
             stream: key.clone(),
@@ -146,7 +160,8 @@ impl PartitionLog {
         })
     }
 
-    /// Removes the amendments whose messages a mark of removal covers. Readers no longer get them, and they count for their senders.
+    /// Removes the amendments of the messages that a mark removes. Readers no longer get these
+    /// amendments, so they should not fill the shares of their senders.
     pub(super) fn remove_covered_amendments(&mut self, mark: &KeyedEntry) {
         let key = &mark.stream;
         let is_covered = |record: &MessageRecord| {
@@ -158,16 +173,18 @@ impl PartitionLog {
         self.feed.remove(Consumer::Readers, key, &offsets);
     }
 
-    /// Returns the stored message that a record is about. Only a restore brings back one that was amended.
+    /// Returns the stored message that an amendment is about. There normally is none, but a restore
+    /// can bring the message back into its stream.
     fn stored(&self, key: &StreamKey, record: &MessageRecord) -> Option<&Entry> {
         let mut named = self
             .stream(key)?
             .named(record.message.from(), record.message.id());
-        let offset = named.find(|it| it.version <= record.revision)?.offset;
+        let offset = named.find(|entry| entry.version <= record.revision)?.offset;
         self.stream(key)?.entry(offset)
     }
 
-    /// Returns the messages that were amended after one offset and up to another, as they are then, by their last amendments.
+    /// Returns the latest state of each message that was amended after `after` and up to `through`,
+    /// with the offset of its last amendment.
     pub(super) fn amended(
         &self,
         amendments: Option<&Lane>,
@@ -175,41 +192,43 @@ impl PartitionLog {
         through: Offset,
     ) -> Vec<(Offset, Entry)> {
         let Some((lane, (_, first))) =
-            amendments.and_then(|it| Some((it, it.range(after + 1..).next()?)))
+            amendments.and_then(|lane| Some((lane, lane.range(after + 1..).next()?)))
         else {
             return Vec::new();
         };
         let key = &first.stream;
+        // A reader gets a restored message from its stream, and a removed one not at all.
         let all = last_states(lane, through)
             .into_iter()
-            .filter(|(offset, it)| {
+            .filter(|(offset, record)| {
                 *offset > after
-                    && self.stored(key, it).is_none()
-                    && !self.keyed.removes(key, &it.message, it.version)
+                    && self.stored(key, record).is_none()
+                    && !self.keyed.removes(key, &record.message, record.version)
             });
-        let entry = |(offset, it): (_, MessageRecord)| {
-            let is_deleted = self.erased_at(key, &it).is_some_and(|at| at <= through);
+        let entry = |(offset, record): (_, MessageRecord)| {
+            let is_deleted = self.erased_at(key, &record).is_some_and(|at| at <= through);
             let message = if is_deleted {
-                it.message.deleted()
+                record.message.deleted()
             } else {
-                it.message
+                record.message
             };
             (
                 offset,
-                Entry::new(it.position.offset, 0, message, it.version, false),
+                Entry::new(record.position.offset, 0, message, record.version, false),
             )
         };
         all.map(entry).collect()
     }
 }
 
-/// Returns the latest state of each message that was amended up to an offset, by the offset of its last amendment.
+/// Returns the latest state of each message that was amended up to an offset, by the offset of its
+/// last amendment.
 fn last_states(lane: &Lane, through: Offset) -> Vec<(Offset, MessageRecord)> {
     let mut states = IndexMap::new();
     for (offset, record) in lane
         .range(..=through)
         .rev()
-        .filter_map(|(at, it)| Some((*at, it.record()?)))
+        .filter_map(|(at, event)| Some((*at, event.record()?)))
     {
         let state = states.entry((record.message.from(), record.message.id()));
         state

@@ -1,6 +1,8 @@
-//! Reads a copy in bounded parts for a backup, and turns such parts into the operations that restore them.
+//! Reads a copy in bounded parts for a backup, and turns such parts into the operations that
+//! restore them.
 //!
-//! What is saved has no offsets and no times of a node's own clock, so it means the same in every cluster.
+//! A backup has no offsets and no readings of a node's monotonic clock, so it can be restored into
+//! any cluster.
 
 mod members;
 
@@ -24,7 +26,8 @@ use crate::ring::PartitionId;
 
 /// Size at which a part is full, in bytes. A shard is locked while one part is read or restored.
 pub const SAVED_BYTES: usize = 128 * 1024;
-/// What a stream or a message adds to the size of a part, besides its text. So a part has at most 1,024 of them.
+/// What a stream or a message adds to the size of a part, besides its text. So a part has at most
+/// 1,024 of them.
 const ITEM_BYTES: usize = 128;
 
 /// A message in a backup.
@@ -52,7 +55,7 @@ pub struct SavedStream {
     pub stream: StreamKey,
     /// The oldest first. Those that are acknowledged precede all others.
     pub messages: Vec<SavedMessage>,
-    /// They are restored after the messages, except a tally.
+    /// A restore applies them after the messages, except for a tally, which it applies first.
     pub keyed: Vec<SavedEntry>,
 }
 
@@ -76,19 +79,20 @@ impl SavedStream {
         let messages = self
             .messages
             .iter()
-            .map(|it| ITEM_BYTES + it.message.size());
+            .map(|saved| ITEM_BYTES + saved.message.size());
         ITEM_BYTES + self.stream.as_str().len() + messages.sum::<usize>() + self.keyed_bytes()
     }
 
     fn keyed_bytes(&self) -> usize {
-        let size = |it: &SavedEntry| size_of_entry(&self.stream, &it.key, &it.state.value);
+        let size = |entry: &SavedEntry| size_of_entry(&self.stream, &entry.key, &entry.state.value);
         self.keyed.iter().map(size).sum()
     }
 }
 
 /// The place in a partition at which a backup goes on. Any owner can continue there.
 ///
-/// Keyed entries come last, so a removal during the backup has its mark behind the messages that were saved before it.
+/// Keyed entries come last. So if messages are removed while the backup runs, it has their mark
+/// after them, and a restore removes them again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Bookmark {
     Start,
@@ -117,18 +121,19 @@ pub struct Part {
     pub may_lack: bool,
 }
 
-/// The streams of a partition that a backup has not reached. A copy has them in no order, so without this each part would
-/// have to look at all of them.
+/// The streams of a partition that a backup has not reached yet. A copy stores its streams
+/// unsorted, so without this cache each part would have to look at all of them.
 #[derive(Debug, Default)]
 pub struct Listing {
-    /// The stream in which the last part has ended. The listing is of no use for any other place.
+    /// The stream in which the last part ended. The listing is valid only for a bookmark in that
+    /// stream.
     at: Option<StreamKey>,
     later: BinaryHeap<Reverse<StreamKey>>,
 }
 
-/// One moment on both clocks of a node.
+/// The same instant on the node's monotonic clock and on its wall clock.
 #[derive(Debug, Clone, Copy)]
-pub struct Moment {
+pub struct ClockReading {
     pub own_ms: Millis,
     pub unix_ms: u64,
 }
@@ -140,7 +145,8 @@ pub struct Skipped {
     pub expired: u64,
     /// A mark of removal covers them.
     pub removed: u64,
-    /// They are acknowledged, and would follow an unread message that has come meanwhile.
+    /// They are acknowledged, but the inbox has got an unread message meanwhile. An inbox has only
+    /// one read position, so an acknowledged message cannot follow an unread one.
     pub overtaken: u64,
 }
 
@@ -152,23 +158,27 @@ impl AddAssign for Skipped {
     }
 }
 
-/// The unread messages of an inbox that are not in the part that is being restored, if that has acknowledged ones.
+/// Describes the unread messages that an inbox has apart from the part that is being restored. It
+/// decides whether the acknowledged messages of that part can be restored as read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OtherUnread {
-    /// There are none, or they are from earlier parts, and the user acknowledged them while the backup ran.
+    /// There are none, or they are from earlier parts, and the user acknowledged them while the
+    /// backup ran.
     Acked,
-    /// They are older, but the stream has dropped messages, so this part may be a repeat of what preceded them. The
-    /// part is restored as unread: a second delivery is better than a hole or a loss.
+    /// They are older than the part, but the stream has dropped messages, so the part may repeat
+    /// messages that came before them. The part is restored as unread, because it is better to
+    /// deliver a message twice than to skip an unread one.
     Unsure,
-    /// One has come meanwhile, or is from a later part.
+    /// At least one is newer than the part: it arrived meanwhile, or came from a later part.
     Newer,
 }
 
 impl PartitionLog {
-    /// Returns about [`SAVED_BYTES`] of what is committed after a place, and the next place unless that was all.
+    /// Returns about [`SAVED_BYTES`] of the committed data after a bookmark. Also returns the next
+    /// bookmark, unless the partition has no more data.
     pub(crate) fn save(
         &self,
-        now: Moment,
+        now: ClockReading,
         committed: Offset,
         place: Bookmark,
         listing: &mut Listing,
@@ -184,7 +194,9 @@ impl PartitionLog {
                 if listing.at.as_ref() != Some(&key) {
                     listing.later = self.streams_after(Some(&key));
                 }
-                // In another history the offset means nothing. A restore recognises the messages that are saved twice.
+                // If this copy does not know the position, the offset is from another history, and
+                // the stream is saved again from its start. A restore recognises messages that were
+                // saved twice.
                 let is_known = self.history().knows(position);
                 Some((key, if is_known { position.offset } else { 0 }))
             }
@@ -197,7 +209,10 @@ impl PartitionLog {
             bytes += ITEM_BYTES + key.as_str().len();
             let mut messages = Vec::new();
             if let Some(stream) = self.stream(&key) {
-                for entry in stream.after(after).take_while(|it| it.offset <= committed) {
+                for entry in stream
+                    .after(after)
+                    .take_while(|entry| entry.offset <= committed)
+                {
                     let age_ms = now.own_ms.saturating_sub(entry.at_ms);
                     messages.push(SavedMessage {
                         message: entry.as_of(committed),
@@ -218,7 +233,7 @@ impl PartitionLog {
                     stream: key.clone(),
                     messages,
                     keyed: self
-                        .announcing(&key)
+                        .opening_tally(&key)
                         .map(|state| SavedEntry {
                             key: Key::Tally,
                             state,
@@ -236,44 +251,50 @@ impl PartitionLog {
             }
             next = listing.later.pop().map(|Reverse(key)| (key, 0));
         }
+        // All messages are saved. The keyed entries follow.
         *listing = Listing::default();
-        let concluding = |(room, _): (StreamKey, Key)| {
-            let state = self.concluding(&room)?;
+        let closing_tally = |(room, _): (StreamKey, Key)| {
+            let state = self.closing_tally(&room)?;
             Some(SavedStream::of_entry(room, Key::Tally, state))
         };
         let entries = self.keyed_entries(last_entry.as_ref());
-        for entry in entries.filter_map(|it| self.saved(it)) {
-            // The state before an uncommitted change is gone, so the backup waits for the commit.
+        for entry in entries.filter_map(|entry| self.saved(entry)) {
+            // The copy no longer has the state before an uncommitted change, so the backup has to
+            // wait for the commit.
             if bytes >= SAVED_BYTES || self.must_wait_for(&entry, committed) {
                 return (streams, Some(Bookmark::Keyed(last_entry)));
             }
             let before = last_entry.replace((entry.stream.clone(), entry.key.clone()));
             let ended = before.filter(|(stream, _)| *stream != entry.stream);
             let saved = SavedStream::of_entry(entry.stream, entry.key, entry.state);
-            for saved in ended.and_then(concluding).into_iter().chain([saved]) {
+            for saved in ended.and_then(closing_tally).into_iter().chain([saved]) {
                 bytes += saved.size();
                 streams.push(saved);
             }
         }
-        streams.extend(last_entry.and_then(concluding));
+        streams.extend(last_entry.and_then(closing_tally));
         (streams, None)
     }
 
-    /// Returns the streams whose keys follow `after`. That takes linear time: the heap sorts them only as they are taken.
+    /// Returns the streams whose keys follow `after`. That takes linear time: the heap sorts them
+    /// only as they are taken.
     fn streams_after(&self, after: Option<&StreamKey>) -> BinaryHeap<Reverse<StreamKey>> {
         let keys = self.streams().map(|(key, _)| key);
         let later = keys.filter(|key| Some(*key) > after);
         later.cloned().map(Reverse).collect()
     }
 
-    /// Returns the operations that restore a part of a stream, and the messages that they leave out. They must be the
-    /// next operations of this copy. Messages that the stream has already are not added again.
+    /// Returns the operations that restore a part of a stream, and the messages that they leave
+    /// out. They must be the next operations of this copy. Messages that the stream has already are
+    /// not added again.
     ///
-    /// The limits of streams and the shares of users do not apply, because these messages were accepted before.
+    /// The limits of streams and the shares of users do not apply, because these messages were
+    /// accepted before.
     ///
     /// # Errors
-    /// [`Outcome::NodeFull`] if promised data leaves no space, and [`Outcome::Busy`] until history is evicted.
-    pub(crate) fn restoring(
+    /// [`Outcome::NodeFull`] if promised data leaves no space, and [`Outcome::Busy`] until history
+    /// is evicted.
+    pub(crate) fn restore_operations(
         &self,
         saved: SavedStream,
         unix_ms: u64,
@@ -286,24 +307,29 @@ impl PartitionLog {
             messages,
             keyed,
         } = saved;
-        let keys: Vec<_> = messages.iter().map(|it| it.message.key(&stream)).collect();
+        let keys: Vec<_> = messages
+            .iter()
+            .map(|saved| saved.message.key(&stream))
+            .collect();
         let offsets = self.find(&stream, &messages, &keys);
         let there = self.stream(&stream);
-        let other = there.map_or(OtherUnread::Acked, |it| {
-            other_unread(it, &messages, &offsets)
+        let other = there.map_or(OtherUnread::Acked, |stream| {
+            other_unread(stream, &messages, &offsets)
         });
-        // History before a message that is there already was restored, and has been evicted since.
+        // If the stream has a later message of this part, the part was restored before. The earlier
+        // messages that it lacks were evicted since, and must not be appended again.
         let last_there = offsets.iter().rposition(Option::is_some);
-        let read = there.map_or(0, |it| it.read);
+        let read = there.map_or(0, |stream| stream.read);
         let (mut skipped, mut acked) = (Skipped::default(), read);
         let (tally, keyed): (Vec<_>, Vec<_>) =
-            keyed.into_iter().partition(|it| it.key == Key::Tally);
+            keyed.into_iter().partition(|entry| entry.key == Key::Tally);
         let tally = tally
             .first()
-            .and_then(|it| self.restoring_tally(&stream, &it.state));
+            .and_then(|entry| self.restore_tally_operation(&stream, &entry.state));
         let mut operations: Vec<Operation> = tally.into_iter().collect();
         let (first, mut number) = (operations.len(), self.last_number(&stream));
-        // The last message of a conversation outlives its age. The next sweep drops it if it was only the last of a part.
+        // A conversation keeps its last message however old that is. This part's last message may
+        // not be the room's last one, but then the next sweep drops it.
         let kept = messages.len().checked_sub(1).filter(|_| has_tally);
         for (index, (saved, key)) in messages.into_iter().zip(keys).enumerate() {
             let SavedMessage {
@@ -313,10 +339,11 @@ impl PartitionLog {
             let is_history = saved.is_acked || stream.is_room();
             let is_evicted = || {
                 Some(index) < last_there
-                    || there.is_some_and(|it| self.has_evicted(it, &key, version))
+                    || there.is_some_and(|stream| self.has_evicted(stream, &key, version))
             };
             if offset.is_some() || (is_history && is_evicted()) {
-                // This is a repeat, but the acknowledgement may be missing.
+                // The message was restored before. Its acknowledgement may still be missing; see
+                // below.
             } else if age_ms >= age_max_ms && Some(index) != kept {
                 skipped.expired += 1;
             } else if self.keyed.removes(&stream, &message, version)
@@ -357,15 +384,16 @@ impl PartitionLog {
             let (stream, through) = (stream.clone(), acked);
             operations.push(Operation::Read { stream, through });
         }
+        // The marks below must also cover the messages that the operations above append.
         let end = self.end() + operations.len() as Offset;
         for SavedEntry { key, state } in keyed {
             if let Key::Member(_) = key {
-                operations.extend(self.restoring_member(&stream, key, &state));
+                operations.extend(self.restore_member_operations(&stream, key, &state));
                 continue;
             }
             // The message may have been saved before it was deleted.
-            operations.extend(self.deleting(&stream, &key, state.version));
-            let mut put = self.advancing(stream.clone(), key, &state);
+            operations.extend(self.delete_marked_operations(&stream, &key, state.version));
+            let mut put = self.put_if_newer_operation(stream.clone(), key, &state);
             if let Some(Operation::Put { through, .. }) = &mut put {
                 *through = end;
             }
@@ -373,23 +401,26 @@ impl PartitionLog {
         }
         if !operations.is_empty() {
             self.budget
-                .takes((Author::BACKEND, STREAM_BYTES + promised_bytes))?;
+                .check_fits((Author::BACKEND, STREAM_BYTES + promised_bytes))?;
         }
         Ok((operations, skipped))
     }
 
-    /// Returns true if history that a stream lacks precedes what the stream has left after an eviction. Versions rise
-    /// within a stream, except after a restore, so a remembered id counts, too.
+    /// Returns true if a message that the stream lacks was probably restored before and then
+    /// evicted: it is older than all that the stream has left. A restore breaks the order of
+    /// versions, so it is also enough that the stream has a newer message and remembers this one's
+    /// id.
     fn has_evicted(&self, stream: &Stream, key: &MessageKey, version: Version) -> bool {
         let (first, last) = (stream.entries.front(), stream.entries.back());
         let is_known = || self.accepted(key).is_some();
         stream.has_dropped
-            && (first.is_some_and(|it| version < it.version)
-                || (last.is_some_and(|it| version < it.version) && is_known()))
+            && (first.is_some_and(|first| version < first.version)
+                || (last.is_some_and(|last| version < last.version) && is_known()))
     }
 
-    /// Returns the offset that each of these messages, with these keys, has in the stream. A sender may use an id again
-    /// after the dedupe window, so the version counts, too.
+    /// Returns the offset that each of these messages has in the stream, if it is there. `keys` are
+    /// the keys of the messages. A sender may use an id again after the dedupe window, so the
+    /// versions are compared, too.
     fn find(
         &self,
         key: &StreamKey,
@@ -400,19 +431,32 @@ impl PartitionLog {
         let Some(stream) = self.stream(key).filter(|_| !messages.is_empty()) else {
             return offsets;
         };
-        // Ids are forgotten in the order of their messages. So while that of the first one is remembered, they show that
-        // a part is new, and a long stream is not searched once for each of its parts.
+        // Ids are forgotten in the order of their messages. So if the copy remembers the id of the
+        // stream's first message, it remembers all, and unknown ids prove that the part is new.
+        // This saves a scan of a long stream for each of its parts.
         let has_all_ids = (stream.entries.front())
-            .is_some_and(|it| self.accepted(&it.message.key(key)) == Some(it.offset));
-        if has_all_ids && keys.iter().all(|it| self.accepted(it).is_none()) {
+            .is_some_and(|first| self.accepted(&first.message.key(key)) == Some(first.offset));
+        if has_all_ids
+            && keys
+                .iter()
+                .all(|message_key| self.accepted(message_key).is_none())
+        {
             return offsets;
         }
         let indexes: HashMap<_, _> = (messages.iter().enumerate())
-            .map(|(index, it)| ((it.version, it.message.from(), it.message.id()), index))
+            .map(|(index, saved)| {
+                (
+                    (saved.version, saved.message.from(), saved.message.id()),
+                    index,
+                )
+            })
             .collect();
-        let oldest = messages.iter().map(|it| it.version).min();
+        let oldest = messages.iter().map(|saved| saved.version).min();
         // Nearly all entries are from earlier parts, and need no lookup.
-        for entry in stream.after(0).filter(|it| Some(it.version) >= oldest) {
+        for entry in stream
+            .after(0)
+            .filter(|entry| Some(entry.version) >= oldest)
+        {
             let name = (entry.version, entry.message.from(), entry.message.id());
             if let Some(index) = indexes.get(&name) {
                 offsets[*index] = Some(entry.offset);
@@ -422,22 +466,25 @@ impl PartitionLog {
     }
 }
 
-/// Compares the unread messages of a stream with a part, whose messages the stream has at `offsets`.
+/// Compares the unread messages of a stream with a part, whose messages the stream has at
+/// `offsets`.
 fn other_unread(
     stream: &Stream,
     messages: &[SavedMessage],
     offsets: &[Option<Offset>],
 ) -> OtherUnread {
-    let acked = messages.iter().filter(|it| it.is_acked);
-    let Some(newest) = acked.map(|it| it.version).max() else {
+    let acked = messages.iter().filter(|saved| saved.is_acked);
+    let Some(newest) = acked.map(|saved| saved.version).max() else {
         return OtherUnread::Acked;
     };
     let own: HashSet<Offset> = offsets.iter().flatten().copied().collect();
-    // The newest first, because one of them mostly decides.
+    // Start with the newest message, which usually decides the result.
     let unread = stream.after(stream.read).rev();
-    let mut others = unread.filter(|it| !own.contains(&it.offset)).peekable();
+    let mut others = unread
+        .filter(|entry| !own.contains(&entry.offset))
+        .peekable();
     let is_unsure = stream.has_dropped && others.peek().is_some();
-    if others.any(|it| it.version >= newest) {
+    if others.any(|entry| entry.version >= newest) {
         OtherUnread::Newer
     } else if is_unsure {
         OtherUnread::Unsure

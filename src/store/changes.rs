@@ -1,10 +1,14 @@
-//! Messages that change: edits, deletes, appends and cancels; see "Messages that change" in docs/stored-data.md.
+//! Messages that change: edits, deletes, appends and cancels; see "Messages that change" in
+//! docs/stored-data.md.
 //!
-//! A change is stored in the entry of its target, as a [`Step`], so it goes wherever that message goes, and counts in no
-//! limit of messages. A later operation *folds* committed steps into the message. Only the offset of the last one stays.
-//! Folding changes nothing that a client can tell, except that it gets one `changed` in place of some `appended`.
+//! A change is stored as a [`Step`] in the entry of its *target*, the message that it changes. So
+//! it is copied and dropped with that message, and does not count against limits on the number of
+//! messages. A later operation *folds* the committed steps into the message: it applies them to the
+//! text, and keeps only the offset of the last one. A client cannot notice a fold, except that it
+//! may get one `changed` instead of several `appended`.
 //!
-//! *Invariant:* [`Entry::message`] lacks the steps. Whoever shows a message takes it from [`Entry::as_of`].
+//! *Invariant:* [`Entry::message`] does not include the steps. Code that shows a message must take
+//! it from [`Entry::as_of`].
 
 use super::budget::Usage;
 use super::history::Offset;
@@ -22,17 +26,19 @@ use crate::id::StreamKey;
 
 /// The body of a deleted message.
 const NO_BODY: &str = "null";
-/// The id of a change that no single request has made. It keeps `echo:false` of the target from hiding the change.
+/// The id of a change that no single request has made. If such a change had the id of its target, a
+/// sender who has asked for `echo:false` would not get it.
 const NO_ID: &str = "\0";
 
-/// Returns the text of a JSON string between its quotes, with its escapes. Any other value has none.
+/// Returns the text of a JSON string between its quotes, with its escapes. Any other value has
+/// none.
 fn text_of(body: &str) -> Option<&str> {
     body.strip_prefix('"')?.strip_suffix('"')
 }
 
-/// Returns the size of a body of `before` bytes after a change.
+/// Returns the size in bytes that a body of `before` bytes has after a change.
 fn body_len_after(before: usize, change: &Message) -> usize {
-    match change.change().map(|it| it.kind) {
+    match change.change().map(|change| change.kind) {
         Some(ChangeKind::Edit | ChangeKind::Replace) => change.body_len(),
         Some(ChangeKind::Delete) => NO_BODY.len(),
         Some(ChangeKind::Append | ChangeKind::Finish) => {
@@ -43,7 +49,8 @@ fn body_len_after(before: usize, change: &Message) -> usize {
 }
 
 impl Message {
-    /// Returns the message with another state and body. A deleted message loses its tags and infos, too.
+    /// Returns the message with another state and body. A deleted message loses its tags and infos,
+    /// too.
     pub(super) fn in_state(&self, state: Option<MessageState>, body: &str) -> Self {
         let (mut meta, _) = self.meta_and_body();
         if state == Some(MessageState::Deleted) {
@@ -52,22 +59,24 @@ impl Message {
         self.rebuilt(self.id(), Meta { state, ..meta }, body)
     }
 
-    /// Returns what a delete leaves of the message.
+    /// Returns the message as it is after a delete.
     pub(crate) fn deleted(&self) -> Self {
         self.in_state(Some(MessageState::Deleted), NO_BODY)
     }
 
     /// Returns true for a change that adds text to its target.
     pub(crate) fn is_append(&self) -> bool {
-        (self.change()).is_some_and(|it| matches!(it.kind, ChangeKind::Append | ChangeKind::Finish))
+        (self.change())
+            .is_some_and(|change| matches!(change.kind, ChangeKind::Append | ChangeKind::Finish))
     }
 
     /// Returns true for a change that leaves its target deleted.
     pub(super) fn deletes(&self) -> bool {
-        (self.change()).is_some_and(|it| it.kind == ChangeKind::Delete || self.is_deleted())
+        (self.change()).is_some_and(|change| change.kind == ChangeKind::Delete || self.is_deleted())
     }
 
-    /// Returns true for a message that was deleted, and for a change that replaces its target by such a one.
+    /// Returns true for a deleted message, and for a change that replaces its target by a deleted
+    /// message.
     pub fn is_deleted(&self) -> bool {
         self.state() == Some(MessageState::Deleted)
     }
@@ -84,11 +93,11 @@ impl Entry {
     }
 
     fn folded_offset(&self) -> Offset {
-        self.revision().map_or(0, |it| it.folded.offset)
+        self.revision().map_or(0, |revision| revision.folded.offset)
     }
 
-    /// Returns the offset of the last change up to `through`, or that of the message if there is none. Folded changes
-    /// count whatever their offset is.
+    /// Returns the offset of the last change up to `through`, or that of the message if there is
+    /// none. Folded changes count whatever their offset is.
     pub fn changed_at(&self, through: Offset) -> Offset {
         let last = self.steps_through(through).last();
         last.map_or(self.folded_offset().max(self.offset), |step| step.offset)
@@ -99,7 +108,8 @@ impl Entry {
         self.changed_at(Offset::MAX)
     }
 
-    /// Returns true if an operation after `offset` has made this entry, or changed it in any way.
+    /// Returns true if an operation after `offset` has created this entry, or has changed it in any
+    /// way.
     pub(crate) fn is_touched_after(&self, offset: Offset) -> bool {
         self.last_change().max(self.rewritten_at()) > offset
     }
@@ -111,7 +121,7 @@ impl Entry {
 
     /// Like [`Self::change_version`], for the changes up to an offset.
     pub(super) fn version_as_of(&self, through: Offset) -> Version {
-        let folded = self.revision().map(|it| it.folded.version);
+        let folded = self.revision().map(|revision| revision.folded.version);
         let last = self.steps_through(through).last().map(|step| step.version);
         last.or(folded).unwrap_or_default()
     }
@@ -138,8 +148,10 @@ impl Entry {
 
     /// Returns the size of the body after all changes, in bytes.
     fn body_len(&self) -> usize {
-        let revision = self.revision().filter(|it| !it.steps.is_empty());
-        revision.map_or_else(|| self.message.body_len(), |it| it.body_len)
+        let revision = self
+            .revision()
+            .filter(|revision| !revision.steps.is_empty());
+        revision.map_or_else(|| self.message.body_len(), |revision| revision.body_len)
     }
 
     /// Returns the size that the message has after all its changes, in bytes.
@@ -158,8 +170,9 @@ impl Entry {
         self.revision().map_or(0, Revision::size)
     }
 
-    /// Returns the account of the message after its changes up to an offset. A message that a backend has sent in a user's
-    /// name becomes that user's with the user's first text. Otherwise the user could let it grow outside its share.
+    /// Returns the account in which the message counts after its changes up to an offset. A message
+    /// that a backend has sent in a user's name moves to the user's account when the user first
+    /// edits it or appends to it. Otherwise the user could make it grow without being charged.
     pub(super) fn author_as_of(&self, through: Offset) -> Author {
         let mut steps = self.steps_through(through).iter();
         if self.message.is_of_backend() && steps.any(Step::is_text_of_user) {
@@ -169,7 +182,8 @@ impl Entry {
         }
     }
 
-    /// Returns the author of a change, and the bytes that it adds to the author's account; see [`Self::author_as_of`].
+    /// Returns the author of a change, and the bytes that it adds to the author's account; see
+    /// [`Self::author_as_of`].
     pub(crate) fn charge_of(&self, change: &Message) -> (Author, usize) {
         let (author, bytes) = change.charge();
         let takes_over =
@@ -180,7 +194,8 @@ impl Entry {
         )
     }
 
-    /// Returns the message with its changes up to an offset. Without unfolded changes that copies no text.
+    /// Returns the message with its changes up to an offset. This copies text only if some of these
+    /// changes are not folded.
     pub fn as_of(&self, through: Offset) -> Message {
         let steps = self.steps_through(through);
         let Some(last) = steps.last() else {
@@ -193,7 +208,8 @@ impl Entry {
                     step.change.body().clone_into(&mut body);
                 }
                 Some(ChangeKind::Delete) => NO_BODY.clone_into(&mut body),
-                // The texts are joined with their escapes, so a surrogate pair may come in two appends.
+                // The texts are joined with their escapes, so a surrogate pair may come in two
+                // appends.
                 Some(ChangeKind::Append | ChangeKind::Finish) if body.ends_with('"') => {
                     let text = text_of(step.change.body()).unwrap_or_default();
                     body.insert_str(body.len() - 1, text);
@@ -223,13 +239,15 @@ impl Entry {
         revision.steps.push(step);
     }
 
+    /// Applies the steps up to `through` to the stored message, and drops them. `at` is the offset
+    /// of the fold itself.
     fn fold(&mut self, at: Offset, through: Offset) {
         let done = self.steps_through(through);
         let Some(last) = done.last() else { return };
         let folded = Folded {
             offset: last.offset,
             version: last.version,
-            id: last.sole_id().into(),
+            id: last.edit_or_delete_id().into(),
         };
         let later = self.steps()[done.len()..].to_vec();
         self.message = self.as_of(through);
@@ -247,7 +265,7 @@ impl Entry {
         }
     }
 
-    /// Returns the change with this id that makes this entry's message the same as `message`.
+    /// Returns the change with this id that replaces this entry's message by `message`.
     pub(super) fn replacement(&self, id: &str, message: &Message) -> Message {
         let (meta, body) = message.meta_and_body();
         let change = Some(self.target(ChangeKind::Replace));
@@ -255,8 +273,10 @@ impl Entry {
         message.rebuilt(id, Meta { change, ..meta }, body)
     }
 
-    /// Returns true if a reader can get the changes after `cursor` one by one: they end with an append, none is folded,
-    /// and the reader has exactly the text before them, because that came after `exact_after`.
+    /// Returns true if a reader can get the changes after `cursor` one by one, instead of the whole
+    /// text. That needs three things: the last change is an append, none of the changes is folded,
+    /// and the reader has exactly the text before them. The last is certain only for a text that it
+    /// got after `exact_after`.
     fn is_stepwise(&self, cursor: Offset, committed: Offset, exact_after: Offset) -> bool {
         let last = self.steps_through(committed).last();
         last.is_some_and(|step| step.kind() == Some(ChangeKind::Append))
@@ -264,8 +284,9 @@ impl Entry {
             && self.changed_at(cursor) > exact_after
     }
 
-    /// Returns what a reader gets for the operation at `offset`, which has made or changed this message: the message, an
-    /// append or a replacement. `None` if a later change stands for this one. See [`super::next_messages`].
+    /// Returns what a reader gets for the operation at `offset`, which has created or changed this
+    /// message: the message, an append or a replacement. Returns `None` if the reader will get a
+    /// later change that includes this one. See [`super::next_messages`].
     pub(super) fn for_reader(
         &self,
         offset: Offset,
@@ -289,7 +310,7 @@ impl Entry {
                 let append = &step.change;
                 return Some(append.rebuilt(append.id(), meta, append.body()));
             }
-            Some(step) => step.sole_id(),
+            Some(step) => step.edit_or_delete_id(),
             None => &self.revision()?.folded.id,
         };
         Some(self.replacement(id, &self.as_of(offset)))
@@ -298,32 +319,33 @@ impl Entry {
     // ---- operations of the owner ----------------------------------------------------------------
 
     /// Returns the operation that gives the message the state and the body of `message`.
-    pub(super) fn replacing(
+    pub(super) fn replace_operation(
         &self,
         stream: &StreamKey,
         message: &Message,
         version: Version,
     ) -> Operation {
-        self.changing(stream, self.replacement("", message), version)
+        self.change_operation(stream, self.replacement("", message), version)
     }
 
-    /// Returns the operation by which the owner deletes the message, because a delete or a mark has its name.
-    pub(crate) fn deleting(&self, stream: &StreamKey, version: Version) -> Operation {
-        self.replacing(stream, &self.message.deleted(), version)
+    /// Returns the operation by which the owner deletes the message, because a delete or a mark has
+    /// its name.
+    pub(crate) fn delete_operation(&self, stream: &StreamKey, version: Version) -> Operation {
+        self.replace_operation(stream, &self.message.deleted(), version)
     }
 
-    /// Returns the operation that cancels an open message whose sender has fallen silent. Its version is the one after
-    /// that of the message's last change.
-    pub(crate) fn cancelling(&self, stream: &StreamKey) -> Operation {
+    /// Returns the operation that cancels an open message whose sender has fallen silent. Its
+    /// version is the one after that of the message's last change.
+    pub(crate) fn cancel_operation(&self, stream: &StreamKey) -> Operation {
         let meta = Meta {
             change: Some(self.target(ChangeKind::Cancel)),
             ..Meta::default()
         };
         let version = self.change_version().max(self.version).next();
-        self.changing(stream, self.message.rebuilt(NO_ID, meta, NO_BODY), version)
+        self.change_operation(stream, self.message.rebuilt(NO_ID, meta, NO_BODY), version)
     }
 
-    fn changing(&self, stream: &StreamKey, change: Message, version: Version) -> Operation {
+    fn change_operation(&self, stream: &StreamKey, change: Message, version: Version) -> Operation {
         Operation::Change {
             stream: stream.clone(),
             key: None,
@@ -356,20 +378,23 @@ impl Stream {
         if let Some(revision) = entry.revision() {
             revision
                 .offsets()
-                .for_each(|it| _ = index.targets.remove(&it));
+                .for_each(|offset| _ = index.targets.remove(&offset));
             index.bytes -= revision.size();
             index.step_bytes -= revision.step_bytes;
         }
         changes.take_if(|index| index.bytes == 0 && index.active.is_empty());
     }
 
-    fn place_of(&self, offset: Offset) -> Option<usize> {
-        (self.entries.binary_search_by_key(&offset, |it| it.offset)).ok()
+    fn entry_index_of(&self, offset: Offset) -> Option<usize> {
+        (self
+            .entries
+            .binary_search_by_key(&offset, |entry| entry.offset))
+        .ok()
     }
 
     /// Returns the message that has this offset.
     pub fn entry(&self, offset: Offset) -> Option<&Entry> {
-        self.entries.get(self.place_of(offset)?)
+        self.entries.get(self.entry_index_of(offset)?)
     }
 
     /// Returns true if a message is open, or has changes that are not folded.
@@ -395,12 +420,15 @@ impl Stream {
         last.map_or(0, |(offset, _)| *offset)
     }
 
-    /// Returns the messages and changes after an offset in their order: the offset of each, and the message that it is
-    /// or has changed.
+    /// Returns the messages and changes after an offset, in their order. Each item has the offset
+    /// of the operation, and the entry that it created or changed.
     pub(super) fn events_after(&self, offset: Offset) -> impl Iterator<Item = (Offset, &Entry)> {
-        let mut messages = self.after(offset).map(|it| (it.offset, it)).peekable();
+        let mut messages = self
+            .after(offset)
+            .map(|entry| (entry.offset, entry))
+            .peekable();
         let index = self.changes.iter();
-        let changes = index.flat_map(move |it| it.targets.range(offset.saturating_add(1)..));
+        let changes = index.flat_map(move |index| index.targets.range(offset.saturating_add(1)..));
         let changes = changes.filter_map(|(offset, target)| Some((*offset, self.entry(*target)?)));
         let mut changes = changes.peekable();
         std::iter::from_fn(move || match changes.peek() {
@@ -411,20 +439,21 @@ impl Stream {
         })
     }
 
-    /// Checks a change against its target, and returns that. The result may have `bytes_max` bytes with its [`Meta`].
+    /// Checks a change against its target, and returns the target. The changed message may have up
+    /// to `bytes_max` bytes, including its [`Meta`].
     ///
     /// # Errors
     /// [`Outcome::NotFound`], [`Outcome::Closed`] or [`Outcome::TooLarge`].
     pub(crate) fn target_of(&self, change: &Message, bytes_max: usize) -> Result<&Entry, Outcome> {
         let (kind, author, id) = change.target().ok_or(Outcome::NotFound)?;
         let mut named = self.named(author, id);
-        let entry = named.find(|it| kind != ChangeKind::Delete || !it.is_deleted());
+        let entry = named.find(|entry| kind != ChangeKind::Delete || !entry.is_deleted());
         let entry = entry.ok_or(Outcome::NotFound)?;
         let needs_open = !matches!(kind, ChangeKind::Edit | ChangeKind::Delete);
         if needs_open && !entry.is_open() {
             return Err(Outcome::Closed);
         }
-        // Only an owner replaces a message, and never by this way.
+        // Only an owner makes a `Replace`, and it does not call this function for that.
         if entry.is_deleted() || kind == ChangeKind::Replace {
             return Err(Outcome::NotFound);
         }
@@ -435,16 +464,17 @@ impl Stream {
         Ok(entry)
     }
 
-    /// Returns the older messages that a delete of `target` takes with it, because they have the same sender and id.
+    /// Returns the older messages with the same sender and id as `target`. A delete of `target`
+    /// deletes them, too.
     pub(crate) fn namesakes<'a>(&'a self, target: &'a Entry) -> impl Iterator<Item = &'a Entry> {
         let named = self.named(target.message.from(), target.message.id());
-        named.filter(|it| it.offset < target.offset && !it.is_deleted())
+        named.filter(|entry| entry.offset < target.offset && !entry.is_deleted())
     }
 
-    /// Adds a step to the message at this place.
-    fn add_step(&mut self, place: usize, step: Step) {
+    /// Adds a step to the message at this index of `entries`.
+    fn add_step(&mut self, entry_index: usize, step: Step) {
         let (entry, index) = (
-            &mut self.entries[place],
+            &mut self.entries[entry_index],
             self.changes.get_or_insert_default(),
         );
         index.targets.insert(step.offset, entry.offset);
@@ -455,9 +485,10 @@ impl Stream {
         index.bytes += entry.revision_bytes();
     }
 
-    /// Folds the steps of the message at this place up to an offset, by the operation `at`.
-    fn fold(&mut self, place: usize, at: Offset, through: Offset) {
-        let entry = &mut self.entries[place];
+    /// Folds the steps up to `through` into the message at this index of `entries`. `at` is the
+    /// offset of the fold itself.
+    fn fold(&mut self, entry_index: usize, at: Offset, through: Offset) {
+        let entry = &mut self.entries[entry_index];
         let before = entry.message.size();
         Self::unindex(&mut self.changes, entry);
         entry.fold(at, through);
@@ -478,11 +509,12 @@ impl PartitionLog {
         !self.changing.is_empty()
     }
 
-    /// Checks whether the node has memory for the mark of a `delete`. Only a message in the account of the user who deletes it
-    /// pays for its mark. An archived one, or one that a backend has sent in the user's name, does not.
+    /// Checks whether the node has memory for the mark of a `delete`. The check is needed if the
+    /// delete frees nothing in the account of the user who deletes: the message is archived, or a
+    /// backend has sent it in the user's name.
     ///
     /// # Errors
-    /// Those of [`Budget::takes_mark`](super::Budget::takes_mark).
+    /// Those of [`Budget::check_mark_fits`](super::Budget::check_mark_fits).
     pub(crate) fn admit_mark(
         &self,
         stream: &StreamKey,
@@ -491,10 +523,11 @@ impl PartitionLog {
     ) -> Result<(), Outcome> {
         let key = Key::Message(MessageName::new(target.from(), target.id()));
         let bytes = size_of_entry(stream, &key, &Value::Removed);
-        self.budget.takes_mark(delete.author, bytes)
+        self.budget.check_mark_fits(delete.author, bytes)
     }
 
-    /// Changes the message at `target` by the operation at `at`, and counts its memory. `change` gets its place.
+    /// Calls `change` with the index of the message at `target`, and updates the memory budget
+    /// afterwards. `at` is the offset of the operation.
     fn change_entry(
         &mut self,
         key: &StreamKey,
@@ -503,21 +536,22 @@ impl PartitionLog {
         change: impl FnOnce(&mut Stream, usize),
     ) {
         self.change(key, at, |stream, budget| {
-            let Some(place) = stream.place_of(target) else {
+            let Some(entry_index) = stream.entry_index_of(target) else {
                 return;
             };
             let history_end = stream.history_end(key);
-            let (author, before) = stream.entries[place].charge(history_end);
-            change(stream, place);
+            let (author, before) = stream.entries[entry_index].charge(history_end);
+            change(stream, entry_index);
             // A fold may move the message to another account; see `Entry::author_as_of`.
-            let (next_author, after) = stream.entries[place].charge(history_end);
+            let (next_author, after) = stream.entries[entry_index].charge(history_end);
             budget.charge(next_author, Usage::NONE, after);
             budget.charge(author, before, Usage::NONE);
         });
     }
 
-    /// Applies [`Operation::Change`]. Returns false if this copy has a gap with the target, or with the text before an
-    /// append. Then a chunk brings the result.
+    /// Applies [`Operation::Change`]. Returns false if the change cannot be applied, because the
+    /// target or the text before an append is in this copy's gap. A chunk of the snapshot then
+    /// brings the changed message.
     pub(super) fn add_step(
         &mut self,
         key: &StreamKey,
@@ -529,6 +563,8 @@ impl PartitionLog {
         let entry = self.stream(key).and_then(|stream| stream.entry(target));
         let is_append = step.change.is_append();
         let fits = entry.is_some_and(|entry| !is_append || entry.last_change() == after);
+        // The mark is set even if the target is missing, because it also hides the text in the feed
+        // and in the archive.
         if step.change.deletes()
             && let Some((_, author, id)) = step.change.target()
         {
@@ -543,9 +579,9 @@ impl PartitionLog {
                 offset: step.offset,
             });
         }
-        self.change_entry(key, step.offset, target, |stream, place| {
+        self.change_entry(key, step.offset, target, |stream, entry_index| {
             if fits {
-                stream.add_step(place, step);
+                stream.add_step(entry_index, step);
             }
         });
         fits
@@ -553,14 +589,15 @@ impl PartitionLog {
 
     /// Applies [`Operation::Fold`].
     pub(super) fn fold(&mut self, key: &StreamKey, at: Offset, target: Offset, through: Offset) {
-        self.change_entry(key, at, target, |stream, place| {
-            stream.fold(place, at, through);
+        self.change_entry(key, at, target, |stream, entry_index| {
+            stream.fold(entry_index, at, through);
         });
     }
 
     // ---- backups --------------------------------------------------------------------------------
 
-    /// Returns a message of a backup as this copy takes it: deleted, if a mark says so.
+    /// Returns a message from a backup or the archive, without its text if this copy has the mark
+    /// of its delete.
     pub(super) fn unless_deleted(
         &self,
         key: &StreamKey,
@@ -576,13 +613,21 @@ impl PartitionLog {
         }
     }
 
-    /// Returns the operations that delete the messages which a keyed entry marks as deleted, if their text is still here.
-    pub(super) fn deleting(&self, stream: &StreamKey, key: &Key, mark: Version) -> Vec<Operation> {
+    /// Returns the operations that delete the messages which a keyed entry marks as deleted, if
+    /// their text is still here.
+    pub(super) fn delete_marked_operations(
+        &self,
+        stream: &StreamKey,
+        key: &Key,
+        mark: Version,
+    ) -> Vec<Operation> {
         let (Key::Message(name), Some(there)) = (key, self.stream(stream)) else {
             return Vec::new();
         };
         let named = there.named(name.sender(), name.id());
-        let covered = named.filter(|it| it.version <= mark && !it.is_deleted());
-        covered.map(|it| it.deleting(stream, mark)).collect()
+        let covered = named.filter(|entry| entry.version <= mark && !entry.is_deleted());
+        covered
+            .map(|entry| entry.delete_operation(stream, mark))
+            .collect()
     }
 }

@@ -11,12 +11,13 @@ use super::version::Version;
 use crate::config::WebhookEvent;
 use crate::id::{StreamKey, UserId};
 
-/// Takes events of the feed, at a pace of its own.
+/// A receiver of the feed's events. Each takes them at its own pace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Consumer {
     Webhook,
     Archive,
-    /// The readers of the stream. They get only changes of archived messages, which have no entry that could keep them.
+    /// The readers of the stream. They get only the changes of archived messages from the feed. All
+    /// other changes are stored with their message.
     Readers,
 }
 
@@ -36,7 +37,9 @@ pub struct FeedFilter {
 impl FeedFilter {
     /// Selects these events for the webhook, and those that an archive needs.
     pub fn new(webhook: &[WebhookEvent], has_archive: bool) -> Self {
-        let webhook = webhook.iter().fold(0, |bits, it| bits | 1 << *it as u16);
+        let webhook = webhook
+            .iter()
+            .fold(0, |bits, event| bits | 1 << *event as u16);
         Self {
             webhook,
             has_archive,
@@ -57,7 +60,8 @@ impl FeedFilter {
         }
     }
 
-    /// Returns the filter for a restore, which is no news for the webhook.
+    /// Returns the filter for a restore. The archive gets restored messages, but the webhook does
+    /// not.
     #[must_use]
     pub fn for_restore(self) -> Self {
         Self { webhook: 0, ..self }
@@ -85,7 +89,8 @@ pub struct MessageRecord {
     pub revision: Version,
 }
 
-/// Orders the messages of a stream in the archive. Offsets alone cannot: they begin anew with a cluster that has lost its data.
+/// Orders the messages of a stream in the archive. Offsets alone cannot: they begin anew with a
+/// cluster that has lost its data.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SortKey {
     pub version: Version,
@@ -93,7 +98,7 @@ pub struct SortKey {
 }
 
 impl MessageRecord {
-    /// Returns the place of the message in the archive.
+    /// Returns the key by which the archive orders the message.
     pub fn sort_key(&self) -> SortKey {
         SortKey {
             version: self.version,
@@ -101,18 +106,19 @@ impl MessageRecord {
         }
     }
 
-    /// Returns true for another record of the same message in the same stream. After a loss it may have been accepted again, with
-    /// another version. After `dedupe_ms` its id names a new message.
+    /// Returns true if `other` is a record of the same message; both must be from one stream. The
+    /// versions may differ, because a sender may have repeated the message after a loss. If they
+    /// differ by `dedupe_ms` or more, the sender has used the id for a new message.
     pub fn is_same(&self, other: &Self, dedupe_ms: Millis) -> bool {
         let (own, theirs) = (&self.message, &other.message);
         (own.from(), own.id()) == (theirs.from(), theirs.id())
             && self.version.is_within(dedupe_ms, other.version)
     }
 
-    /// Takes the text of another record of the same message, if that is a later state. A deleted message stays deleted.
-    /// Returns true if it was.
+    /// Takes the text of another record of the same message, if that record has a later state.
+    /// Returns true if it did. A deleted message stays deleted.
     pub fn update(&mut self, other: &Self) -> bool {
-        let state = |it: &Self| (it.message.is_deleted(), it.revision);
+        let state = |record: &Self| (record.message.is_deleted(), record.revision);
         let is_later = state(other) > state(self);
         if is_later {
             (self.message, self.revision) = (other.message.clone(), other.revision);
@@ -121,7 +127,8 @@ impl MessageRecord {
     }
 }
 
-/// Something that has happened in a stream. It is complete in itself, because it may outlive what it is about.
+/// Something that has happened in a stream. The event has all data that a consumer needs, because
+/// its message may be dropped before the event is delivered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FeedEvent {
     pub stream: StreamKey,
@@ -137,7 +144,8 @@ pub enum EventKind {
     Message(MessageRecord),
     /// A message was edited, deleted, completed or cancelled.
     Changed(MessageRecord),
-    /// Users have not read this message in time. A consumer gets one [part](FeedEvent::part) for each of them.
+    /// Users have not read this message in time. A consumer gets one [part](FeedEvent::part) for
+    /// each of them.
     Unread {
         /// At least one.
         users: Arc<[UnreadCount]>,
@@ -151,9 +159,10 @@ pub enum EventKind {
     },
     /// A member has moved its read position.
     Read { user: UserId, position: Position },
-    /// A mark has removed messages up to its version. `key` is [`Key::Messages`], [`Key::MessagesFrom`] or [`Key::Sent`].
+    /// A mark has removed messages up to its version. `key` is [`Key::Messages`],
+    /// [`Key::MessagesFrom`] or [`Key::Sent`].
     Removed { key: Key, version: Version },
-    /// Events were given up.
+    /// Events were dropped without being delivered.
     Gap(Gap),
 }
 
@@ -172,13 +181,14 @@ impl UnreadCount {
     }
 }
 
-/// The account in which an event counts when the feed is full, or its consumer is slow. Like an `Author`, it means nothing
-/// on other nodes.
+/// The account in which an event counts when the feed is full, or its consumer is slow. It has a
+/// hash with a random key, so it means nothing on other nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Payer {
     /// The clients of a user, or the anonymous clients of an address.
     Client(Author),
-    /// Backends that send in this name. They may pass on what a user has written, so each name has an account.
+    /// Backends that send in this user's name. A backend may pass on what a user has written, so
+    /// each name has its own account.
     BackendAs(Author),
     /// Backends that change members or remove messages. Gaps count here, too.
     Backend,
@@ -193,7 +203,7 @@ pub struct Gap {
     pub until: Version,
     /// Some of them were in other streams.
     pub has_other_streams: bool,
-    /// The message, if it was one event about one.
+    /// The message, if the gap replaces a single event about a message.
     pub message: Option<MessageName>,
 }
 
@@ -221,8 +231,8 @@ impl FeedEvent {
         }
     }
 
-    /// Returns the account of whoever has caused the event. For an event about a message that is its sender, who has chosen
-    /// its size.
+    /// Returns the account of whoever has caused the event. An event about a message counts for the
+    /// message's sender, who has chosen its size.
     pub fn payer(&self) -> Payer {
         match (self.record().map(|record| &record.message), &self.kind) {
             (Some(message), _) if message.is_of_backend() => {
@@ -242,12 +252,14 @@ impl FeedEvent {
         }
     }
 
-    /// Returns the number of events that a consumer gets for this one: one for each user of an `unread`, and otherwise one.
+    /// Returns the number of events that a consumer gets for this one: one for each user of an
+    /// `unread`, and otherwise one.
     pub fn parts(&self) -> usize {
         self.unread_by().len().max(1)
     }
 
-    /// Returns one of the events that a consumer gets. It shares the text. Panics unless `index` is below [`Self::parts`].
+    /// Returns one of the events that a consumer gets. It shares the text. Panics unless `index` is
+    /// below [`Self::parts`].
     pub fn part(self: &Arc<Self>, index: usize) -> Arc<Self> {
         match &self.kind {
             EventKind::Unread { users, record } if users.len() > 1 => Arc::new(Self {
@@ -284,7 +296,7 @@ impl FeedEvent {
         }
     }
 
-    /// Returns the sender, if the event tells that the messages of only one were removed.
+    /// Returns the sender, if the event reports the removal of one sender's messages.
     pub fn removed_sender(&self) -> Option<&str> {
         match &self.kind {
             EventKind::Removed { key: Key::Sent, .. } => Some(self.stream.as_str()),
@@ -296,7 +308,8 @@ impl FeedEvent {
         }
     }
 
-    /// Returns true if the event may be given up for lack of memory: it tells of no removal and of no gap.
+    /// Returns true if the event may be dropped for lack of memory. Events that report a delete, a
+    /// removal or a gap may not.
     pub fn is_expendable(&self) -> bool {
         match &self.kind {
             EventKind::Message(_) | EventKind::Unread { .. } | EventKind::Read { .. } => true,
@@ -306,7 +319,8 @@ impl FeedEvent {
         }
     }
 
-    /// Returns the memory that the event takes, in bytes. That includes its text, which a stored message may share.
+    /// Returns the memory that the event takes, in bytes. That includes its text, which a stored
+    /// message may share.
     pub fn size(&self) -> usize {
         let text = self.record().map_or(0, |record| record.message.size());
         let users: usize = self.unread_by().iter().map(UnreadCount::size).sum();

@@ -1,4 +1,5 @@
-//! Gives up events of the feed, and leaves gaps in their place.
+//! Drops events when the feed is full, and leaves a gap event in their place, so that the consumer
+//! learns of the loss.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,16 +14,21 @@ use super::version::Version;
 use crate::id::StreamKey;
 use crate::ring::PartitionId;
 
-/// Maximum number of streams in a partition that have a gap of their own for one consumer. Further ones share a gap.
+/// Maximum number of streams in a partition that have a gap of their own for one consumer. Further
+/// ones share a gap.
 const GAPS_MAX: usize = 8;
-/// A feed that exceeds its share frees this fraction of it, too, because each survey reads all events.
+/// A feed that exceeds its share is trimmed to 1/8 below the share. Each survey reads all events,
+/// so surveys should be rare.
 const STEPS: usize = 8;
-/// All anonymous clients together may keep as much as this number of users. Anybody can use many addresses.
+/// All anonymous clients together may keep as many bytes as this number of users. One person can
+/// use many addresses, and so many anonymous accounts.
 const ANONYMOUS_USERS: usize = 16;
-/// While the events that cannot be given up take more than this fraction of the feed's share, streams get no gaps of their own.
+/// While the events that cannot be dropped take more than 1/4 of the feed's share, all streams of a
+/// partition share one gap.
 const KEPT_FRACTION: usize = 4;
 
-/// Asks the owner of a partition to give up events of a consumer. It names them, so a repeat does no harm.
+/// Asks the owner of a partition to drop events of a consumer. It names the events, so a repeated
+/// request does no harm.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FeedTrim {
     pub partition: PartitionId,
@@ -33,17 +39,17 @@ pub struct FeedTrim {
     pub offsets: Vec<Offset>,
 }
 
-/// The order in which one payer loses its events.
+/// The order in which the events of one payer are dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Class {
-    /// Readers can ask for the history again.
+enum DropClass {
+    /// Amendments for readers go first, because readers can ask for the history again.
     ForReaders,
     Ordinary,
-    /// An `unread` also stands for the later messages of other senders.
+    /// An `unread` goes last, because it also stands for the later messages of other senders.
     Unread,
 }
 
-impl Class {
+impl DropClass {
     fn of(consumer: Consumer, event: &FeedEvent) -> Self {
         match (consumer, &event.kind) {
             (Consumer::Readers, _) => Self::ForReaders,
@@ -53,30 +59,36 @@ impl Class {
     }
 }
 
+/// An event that may be dropped.
 #[derive(Debug)]
 struct Candidate {
     payer: Payer,
-    class: Class,
+    class: DropClass,
     at: Version,
     partition: PartitionId,
     consumer: Consumer,
     offset: Offset,
     bytes: usize,
-    /// The bytes of this event and the later ones of its stream. Within a class a payer loses the event with the most first: one
-    /// user may make a backend write to it without end, under the name in which that answers everybody.
+    /// The bytes of this event and of the later ones of its stream. Within a class, a payer first
+    /// loses the event with the largest backlog. The reason is a backend that answers all users
+    /// under one name: a single user may make it write without end, and that must not cost the
+    /// events of the other users.
     backlog: usize,
-    /// The bytes that the payer has left when this event is the next of its own to go.
+    /// The bytes that the payer has left when this event is the next of its own to be dropped. The
+    /// heaviest event of all payers goes first.
     weight: usize,
 }
 
 impl Candidate {
-    /// Orders events by age. No two are equal, and payers play no part: simulations with the same seed have to run alike.
+    /// Orders events by age. No two are equal, and payers play no part: simulations with the same
+    /// seed have to run alike.
     fn age(&self) -> (Version, PartitionId, Offset, Consumer) {
         (self.at, self.partition, self.offset, self.consumer)
     }
 }
 
-/// Finds the events to give up in all copies of a node: always one of the [`Payer`] who has most.
+/// Chooses the events to drop from all copies of a node. The next one is always from the [`Payer`]
+/// who has the most bytes left.
 #[derive(Debug, Default)]
 pub(crate) struct FeedSurvey {
     candidates: Vec<Candidate>,
@@ -95,7 +107,7 @@ impl FeedSurvey {
                     backlog += bytes;
                     self.candidates.push(Candidate {
                         payer: event.payer(),
-                        class: Class::of(consumer, event),
+                        class: DropClass::of(consumer, event),
                         at: event.at,
                         partition,
                         consumer,
@@ -120,11 +132,12 @@ impl FeedSurvey {
     /// Returns the requests that bring the events below `bytes_max`.
     pub fn finish(mut self, bytes_max: usize) -> Vec<FeedTrim> {
         let mut bytes: usize = self.candidates.iter().map(|event| event.bytes).sum();
-        // Former copies count in the budget but are in no survey.
+        // The budget also counts former copies, which no survey reads. So the surveyed events may
+        // be within the limit.
         if bytes <= bytes_max {
             return Vec::new();
         }
-        self.sort_by_greed();
+        self.sort_by_drop_order();
         let mut chosen = BTreeMap::<_, Vec<Offset>>::new();
         for event in self.candidates {
             if bytes <= bytes_max - bytes_max / STEPS {
@@ -149,9 +162,11 @@ impl FeedSurvey {
         chosen.into_iter().map(trim).collect()
     }
 
-    /// Puts the events into the order in which they go.
-    fn sort_by_greed(&mut self) {
+    /// Sorts the events into the order in which they are dropped.
+    fn sort_by_drop_order(&mut self) {
         let all = &mut self.candidates;
+        // First order the events of each payer, and weigh each with the bytes of those that would
+        // stay after it.
         all.sort_unstable_by_key(|event| {
             (
                 event.payer,
@@ -168,6 +183,7 @@ impl FeedSurvey {
             }
         }
         all.sort_unstable_by_key(|event| (Reverse(event.weight), event.age()));
+        // Anonymous clients are also weighed together, so that many addresses give no larger share.
         let mut anonymous = 0;
         for event in all.iter_mut().rev() {
             if matches!(event.payer, Payer::Client(author) if author.is_anonymous()) {
@@ -183,7 +199,7 @@ impl FeedSurvey {
 
 /// Events of one stream that their consumer will never get.
 #[derive(Debug)]
-pub(crate) struct Loss {
+pub(crate) struct DroppedEvents {
     /// Whole events, or [parts](FeedEvent::part) of them.
     pub events: Vec<Arc<FeedEvent>>,
     /// The events that leave the feed. One stays while some of its parts are still to be sent.
@@ -191,7 +207,7 @@ pub(crate) struct Loss {
 }
 
 impl PartitionLog {
-    /// Returns the offsets of the events that a request gives up, by stream.
+    /// Returns the offsets of the events that a request drops, by stream.
     pub(crate) fn trimmed_by(&self, trim: &FeedTrim) -> Vec<(StreamKey, Vec<Offset>)> {
         if !self.history().knows(trim.through) {
             return Vec::new();
@@ -207,28 +223,32 @@ impl PartitionLog {
         lanes.collect()
     }
 
-    /// Returns the operations that give up events of a stream: the gap first, so that no copy loses them without one. It
-    /// replaces the gap that waits already. Apply them before the next call. `bytes_max` is the feed's share of the node.
-    pub(crate) fn giving_up(
+    /// Returns the operations that drop events of a stream. The first one adds the gap, so that no
+    /// copy loses the events without having it. The new gap absorbs one that is already waiting.
+    /// The caller must apply the operations before the next call. `bytes_max` is the feed's share
+    /// of the node.
+    pub(crate) fn give_up_operations(
         &self,
         consumer: Consumer,
         stream: &StreamKey,
-        loss: &Loss,
+        dropped: &DroppedEvents,
         bytes_max: usize,
     ) -> Vec<Operation> {
-        let settling = |stream: &StreamKey, offsets| Operation::Settle {
+        let settle = |stream: &StreamKey, offsets| Operation::Settle {
             consumer,
             stream: stream.clone(),
             offsets,
         };
-        // A consumer that refuses a gap has been told. Readers learn of theirs by the floor of the stream.
+        // A lost gap needs no new gap: the consumer has refused it, and so has seen it. Readers
+        // learn of a loss from the floor of the stream.
         let needs_gap = |event: &&Arc<FeedEvent>| {
             consumer != Consumer::Readers && !matches!(event.kind, EventKind::Gap(_))
         };
-        let missed: Vec<_> = loss.events.iter().filter(needs_gap).collect();
+        let missed: Vec<_> = dropped.events.iter().filter(needs_gap).collect();
         let mut operations = Vec::new();
         if !missed.is_empty() {
-            // A gap is as large as a small event. So a flood over many streams could fill a small node with their gaps.
+            // A gap is as large as a small event. So a flood over many streams could fill a small
+            // node with their gaps.
             let usage = self.budget.feed_usage();
             let kept = usage.bytes.saturating_sub(usage.expendable_bytes);
             let gaps_max = if kept > bytes_max / KEPT_FRACTION {
@@ -240,17 +260,18 @@ impl PartitionLog {
             let earlier = own.or_else(|| self.feed.gaps(consumer).nth(gaps_max - 1));
             let joined = earlier.and_then(|(of, offset)| self.feed.event(consumer, of, offset));
             let gap = gap_for(&joined.into_iter().chain(missed).collect::<Vec<_>>());
-            let replacing = earlier.map_or(Operation::Barrier, |(of, at)| settling(of, vec![at]));
-            operations.push(Reported::new(replacing, gap, vec![consumer]).into());
+            let replacement = earlier.map_or(Operation::Barrier, |(of, at)| settle(of, vec![at]));
+            operations.push(Reported::new(replacement, gap, vec![consumer]).into());
         }
-        if !loss.settled.is_empty() {
-            operations.push(settling(stream, loss.settled.clone()));
+        if !dropped.settled.is_empty() {
+            operations.push(settle(stream, dropped.settled.clone()));
         }
         operations
     }
 }
 
-/// Returns the gap that stands for at least one event, in the stream of the first. Some of them may be gaps.
+/// Returns one gap that replaces these events, in the stream of the first. There must be at least
+/// one event. Some of them may be gaps themselves.
 fn gap_for(events: &[&Arc<FeedEvent>]) -> FeedEvent {
     let (stream, mut at) = (events[0].stream.clone(), events[0].at);
     let only = (events[0].record()).filter(|_| events.len() == 1 && events[0].parts() == 1);
@@ -258,11 +279,11 @@ fn gap_for(events: &[&Arc<FeedEvent>]) -> FeedEvent {
         count: 0,
         until: at,
         has_other_streams: false,
-        message: only.map(|it| MessageName::new(it.message.from(), it.message.id())),
+        message: only.map(|record| MessageName::new(record.message.from(), record.message.id())),
     };
     for event in events {
         let (count, until, has_other_streams) = match &event.kind {
-            EventKind::Gap(it) => (it.count, it.until, it.has_other_streams),
+            EventKind::Gap(gap) => (gap.count, gap.until, gap.has_other_streams),
             _ => (event.parts() as u64, event.at, false),
         };
         gap.count += count;

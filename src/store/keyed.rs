@@ -1,8 +1,9 @@
 //! Keyed entries: what a stream stores beside its messages, such as the marks that removals leave.
 //!
-//! An entry has a [`Version`], so a write that is late or repeated cannot undo a newer one. Removing an entry or
-//! messages leaves a *mark* (a tombstone), which is an entry like any other. Marks are forgotten after `--max-absence`,
-//! and that of a deleted message together with the id of its delete.
+//! An entry has a [`Version`], so a write that is late or repeated cannot undo a newer one.
+//! Removing an entry or messages leaves a *mark* (a tombstone), which is an entry like any other.
+//! Marks are forgotten after `--max-absence`, and that of a deleted message together with the id of
+//! its delete.
 
 use std::sync::Arc;
 
@@ -21,11 +22,13 @@ pub enum Key {
     Messages,
     /// As a mark, it removes the messages of one sender in the stream up to its version.
     MessagesFrom(UserId),
-    /// In a user's inbox. As a mark, it removes what that user has sent to any stream; see [`super::SentMarks`].
+    /// In a user's inbox. As a mark, it removes what that user has sent to any stream; see
+    /// [`super::SentMarks`].
     Sent,
-    /// An entry that means nothing to the store.
+    /// An entry that the store does not interpret.
     Named(Arc<str>),
-    /// In a room: its [`Tally`]. It precedes the members, so a copy that is being filled has it before their counts.
+    /// In a room: its [`Tally`]. It precedes the members, so a copy that is being filled has it
+    /// before their counts.
     Tally,
     /// In a room. As a mark, it removes the memberships up to its version.
     Members,
@@ -35,12 +38,14 @@ pub enum Key {
     Rooms,
     /// In an inbox: an entry of the user's index.
     Room(RoomName),
-    /// A mark that says that this message is deleted, if it was accepted up to the mark's version. It hides the text in
-    /// waiting events, and in rows of the archive that are being read. A later mark that removes the message replaces it.
+    /// A mark that says that this message is deleted, if it was accepted up to the mark's version.
+    /// It hides the text in waiting events, and in rows of the archive that are being read. A later
+    /// mark that removes the message replaces it.
     Message(MessageName),
 }
 
-/// Names a message within its stream: its sender and its id, with a line break between them, which no user id has.
+/// Names a message within its stream: its sender and its id, with a line break between them, which
+/// no user id has.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MessageName(Arc<str>);
 
@@ -76,7 +81,8 @@ impl Key {
         }
     }
 
-    /// Returns true for a membership and for an entry of an index. There are very many of them.
+    /// Returns true for a membership and for an entry of a user's index. There can be very many of
+    /// these, so their memory is counted differently.
     pub(super) fn is_named(&self) -> bool {
         matches!(self, Self::Member(_) | Self::Room(_))
     }
@@ -91,8 +97,8 @@ impl Key {
     }
 }
 
-/// The content of an entry. Of two values with the same version the greater one wins, so the order of the kinds matters:
-/// a mark wins a tie.
+/// The content of an entry. Of two values with the same version the greater one wins, so the order
+/// of the kinds matters: a mark wins a tie.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Value {
     /// The value of [`Key::Named`].
@@ -101,7 +107,8 @@ pub enum Value {
     Tally(Arc<Tally>),
     /// A value of [`Key::Member`].
     Member(MembershipRecord),
-    /// A value of [`Key::Member`]: a removal that the user's index is not known to have. It becomes a mark afterwards.
+    /// A value of [`Key::Member`]: a removal that the user's index is not known to have. It becomes
+    /// a mark afterwards.
     Leaving,
     /// The value of [`Key::Room`].
     Indexed,
@@ -137,7 +144,7 @@ impl Versioned {
     }
 }
 
-/// An entry with its place.
+/// An entry with its stream and its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyedEntry {
     pub stream: StreamKey,
@@ -166,18 +173,20 @@ pub(crate) fn size_of_entry(stream: &StreamKey, key: &Key, value: &Value) -> usi
     KEYED_BYTES + stream.as_str().len() + key.name().len() + data
 }
 
-/// Returns the memory of a membership of the user with this name, or of an index entry for the room with it, in bytes.
+/// Returns the memory of a membership of the user with this name, or of an index entry for the room
+/// with it, in bytes.
 pub(crate) fn size_of_member(name: &str) -> usize {
     MEMBER_BYTES + usize::from(name.len() > INLINE_NAME_BYTES) * (NAME_BYTES + name.len())
 }
 
-/// What a copy has forgotten. A copy that catches up by chunks has missed the operations that did so, and learns it from this.
+/// How far a copy has forgotten its marks and ids. A copy that catches up by chunks has missed the
+/// operations that forget them, and learns their effect from this.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Forgotten {
     /// The copy has no mark that was set up to this offset.
     pub through: Offset,
-    /// A copy that has the operations up to here has received all forgotten marks, or what they did. 0 if
-    /// none was forgotten.
+    /// The offset of the last mark that was forgotten, or 0. A copy that is whole up to here has
+    /// applied all forgotten marks.
     pub offset: Offset,
     /// The copy has no id and no mark of a deleted message from up to this offset.
     pub ids: Offset,

@@ -1,4 +1,5 @@
-//! All keyed entries of one copy, with the counts that spare others a search.
+//! All keyed entries of one copy, with counters and indexes that answer frequent questions without
+//! a search.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -22,7 +23,8 @@ struct Group {
     entries: PagedMap<Key, Slot>,
     /// Number of memberships or entries of the index that no mark covers.
     live: usize,
-    /// Number of all of them, with their marks.
+    /// Number of memberships or entries of the index, including those that are covered or are
+    /// marks.
     named: usize,
     /// Number of marks.
     marks: usize,
@@ -47,12 +49,15 @@ impl Group {
         tally.is_some_and(|(state, _)| !state.value.is_mark())
     }
 
-    /// Returns the memory of the group itself. Only small entries leave it out of their own size.
+    /// Returns the memory of the group itself. It is counted only if the group has memberships or
+    /// entries of an index, because the size of any other entry already includes it.
     fn overhead(&self) -> usize {
         usize::from(self.named > 0) * GROUP_BYTES
     }
 }
 
+/// Returns true for a membership or an entry of an index that is in force. `erased` is the version
+/// of the stream's mark "all members" or "all rooms".
 fn is_live(state: &Versioned, erased: Option<Version>) -> bool {
     matches!(state.value, Value::Member(_) | Value::Indexed) && Some(state.version) > erased
 }
@@ -66,7 +71,8 @@ fn is_pending(state: &Versioned) -> bool {
     }
 }
 
-/// Returns true for an entry that the mark "all members" or "all rooms" has ended, and that is no mark of its own yet.
+/// Returns true for an entry that the mark "all members" or "all rooms" has ended, but that has not
+/// been replaced by a mark of its own yet.
 fn is_covered(state: &Versioned, erased: Option<Version>) -> bool {
     matches!(
         state.value,
@@ -80,7 +86,8 @@ fn uncount(mark_offsets: &mut BTreeMap<Offset, usize>, at: Offset) {
     mark_offsets.extend(count.map(|count| (at, count - 1)));
 }
 
-/// The keyed entries of one copy, sorted by stream and key. They outlive the messages of their streams.
+/// The keyed entries of one copy, sorted by stream and key. They outlive the messages of their
+/// streams.
 #[derive(Debug, Default)]
 pub(super) struct KeyedEntries {
     groups: BTreeMap<StreamKey, Group>,
@@ -92,8 +99,9 @@ pub(super) struct KeyedEntries {
     mark_offsets: BTreeMap<Offset, usize>,
     /// The memberships whose own state is pending.
     pending: BTreeSet<(StreamKey, Key)>,
-    /// The streams whose mark "all members" or "all rooms" covers entries, each with the first of them. They are found when
-    /// they are asked for, so erasing a large room takes neither memory nor much time.
+    /// The streams whose mark "all members" or "all rooms" covers entries, each with the first
+    /// covered key. The other covered entries are found on demand, so erasing a large room needs no
+    /// list of its members.
     covering: BTreeMap<StreamKey, Key>,
     /// Rooms that have a tally, and neither members nor marks of members.
     idle: BTreeSet<StreamKey>,
@@ -146,10 +154,13 @@ impl KeyedEntries {
 
     /// Returns an offset after which no membership of a room was set.
     pub fn members_changed(&self, room: &StreamKey) -> Offset {
-        self.groups.get(room).map_or(0, |it| it.members_changed)
+        self.groups
+            .get(room)
+            .map_or(0, |group| group.members_changed)
     }
 
-    /// Returns the memberships whose own state is pending. A mark "all members" may cover them, too.
+    /// Returns the memberships whose own state is pending. A mark "all members" may cover them,
+    /// too.
     pub fn pending(&self) -> impl Iterator<Item = &(StreamKey, Key)> {
         self.pending.iter()
     }
@@ -159,7 +170,8 @@ impl KeyedEntries {
         self.covering.keys()
     }
 
-    /// Returns the entries that a stream's mark "all members" or "all rooms" covers, without the [pending](Self::pending) ones.
+    /// Returns the entries that a stream's mark "all members" or "all rooms" covers, without the
+    /// [pending](Self::pending) ones.
     pub fn covered<'a>(&'a self, stream: &StreamKey) -> impl Iterator<Item = &'a Key> + use<'a> {
         let erased = self.erased(stream);
         let found = self.covering.get(stream).zip(self.groups.get(stream));
@@ -170,7 +182,8 @@ impl KeyedEntries {
                 .into_iter()
                 .chain(later.map(|(key, slot)| (key, slot)))
         });
-        let covered = entries.filter(move |(_, (it, _))| is_covered(it, erased) && !is_pending(it));
+        let covered =
+            entries.filter(move |(_, (state, _))| is_covered(state, erased) && !is_pending(state));
         covered.map(|(key, _)| key)
     }
 
@@ -184,13 +197,17 @@ impl KeyedEntries {
         self.groups.keys()
     }
 
-    /// Returns the entries of a stream with their offsets, from the first one or from the one that follows `after`.
+    /// Returns the entries of a stream with their offsets, from the first one or from the one that
+    /// follows `after`.
     pub fn of(
         &self,
         stream: &StreamKey,
         after: Option<&Key>,
     ) -> impl Iterator<Item = (&Key, &Versioned, Offset)> + use<'_> {
-        let entries = self.groups.get(stream).map(|it| it.entries.after(after));
+        let entries = self
+            .groups
+            .get(stream)
+            .map(|group| group.entries.after(after));
         (entries.into_iter().flatten()).map(|(key, (state, offset))| (key, state, *offset))
     }
 
@@ -239,6 +256,7 @@ impl KeyedEntries {
         if matches!(key, Key::Member(_) | Key::Members) {
             group.members_changed = group.members_changed.max(offset);
         }
+        // The new state is counted above. Now subtract the state that it replaces.
         match group.entries.insert(key.clone(), (state, offset)) {
             None => group.named += usize::from(key.is_named()),
             Some((old, at)) => {
@@ -253,10 +271,12 @@ impl KeyedEntries {
             }
         }
         self.bytes += group.overhead() - overhead;
+        // A new mark "all members" or "all rooms" can change which of all entries are live.
         if matches!(key, Key::Members | Key::Rooms) {
             return self.recount(&stream);
         }
         self.update_idle(&stream);
+        // Keep `covering` at the first covered key.
         let first = self.covering.get(&stream);
         if is_covered && first.is_none_or(|first| key < *first) {
             self.covering.insert(stream.clone(), key.clone());
@@ -270,7 +290,8 @@ impl KeyedEntries {
         }
     }
 
-    /// Finds the first covered entry of a stream, which has none up to `after`.
+    /// Updates `covering` with the first covered entry of a stream. The caller knows that there is
+    /// none up to `after`.
     fn find_covered(&mut self, stream: &StreamKey, after: Option<&Key>) {
         let erased = self.erased(stream);
         let first = (self.of(stream, after)).find(|(_, state, _)| is_covered(state, erased));
@@ -280,11 +301,14 @@ impl KeyedEntries {
         };
     }
 
-    /// Looks at all entries of a stream, because the mark that covers them has changed.
+    /// Counts the live entries of a stream again, because its mark "all members" or "all rooms" has
+    /// changed.
     fn recount(&mut self, stream: &StreamKey) {
         if let Some(group) = self.groups.get_mut(stream) {
             let (erased, entries) = (group.erased(stream), group.entries.after(None));
-            group.live = entries.filter(|(_, (it, _))| is_live(it, erased)).count();
+            group.live = entries
+                .filter(|(_, (state, _))| is_live(state, erased))
+                .count();
         }
         self.find_covered(stream, None);
     }
@@ -301,7 +325,7 @@ impl KeyedEntries {
     /// Changes a room's tally by the operation `at`, if it has one.
     pub fn change_tally(&mut self, room: &StreamKey, at: Offset, change: impl FnOnce(&mut Tally)) {
         let group = self.groups.get_mut(room);
-        if let Some((state, offset)) = group.and_then(|it| it.entries.get_mut(&Key::Tally))
+        if let Some((state, offset)) = group.and_then(|group| group.entries.get_mut(&Key::Tally))
             && let Value::Tally(tally) = &mut state.value
         {
             self.bytes -= tally.size();
@@ -311,10 +335,12 @@ impl KeyedEntries {
         }
     }
 
-    /// Moves a member's read position to its own message, which the operation `at` appends with this number.
+    /// Moves a member's read position to its own message, which the operation `at` appends with
+    /// this number.
     pub fn mark_read(&mut self, room: &StreamKey, user: UserId, at: Offset, number: Number) {
         let group = self.groups.get_mut(room);
-        if let Some((state, offset)) = group.and_then(|it| it.entries.get_mut(&Key::Member(user)))
+        if let Some((state, offset)) =
+            group.and_then(|group| group.entries.get_mut(&Key::Member(user)))
             && let Value::Member(record) = &mut state.value
         {
             (record.read, record.count, record.has_read) = (at, number, true);
@@ -323,7 +349,8 @@ impl KeyedEntries {
         }
     }
 
-    /// Returns true if a mark "all members" or "all rooms" still covers an entry, which would come back without it.
+    /// Returns true if a mark "all members" or "all rooms" still covers an entry. No marks may be
+    /// forgotten then, because the entry would be in force again.
     pub fn has_covered(&self) -> bool {
         !self.covering.is_empty()
     }
@@ -340,7 +367,7 @@ impl KeyedEntries {
         stream: &StreamKey,
     ) -> impl Iterator<Item = (&MessageName, Version, Offset)> + use<'_> {
         let group = self.groups.get(stream).filter(|group| group.marks > 0);
-        // They are the last keys, so the members are not read.
+        // `Key::Message` sorts last, so starting there skips the members.
         let entries =
             group.map(|group| (group.entries).after(Some(&Key::Message(MessageName::new("", "")))));
         (entries.into_iter().flatten()).filter_map(|(key, (state, offset))| match key {
@@ -361,7 +388,8 @@ impl KeyedEntries {
         marked.map(|(stream, _)| stream)
     }
 
-    /// Removes those marks of a stream for which `goes` is true. It gets the key, the version and the offset of each.
+    /// Removes those marks of a stream for which `goes` is true. It gets the key, the version and
+    /// the offset of each.
     pub fn remove_marks(
         &mut self,
         stream: &StreamKey,

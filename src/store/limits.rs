@@ -22,7 +22,8 @@ pub const REVISION_BYTES: usize = 200;
 pub const ID_BYTES: usize = 60;
 /// Memory of a keyed entry without its names and its data, in bytes.
 pub const KEYED_BYTES: usize = 220;
-/// Memory of a membership or of an entry of a user's index, in bytes: 80, and a tenth for empty places.
+/// Memory of a membership or of an entry of a user's index, in bytes: 80, and a tenth more for
+/// unused capacity.
 pub const MEMBER_BYTES: usize = 88;
 /// Memory of a room with memberships, or of a user's index, without these entries, in bytes.
 pub const GROUP_BYTES: usize = 220;
@@ -32,19 +33,22 @@ pub const UNSETTLED_BYTES: usize = 120;
 pub const INLINE_NAME_BYTES: usize = 23;
 /// Memory of a longer name without its text, in bytes.
 pub const NAME_BYTES: usize = 24;
-/// Memory of an event of the feed without its texts, in bytes: 200, and its part of a tree's node, which is 190 if it is alone in its stream.
+/// Memory of an event of the feed without its texts, in bytes: 200 for the event, and the rest for
+/// its share of a B-tree node. That share is up to 190 bytes, if the event is alone in its stream.
 pub const EVENT_BYTES: usize = 320;
 /// Memory of the floor of an empty inbox or room, in bytes.
 pub const FLOOR_BYTES: usize = 28;
 
-/// Number of messages that one user may always have waiting in an inbox, however small the user's share is.
+/// Number of messages that one user may always have waiting in an inbox, however small the user's
+/// share is.
 pub const USER_MESSAGES_MIN: usize = 20;
-/// Size of the messages that one user may always have waiting, in bytes. Equals the default maximum of one message.
+/// Size of the messages that one user may always have waiting, in bytes. Equals the default maximum
+/// of one message.
 const USER_BYTES_MIN: usize = 64 * 1024;
 
-/// The user who sent a message, as a hash of the name. The hash has a random key, so nobody can search for a name that
-/// shares another user's account; two names share one by chance in one of 2 billion cases. Each node has its own key, so an
-/// author means nothing on other nodes.
+/// The user who sent a message, as a hash of the name. The hash has a random key, so nobody can
+/// search for a name that shares another user's account; two names share one by chance in one of 2
+/// billion cases. Each node has its own key, so an author means nothing on other nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Author(u32);
 
@@ -65,6 +69,7 @@ impl Author {
         Self(if is_anonymous {
             hash | Self::ANONYMOUS
         } else {
+            // 0 and 1 are `BACKEND` and `UNKNOWN`.
             hash.max(2)
         })
     }
@@ -79,7 +84,7 @@ impl Author {
         self > Self::UNKNOWN
     }
 
-    /// Spreads authors evenly over `count` places.
+    /// Returns a number below `count`, which spreads authors evenly.
     pub(super) fn index(self, count: usize) -> usize {
         self.0 as usize % count
     }
@@ -98,7 +103,8 @@ pub fn shrink<K: Hash + Eq, V, S: BuildHasher>(map: &mut HashMap<K, V, S>) {
     }
 }
 
-/// A map with a fast hash function. That is safe, because authors are hashes with a random key and cannot be chosen.
+/// A map with a fast hash function. That is safe, because authors are hashes with a random key and
+/// cannot be chosen.
 pub(super) type ByAuthor<T> = HashMap<Author, T, foldhash::fast::RandomState>;
 
 /// Number of some messages, and their size in bytes.
@@ -140,20 +146,23 @@ pub struct StreamLimits {
     pub waiting_max: usize,
     /// Maximum size of all unread messages, in bytes.
     pub waiting_bytes_max: usize,
-    /// Maximum number of read messages that are stored. Up to 1/64 more wait until they are dropped together.
+    /// Maximum number of read messages that are stored. Up to 1/64 more wait until they are dropped
+    /// together.
     pub read_max: usize,
     /// Maximum size of all read messages that are stored, in bytes. Up to 1/64 more wait, too.
     pub read_bytes_max: usize,
     /// Age at which a message is dropped, read or not.
     pub age_max_ms: Millis,
-    /// Maximum number of messages that the stream may get within the time in which repeats are recognised.
+    /// Maximum number of messages that the stream may get within the time in which repeats are
+    /// recognised.
     pub ids_max: usize,
     /// What happens to a message that does not fit beside the unread ones.
     pub when_full: WhenFull,
 }
 
 impl StreamLimits {
-    /// Returns the limits for the messages of one user: a share of these, but enough for an ordinary conversation.
+    /// Returns the limits for the messages of one user: a share of these, but enough for an
+    /// ordinary conversation.
     pub(super) fn of_one_user(&self, percent: u8) -> Self {
         let part = |max: usize, least: usize| share(max, percent).max(least).min(max);
         Self {
@@ -166,14 +175,18 @@ impl StreamLimits {
         }
     }
 
-    /// Checks whether a message fits. The error is that of a room.
+    /// Checks whether a message of `bytes` fits into a stream that has the unread messages `there`
+    /// and `ids` recent ids. The errors are those for a room; the caller converts them for an
+    /// inbox.
     pub(super) fn take(&self, there: Amount, ids: usize, bytes: usize) -> Result<(), Outcome> {
         if ids >= self.ids_max {
-            // This limit may last as long as repeats are recognised, which is too long for a sender to wait.
+            // This limit may last as long as repeats are recognised, which is too long for a sender
+            // to wait.
             return Err(Outcome::RateLimited);
         }
         if !self.has_space(there, bytes) {
-            // Messages in a room wait only until all nodes with members have them, so the sender may retry soon.
+            // Messages in a room wait only until all nodes with members have them, so the sender
+            // may retry soon.
             return Err(Outcome::Busy);
         }
         Ok(())
@@ -194,17 +207,18 @@ pub trait LimitRules {
     fn longest_age_ms(&self) -> Millis;
 }
 
-/// Number of periods in which recent messages are counted. The oldest one is forgotten when another one starts.
+/// Number of periods in which recent messages are counted. The oldest one is forgotten when another
+/// one starts.
 pub const PERIODS: usize = 3;
 
 /// Number of messages that came within the time in which repeats are recognised.
 #[derive(Debug, Clone, Default)]
-pub struct Recent {
+pub struct RecentCounts {
     all: [u32; PERIODS],
     by_author: ByAuthor<[u32; PERIODS]>,
 }
 
-impl Recent {
+impl RecentCounts {
     /// Counts a message in the present period.
     pub fn count(&mut self, author: Author) {
         self.all[0] += 1;

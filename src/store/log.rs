@@ -1,4 +1,5 @@
-//! A copy of one partition: its messages in their streams, and the history that gives positions a meaning.
+//! A copy of one partition: its messages in their streams, and the history that gives positions a
+//! meaning.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use super::feed::{Feed, FeedEntry};
 use super::feed_event::Consumer;
 use super::history::{CopyExtent, EpochId, History, Offset};
 use super::journal::{Change, Recorder};
-use super::kept::{Kept, KeptOperation};
+use super::kept::{KeptOperation, KeptOperations};
 use super::keyed::{Forgotten, Key, KeyedEntry, MessageName, Value, Versioned, size_of_entry};
 use super::keyed_entries::KeyedEntries;
 use super::limits::{Author, FLOOR_BYTES, ID_BYTES, Millis, shrink};
@@ -38,7 +39,8 @@ fn refund<'a>(budget: &Budget, removed: impl IntoIterator<Item = &'a Entry>, his
     }
 }
 
-/// Returns the account in which a keyed entry counts, and its memory. Only the mark of a deleted message has one: its sender's.
+/// Returns the account in which a keyed entry counts, and its memory. Only the mark of a deleted
+/// message has one: its sender's.
 fn charge_of_mark(stream: &StreamKey, key: &Key) -> Option<(Author, Usage)> {
     let Key::Message(name) = key else {
         return None;
@@ -54,7 +56,8 @@ fn refund_mark(budget: &Budget, stream: &StreamKey, key: &Key) {
     }
 }
 
-/// An accepted message. Packed, so that a place in the table takes 28 bytes instead of 32.
+/// The offset and the author of a message whose id is remembered. Packed, so that an entry of the
+/// table takes 28 bytes instead of 32.
 #[repr(C, packed(4))]
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Accepted {
@@ -64,23 +67,23 @@ pub(super) struct Accepted {
 
 /// One node's copy of a partition: the state that the operations of its history have led to.
 ///
-/// Only the last operations themselves are kept, so a copy that is further behind catches up from a snapshot. All memory of a copy
-/// counts in the node's [`Budget`] until the copy is dropped.
+/// Only the last operations themselves are kept, so a copy that is further behind catches up from a
+/// snapshot. All memory of a copy counts in the node's [`Budget`] until the copy is dropped.
 #[derive(Debug)]
 pub struct PartitionLog {
     /// The history of this copy, and the part of it that the copy has.
     pub extent: CopyExtent,
-    pub(super) kept: Kept,
+    pub(super) kept: KeptOperations,
     /// The streams that have messages.
     pub(super) streams: Streams,
     /// Those of them with open messages, or with changes that are not folded.
     pub(super) changing: BTreeSet<StreamKey>,
     /// Floors of empty streams, by the hash of the stream's name.
     pub(super) floors: HashMap<StreamHash, Offset>,
-    /// Floor of all streams that are neither in `streams` nor in `floors`.
+    /// The *common floor:* the floor of all streams that are neither in `streams` nor in `floors`.
     pub(super) horizon: Offset,
-    /// Offsets and authors of accepted messages. Nobody can choose many keys that collide, because the hash function is
-    /// random and the keys are digests.
+    /// Offsets and authors of accepted messages. Nobody can choose many keys that collide, because
+    /// the hash function is random and the keys are digests.
     pub(super) ids: HashMap<MessageKey, Accepted, foldhash::fast::RandomState>,
     /// What the streams store beside their messages.
     pub(super) keyed: KeyedEntries,
@@ -91,7 +94,8 @@ pub struct PartitionLog {
     /// The highest version of all messages and keyed entries so far.
     pub(super) clock: Version,
     pub(super) timeline: Timeline,
-    /// How far chunks have filled the gap, if the copy has one. The next transfer goes on from there.
+    /// How far chunks have filled the gap, if the copy has one. The next transfer goes on from
+    /// there.
     pub(crate) resume_point: Option<ResumePoint>,
     /// The memory of the node, which all its copies share.
     pub(crate) budget: Arc<Budget>,
@@ -100,11 +104,12 @@ pub struct PartitionLog {
 }
 
 impl PartitionLog {
-    /// Creates an empty copy without an epoch. It takes operations once it is opened or follows an owner.
+    /// Creates an empty copy without an epoch. It takes operations once it is opened or follows an
+    /// owner.
     pub fn new(budget: &Arc<Budget>) -> Self {
         Self {
             extent: CopyExtent::default(),
-            kept: Kept::default(),
+            kept: KeptOperations::default(),
             streams: Streams::default(),
             changing: BTreeSet::new(),
             floors: HashMap::new(),
@@ -131,13 +136,16 @@ impl PartitionLog {
         &self.extent.history
     }
 
-    /// Returns the operations after an offset, as far as the copy keeps them; see [`Self::kept_from`].
+    /// Returns the operations after an offset, as far as the copy keeps them; see
+    /// [`Self::kept_from`].
     pub fn kept_after(&self, offset: Offset) -> impl Iterator<Item = &KeptOperation> {
         self.kept.after(offset)
     }
 
-    /// Returns the stream and the offset of each removal of messages after `committed`. It has taken its messages from this copy
-    /// already, and they come back if it is never committed. So no reader may begin behind them meanwhile.
+    /// Returns the stream and the offset of each removal of messages after `committed`. Such a
+    /// removal has already taken its messages from this copy, but another owner may still have them
+    /// if it is never committed. So until the commit, no new reader may get a position after those
+    /// messages.
     pub fn uncommitted_removals(
         &self,
         committed: Offset,
@@ -153,8 +161,8 @@ impl PartitionLog {
             })
     }
 
-    /// Returns the offset after which the copy keeps all operations. It keeps those that it does not know to be committed, and
-    /// while it has a gap also the others, up to 4 MiB.
+    /// Returns the offset after which the copy keeps all operations. It keeps those that it does
+    /// not know to be committed, and while it has a gap also the others, up to 4 MiB.
     pub fn kept_from(&self) -> Offset {
         let oldest = self.kept.after(0).next();
         oldest.map_or(self.end(), |kept| kept.before)
@@ -187,7 +195,10 @@ impl PartitionLog {
 
     /// Returns the streams that have messages or keyed entries, such as members or marks.
     pub fn streams_with_data(&self) -> impl Iterator<Item = &StreamKey> {
-        let others = self.keyed.streams().filter(|it| self.stream(it).is_none());
+        let others = self
+            .keyed
+            .streams()
+            .filter(|key| self.stream(key).is_none());
         self.streams().map(|(key, _)| key).chain(others)
     }
 
@@ -197,8 +208,8 @@ impl PartitionLog {
         stream.flat_map(|stream| stream.after(0))
     }
 
-    /// Returns the stream, the sender and the version of all that a removal of its sender would free: messages in streams and
-    /// in the feed, and the marks of deleted ones.
+    /// Returns the stream, the sender and the version of everything that a removal of that sender's
+    /// messages would free: messages in streams and in the feed, and the marks of deleted messages.
     pub fn sent(&self) -> impl Iterator<Item = (&StreamKey, &str, Version)> {
         let stored = self.streams().flat_map(|(key, stream)| {
             (stream.after(0)).map(move |entry| (key, entry.message.from(), entry.version))
@@ -212,7 +223,8 @@ impl PartitionLog {
         stored.chain(reported).chain(deleted)
     }
 
-    /// Returns true if a new mark of removal with this key would replace the mark of a deleted message.
+    /// Returns true if a new mark of removal with this key would replace the mark of a deleted
+    /// message.
     pub(crate) fn replaces_marks(&self, stream: &StreamKey, removal: &Key) -> bool {
         (self.keyed.deleted(stream)).any(|(name, ..)| removal.is_about_sender(name.sender()))
     }
@@ -222,7 +234,8 @@ impl PartitionLog {
         self.keyed.get(stream, key)
     }
 
-    /// Returns the keyed entries by stream and key, from the first one or from the one that follows `after`.
+    /// Returns the keyed entries by stream and key, from the first one or from the one that follows
+    /// `after`.
     pub fn keyed_entries(
         &self,
         after: Option<&(StreamKey, Key)>,
@@ -230,7 +243,8 @@ impl PartitionLog {
         self.keyed.after(after)
     }
 
-    /// Returns the keyed entries of one stream with their offsets, from the first one or from the one that follows `after`.
+    /// Returns the keyed entries of one stream with their offsets, from the first one or from the
+    /// one that follows `after`.
     pub fn keyed_of(
         &self,
         stream: &StreamKey,
@@ -244,14 +258,16 @@ impl PartitionLog {
         self.keyed.offset(stream, key)
     }
 
-    /// Returns an offset after which no membership of a room has changed, except by its member's own messages.
+    /// Returns an offset after which no membership of a room has changed, except by its member's
+    /// own messages.
     pub fn members_changed(&self, room: &StreamKey) -> Offset {
         self.keyed.members_changed(room)
     }
 
-    /// Checks whether the node has memory for so many bytes of a backend's promised data; see [`Budget::takes`].
-    pub(crate) fn takes(&self, bytes: usize) -> Result<(), Outcome> {
-        self.budget.takes((Author::BACKEND, bytes))
+    /// Checks whether the node has memory for so many bytes of a backend's promised data; see
+    /// [`Budget::check_fits`].
+    pub(crate) fn check_fits(&self, bytes: usize) -> Result<(), Outcome> {
+        self.budget.check_fits((Author::BACKEND, bytes))
     }
 
     /// Returns the number of keyed entries that are marks of removal.
@@ -264,8 +280,14 @@ impl PartitionLog {
         self.clock.next().max(clock)
     }
 
-    /// Returns the operation that gives a keyed entry this state, or `None` if it has that or a later one.
-    pub fn advancing(&self, stream: StreamKey, key: Key, state: &Versioned) -> Option<Operation> {
+    /// Returns the operation that gives a keyed entry this state, or `None` if it has that or a
+    /// later one.
+    pub fn put_if_newer_operation(
+        &self,
+        stream: StreamKey,
+        key: Key,
+        state: &Versioned,
+    ) -> Option<Operation> {
         (self.keyed(&stream, &key) < Some(state)).then(|| Operation::Put {
             stream,
             key,
@@ -290,8 +312,8 @@ impl PartitionLog {
         floor.unwrap_or(self.horizon)
     }
 
-    /// Returns the offset up to which the floors of empty streams have to be forgotten, if there are more than `max`.
-    /// About half of `max` are left then.
+    /// Returns the offset up to which the floors of empty streams have to be forgotten, if there
+    /// are more than `max`. About half of `max` are left then.
     pub(super) fn surplus_floors(&self, max: usize) -> Option<Offset> {
         (self.floors.len() > max).then(|| {
             let mut floors: Vec<Offset> = self.floors.values().copied().collect();
@@ -326,10 +348,11 @@ impl PartitionLog {
         }
     }
 
-    /// Gives the copy another history, or another gap. The kept operations go if the copy no longer ends with them.
+    /// Gives the copy another history, or another gap. The kept operations go if the copy no longer
+    /// ends with them.
     pub(super) fn set_extent(&mut self, extent: CopyExtent) {
         if extent.history.end() != self.end() {
-            self.kept = Kept::default();
+            self.kept = KeptOperations::default();
         }
         self.resume_point.take_if(|_| !extent.has_gap());
         self.kept.trim(extent.has_gap());
@@ -337,13 +360,17 @@ impl PartitionLog {
         self.record_change(|| Change::Head(self.extent.clone()));
     }
 
-    /// Begins an epoch as its owner, unless the copy is in it. `lossy` marks it as *after a loss*. What is in a gap stays lost.
+    /// Begins an epoch as its owner, unless the copy is already in that epoch. `lossy` marks the
+    /// epoch as beginning after a loss. If the copy has a gap, it counts as whole from now on, and
+    /// the data in the gap is lost.
     pub(crate) fn open(&mut self, epoch: EpochId, lossy: bool) {
         let mut extent = self.extent.clone();
         if extent.history.position(0).epoch != epoch {
             extent.history.open(epoch, lossy);
             if extent.has_gap() {
-                // A whole copy with the same end has other data. Now it is behind the loss, and so it is reset.
+                // Another node may have a whole copy with the same end, and so with more data than
+                // this one. Skipping an offset puts that copy behind the loss, so that it is reset
+                // instead of passing for equal.
                 extent.history.skip_offset();
             }
         }
@@ -358,7 +385,8 @@ impl PartitionLog {
         self.set_extent(extent);
     }
 
-    /// Moves the end of the copy forward to `start` in a history that continues its own. The operations up to there are its gap.
+    /// Moves the end of the copy forward to `start` in a history that continues its own. The
+    /// operations up to there are its gap.
     pub(crate) fn skip_to(&mut self, history: &History, start: Offset) {
         debug_assert!(self.end() < start && self.history().is_prefix_of(history));
         self.set_extent(CopyExtent {
@@ -368,8 +396,8 @@ impl PartitionLog {
         });
     }
 
-    /// Applies those of another copy's operations that follow the end of this one, whose history must be a prefix of `history`.
-    /// The copy is then in the epoch of the next operation.
+    /// Applies those of another copy's operations that follow the end of this one, whose history
+    /// must be a prefix of `history`. The copy is then in the epoch of the next operation.
     pub(crate) fn continue_with(&mut self, now: Millis, history: &History, all: &[KeptOperation]) {
         debug_assert!(self.history().is_prefix_of(history));
         self.enter(history);
@@ -381,8 +409,8 @@ impl PartitionLog {
         }
     }
 
-    /// Brings this copy to the end of a later one of the same history, by the operations that `later` keeps. If they do not
-    /// reach back far enough, this copy gets a gap before them.
+    /// Brings this copy to the end of a later one of the same history, by the operations that
+    /// `later` keeps. If they do not reach back far enough, this copy gets a gap before them.
     pub(crate) fn catch_up_with(&mut self, now: Millis, later: &Self) {
         if self.end() < later.kept_from() {
             self.skip_to(later.history(), later.kept_from());
@@ -392,7 +420,8 @@ impl PartitionLog {
         self.commit(later.kept.committed);
     }
 
-    /// Takes the epochs of a history up to the end of this copy, if the next operation is in another one.
+    /// Updates this copy's history from `history`, if the next operation is in another epoch than
+    /// the copy's last one.
     fn enter(&mut self, history: &History) {
         let end = self.end();
         let next = history.0.iter().rfind(|epoch| epoch.first <= end + 1);
@@ -404,13 +433,15 @@ impl PartitionLog {
         }
     }
 
-    /// Records that the operations up to this offset are committed, so that the copy need not keep them.
+    /// Records that the operations up to this offset are committed, so that the copy need not keep
+    /// them.
     pub(crate) fn commit(&mut self, through: Offset) {
         self.kept.committed = self.kept.committed.max(through.min(self.end()));
         self.kept.trim(self.extent.has_gap());
     }
 
-    /// Applies the next operation of the last epoch, and returns its offset. The copy must have an epoch.
+    /// Applies the next operation of the last epoch, and returns its offset. The copy must have an
+    /// epoch.
     #[expect(clippy::too_many_lines, reason = "one arm for each kind of operation")]
     pub(crate) fn apply(&mut self, now: Millis, operation: &Operation) -> Offset {
         self.record_change(|| Change::Apply {
@@ -431,7 +462,8 @@ impl PartitionLog {
             self.extent.whole = at;
         } else if let Some(point) = (self.resume_point.as_mut()).filter(|point| point.end == before)
         {
-            // What the chunks have brought stays right for as long as no operation is missed.
+            // The data from earlier chunks stays up to date as long as the copy applies every
+            // operation, so the resume point moves along.
             point.end = at;
         }
         if let Operation::Reported(reported) = operation {
@@ -467,7 +499,8 @@ impl PartitionLog {
                     version: *version,
                     change: change.clone(),
                 };
-                // An id without its change would keep a repeat from being accepted.
+                // Remember the id only if the change was applied. Otherwise this copy would take
+                // the sender's repeat for a duplicate, although it lacks the change.
                 if self.add_step(stream, *target, *after, step)
                     && let Some(key) = key
                 {
@@ -499,11 +532,13 @@ impl PartitionLog {
             }
             Operation::Evict { stream, offsets } => {
                 let through = offsets.last().copied().unwrap_or_default();
-                let goes = |it: &Entry| offsets.binary_search(&it.offset).is_ok();
+                let goes = |entry: &Entry| offsets.binary_search(&entry.offset).is_ok();
                 self.remove(stream, at, through, goes);
             }
             Operation::Recount { stream, recount } => {
-                self.change_keyed(|keyed| keyed.change_tally(stream, at, |it| it.recount(recount)));
+                self.change_keyed(|keyed| {
+                    keyed.change_tally(stream, at, |tally| tally.recount(recount));
+                });
             }
             Operation::RememberId(id) => self.remember(*id, at, Author::BACKEND),
             Operation::ForgetIds(through) => {
@@ -596,7 +631,8 @@ impl PartitionLog {
     /// Removes the messages that a new mark covers; see [`Operation::Put`].
     fn remove_covered(&mut self, mark: &KeyedEntry, through: Offset) {
         let Versioned { version, value } = &mark.state;
-        let is_covered = |it: &Entry| mark.key.is_about(&it.message) && it.version <= *version;
+        let is_covered =
+            |entry: &Entry| mark.key.is_about(&entry.message) && entry.version <= *version;
         let is_about_messages = matches!(mark.key, Key::Messages | Key::MessagesFrom(_));
         if !is_about_messages || !value.is_mark() {
             return;
@@ -607,8 +643,10 @@ impl PartitionLog {
             return;
         }
         self.remove(&mark.stream, mark.offset, through, is_covered);
+        // Covered messages after `through` stay. They get a version above the mark's, so that it no
+        // longer covers them.
         self.change(&mark.stream, mark.offset, |stream, _| {
-            for entry in stream.entries.iter_mut().filter(|it| is_covered(it)) {
+            for entry in stream.entries.iter_mut().filter(|entry| is_covered(entry)) {
                 entry.version = version.next();
                 entry.set_rewritten_at(mark.offset);
             }
@@ -620,7 +658,9 @@ impl PartitionLog {
     pub(super) fn set_keyed(&mut self, entry: KeyedEntry) {
         // Messages that a mark has spared have the version after it.
         self.clock = self.clock.max(entry.state.version.next());
-        // A restore may bring such a mark after the removal. It is left out, so that copies do not depend on that order.
+        // A restore may bring the mark of a delete after a wider mark has removed that message. In
+        // the other order the wider mark would have replaced it, so leave it out, and both orders
+        // give the same copy.
         if let Key::Message(name) = &entry.key
             && (self.keyed).removes_from(&entry.stream, name.sender(), entry.state.version)
         {
@@ -640,7 +680,9 @@ impl PartitionLog {
         if let Some(room) = room {
             self.update_keeps_last(&room);
         }
-        // Here and not in `remove_covered`, so that a copy which gets the removal in a chunk frees the same memory.
+        // A removal replaces the marks of the deleted messages that it covers. This is done here
+        // and not in `remove_covered`, so that it also happens in a copy that gets the removal in a
+        // chunk.
         if let Some((stream, removal, through)) = removal {
             let is_covered = |name: &MessageName, version| {
                 version <= through && removal.is_about_sender(name.sender())
@@ -654,7 +696,8 @@ impl PartitionLog {
         }
     }
 
-    /// Counts the last message of a room anew, if the room has become a conversation or has ceased to be one.
+    /// Updates [`Stream::keeps_last`] and the budget, if a room has become a conversation or has
+    /// ceased to be one.
     fn update_keeps_last(&mut self, room: &StreamKey) {
         if let Some(stream) = self.stream(room)
             && stream.keeps_last != self.is_conversation(room)
@@ -679,6 +722,7 @@ impl PartitionLog {
 
     /// Removes the marks that were set up to an offset.
     fn forget_marks(&mut self, through: Offset) {
+        // Events in the feed may still have text that only these marks hide.
         self.redact_feed();
         for stream in self.keyed.with_marks().cloned().collect::<Vec<_>>() {
             self.remove_marks(&stream, |_, _, offset| offset <= through);
@@ -688,8 +732,9 @@ impl PartitionLog {
         self.forgotten.through = self.forgotten.through.max(through);
     }
 
-    /// Removes the marks of the messages that were deleted up to an offset. A copy that has missed such a delete needs no mark:
-    /// it gets the message again, and the events that have lost their text.
+    /// Removes the marks of the messages that were deleted up to an offset. A copy that has missed
+    /// such a delete does not need the mark: its snapshot brings the deleted message and the
+    /// redacted events.
     fn forget_deletes(&mut self, through: Offset) {
         let streams: Vec<_> = self.keyed.with_deletes(through).cloned().collect();
         if !streams.is_empty() {
@@ -712,6 +757,7 @@ impl PartitionLog {
         result
     }
 
+    /// Removes and returns the floor of an empty stream, which is about to get messages.
     fn take_floor(&mut self, key: &StreamKey) -> Option<Offset> {
         if self.floors.is_empty() {
             return None;
@@ -721,8 +767,8 @@ impl PartitionLog {
         Some(floor)
     }
 
-    /// Changes a stream and updates the node's memory count; `change` updates the accounts of authors. Does nothing if
-    /// the stream has no messages.
+    /// Changes a stream and updates the node's memory count; `change` updates the accounts of
+    /// authors. Does nothing if the stream has no messages.
     pub(super) fn change(
         &mut self,
         key: &StreamKey,
@@ -734,7 +780,9 @@ impl PartitionLog {
         };
         let (before, was_changing) = (stream.usage(key), stream.is_changing());
         stream.last = at;
-        // `change` finds all messages of a room in the history of their authors.
+        // The closure charges every message of a room as history. So count the last message of a
+        // conversation as history for now, and as promised again afterwards, when it may be another
+        // message.
         self.budget.unkeep(stream.kept());
         change(stream, &self.budget);
         self.budget.keep(stream.kept());
@@ -783,6 +831,7 @@ impl PartitionLog {
         self.streams.insert(key, stream);
     }
 
+    /// Removes a stream, and remembers only its floor.
     fn take_out(&mut self, key: &StreamKey) {
         if let Some(stream) = self.streams.remove(key) {
             self.release(key, &stream);
@@ -791,6 +840,7 @@ impl PartitionLog {
         }
     }
 
+    /// Takes a stream and its messages out of the budget.
     fn release(&self, key: &StreamKey, stream: &Stream) {
         self.budget.replace(stream.usage(key), Usage::NONE);
         self.budget.unkeep(stream.kept());
@@ -823,7 +873,8 @@ impl PartitionLog {
     /// Returns the streams that an operation after `offset` has changed, sorted.
     pub(crate) fn changed_after(&self, offset: Offset) -> Vec<StreamKey> {
         let changed = self.streams().filter(|(_, stream)| stream.last > offset);
-        // The order must not depend on the hash map: simulations with the same seed have to run alike.
+        // The order must not depend on the hash map: simulations with the same seed have to run
+        // alike.
         let mut keys: Vec<StreamKey> = changed.map(|(key, _)| key.clone()).collect();
         keys.sort_unstable();
         keys
@@ -836,7 +887,8 @@ impl PartitionLog {
         Some(self.part_of(now, key, 0, self.end(), entries))
     }
 
-    /// Returns the state of a stream, which may be empty. `entries` are its messages after `after` and up to `through`.
+    /// Returns the state of a stream, which may be empty. `entries` are its messages after `after`
+    /// and up to `through`.
     pub(crate) fn part_of(
         &self,
         now: Millis,
@@ -861,7 +913,8 @@ impl PartitionLog {
         }
     }
 
-    /// Returns the first `count` of the remembered ids that are `wanted`, in the order of their offsets and keys.
+    /// Returns the first `count` of the remembered ids that are `wanted`, in the order of their
+    /// offsets and keys.
     pub fn first_ids(
         &self,
         count: usize,
@@ -894,15 +947,17 @@ impl PartitionLog {
         meta
     }
 
-    /// Adds a chunk of another node's copy. `meta` removes streams that the other node does not have. It comes with the
-    /// first chunk, so that both copies treat new streams alike from then on, and again with the last one.
+    /// Adds a chunk of another node's copy. The chunk's `meta` removes the streams that the other
+    /// node does not have. It comes with the first chunk, so that new operations have the same
+    /// effect on both copies from then on, and again with the last chunk.
     pub(crate) fn add(&mut self, now: Millis, chunk: Chunk) {
         self.record_change(|| Change::Add {
             now,
             chunk: chunk.clone(),
         });
         if let Some(last) = chunk.streams.last().filter(|_| !self.is_complete())
-            // A transfer that has resumed first repeats the streams which have changed since.
+            // The resume point only moves forward: a resumed transfer first repeats earlier streams
+            // that have changed since.
             && (self.resume_point.as_ref()).is_none_or(|point| (&point.stream, point.through) <= (&last.key, last.through))
         {
             self.resume_point = Some(ResumePoint {
@@ -957,14 +1012,17 @@ impl PartitionLog {
 
     /// Gives a stream the state that it has in another copy, and replaces a range of its messages.
     ///
-    /// Each operation changes each message independently of the others. So the replaced messages stay equal to those of the
-    /// owner while operations arrive between the chunks, and the last part of a stream makes all of it equal.
+    /// Each operation changes each message independently of the others. So the replaced messages
+    /// stay equal to those of the owner while operations arrive between the chunks, and the last
+    /// part of a stream makes all of it equal.
     fn add_stream_state(&mut self, now: Millis, mut state: StreamState) {
         let key = &state.key;
         self.take_floor(key);
         if self.streams.get(key).is_none() {
             self.insert(key.clone(), Stream::default());
         }
+        // The times are from the sender's clock. Keep the ages, and convert them to this node's
+        // clock.
         for entry in &mut state.entries {
             let age = state.now_ms.saturating_sub(entry.at_ms);
             entry.at_ms = now.saturating_sub(age);
@@ -995,8 +1053,8 @@ impl PartitionLog {
         });
     }
 
-    /// Marks the messages of a room up to `through` as delivered. Returns true if that is new. This is no operation, so
-    /// only the owner knows it.
+    /// Marks the messages of a room up to `through` as delivered. Returns true if that is new. This
+    /// is no operation, so only the owner knows it.
     pub(crate) fn mark_delivered(&mut self, room: &StreamKey, through: Offset) -> bool {
         let stream = self.streams.get_mut(room);
         stream.is_some_and(|stream| stream.mark_read(through) > 0)
@@ -1006,7 +1064,8 @@ impl PartitionLog {
 impl Drop for PartitionLog {
     /// Releases the memory, also in the accounts of authors, and the space on disk.
     fn drop(&mut self) {
-        self.streams().for_each(|(key, it)| self.release(key, it));
+        self.streams()
+            .for_each(|(key, stream)| self.release(key, stream));
         self.budget.replace(floors(self.floors.len()), Usage::NONE);
         self.forget_ids(Offset::MAX);
         for stream in self.keyed.streams() {

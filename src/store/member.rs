@@ -1,4 +1,5 @@
-//! A membership as it is stored and shown, and the other types that describe members. `members` has the logic.
+//! A membership as it is stored and shown, and the other types that describe members. `members` has
+//! the logic.
 
 use super::history::{Offset, Position};
 use super::message::Message;
@@ -16,7 +17,8 @@ pub enum Rights {
     ReadWrite,
 }
 
-/// What a client's right to send a message depends on. Its node may not have heard of a change, so the room's owner checks it.
+/// What a client's right to send a message depends on. Its node may not have heard of a change, so
+/// the room's owner checks it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum SendCondition {
     /// No change of a membership ends the right.
@@ -31,7 +33,7 @@ pub enum SendCondition {
 /// A user's membership of a room, as the room's owner shows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Membership {
-    /// The version of a backend's last call about it.
+    /// The version of the last call by which a backend added or changed the membership.
     pub version: Version,
     pub rights: Rights,
     /// The version at which it began.
@@ -71,7 +73,8 @@ pub struct MembershipRecord {
     pub is_notified: bool,
 }
 
-/// What an addition gives. `None` keeps what a member has, and gives a new one `rw` and all history.
+/// The rights that a backend gives when it adds a member. For a field that is `None`, an existing
+/// member keeps its value, and a new one gets `rw` or all history.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Grant {
     pub rights: Option<Rights>,
@@ -97,6 +100,7 @@ pub struct Summary {
     pub read: Position,
     /// The last message with its position, unless the member may see none.
     pub last: Option<(Position, Message)>,
-    /// The position that `unread` is true for: that of the room's last message or change, or a later one if that is no longer stored.
+    /// The position that `unread` is true for: that of the room's last message or change, or a
+    /// later one if that is no longer stored.
     pub top: Position,
 }

@@ -1,4 +1,5 @@
-//! The members of rooms, their read positions, and the index of a user's rooms. All of them are keyed entries.
+//! The members of rooms, their read positions, and the index of a user's rooms. All of them are
+//! keyed entries.
 //!
 //! The rules are in `docs/stored-data.md`, section "Members".
 
@@ -17,9 +18,11 @@ use super::version::Version;
 use crate::id::{RoomName, StreamKey, UserId};
 
 impl Milestone {
-    /// Returns what a stored message shows of those before it. `newest` is at least the version of all of them.
+    /// Returns the milestone for the messages before a stored one. `newest` is at least the version
+    /// of all those messages.
     pub(super) fn before(entry: &Entry, newest: Version) -> Self {
-        // A restore appends old messages after newer ones, and gives the numbers of unstored ones together with the next message.
+        // A restored message proves less about those before it. They may be newer, and if they were
+        // not restored, they got their numbers by this very operation.
         let is_restored = entry.is_restored();
         Self {
             number: entry.number.saturating_sub(1),
@@ -46,12 +49,13 @@ impl MembershipRecord {
     }
 }
 
-/// Returns the membership in the state of a [`Key::Member`], unless the room was erased at or after its version.
+/// Returns the membership in the state of a [`Key::Member`], unless the room was erased at or after
+/// its version.
 pub(crate) fn membership(state: Option<&Versioned>, erased: Option<Version>) -> Option<Membership> {
     record(state, erased).map(|(record, version)| record.shown(version))
 }
 
-/// Like [`membership`], for all that is stored.
+/// Like [`membership`], but returns the stored record and its version.
 pub(crate) fn record(
     state: Option<&Versioned>,
     erased: Option<Version>,
@@ -74,11 +78,12 @@ impl PartitionLog {
 
     /// Returns true for a room that has the limits of a conversation.
     pub fn is_conversation(&self, key: &StreamKey) -> bool {
-        let awaits_members = || self.tally(key).is_some_and(|it| it.awaits_members);
+        let awaits_members = || self.tally(key).is_some_and(|tally| tally.awaits_members);
         key.is_room() && (self.keyed.live(key) > 0 || awaits_members())
     }
 
-    /// Returns the number of a room's members, or of the rooms in an inbox's index. Uncommitted changes count.
+    /// Returns the number of a room's members, or of the rooms in an inbox's index. Uncommitted
+    /// changes count.
     pub fn count_live(&self, key: &StreamKey) -> usize {
         self.keyed.live(key)
     }
@@ -94,8 +99,9 @@ impl PartitionLog {
         membership(state, self.erased(room))
     }
 
-    /// Returns whether the `sender` of a message meets its condition, also by uncommitted changes. A copy that has neither
-    /// the membership nor a mark may have begun empty, and refuses nothing.
+    /// Returns whether the `sender` of a message meets its condition. Uncommitted changes count. If
+    /// the copy has neither the membership nor a mark of its removal, it may have lost the
+    /// membership, so the message is not refused.
     pub(crate) fn meets(
         &self,
         room: &StreamKey,
@@ -116,9 +122,14 @@ impl PartitionLog {
         record(self.keyed(room, key), self.erased(room))
     }
 
-    /// Returns the last number that a room has given. Without a tally it is forgotten with the room's last message.
+    /// Returns the number of a room's last message. A room without a tally forgets it when its last
+    /// message is dropped.
     pub(super) fn last_number(&self, room: &StreamKey) -> Number {
-        let stored = || self.numbered(room).next_back().map_or(0, |it| it.number);
+        let stored = || {
+            self.numbered(room)
+                .next_back()
+                .map_or(0, |entry| entry.number)
+        };
         self.tally(room).map_or_else(stored, |tally| tally.number)
     }
 
@@ -127,7 +138,10 @@ impl PartitionLog {
         &self,
         room: &StreamKey,
     ) -> impl DoubleEndedIterator<Item = &Entry> + use<'_> {
-        let entries = self.stream(room).into_iter().flat_map(|it| it.after(0));
+        let entries = self
+            .stream(room)
+            .into_iter()
+            .flat_map(|stream| stream.after(0));
         entries.filter(|entry| entry.number > 0)
     }
 
@@ -136,7 +150,8 @@ impl PartitionLog {
         self.stream(key)?.through(through).next_back()
     }
 
-    /// Returns the number of the last message up to an offset. It may be too low if that message is no longer stored.
+    /// Returns the number of the last message up to an offset. It may be too low if that message is
+    /// no longer stored.
     pub(crate) fn number_at(&self, room: &StreamKey, offset: Offset) -> Number {
         let tally = self.tally(room);
         if let Some(tally) = tally.filter(|tally| tally.offset <= offset) {
@@ -145,8 +160,9 @@ impl PartitionLog {
         let trail = tally.map_or(&[][..], |tally| &tally.trail);
         let dropped = trail.iter().rfind(|point| point.offset <= offset);
         let stream = self.stream(room);
-        let stored = stream.and_then(|it| it.through(offset).rfind(|entry| entry.number > 0));
-        (dropped.map_or(0, |it| it.number)).max(stored.map_or(0, |it| it.number))
+        let stored =
+            stream.and_then(|stream| stream.through(offset).rfind(|entry| entry.number > 0));
+        (dropped.map_or(0, |point| point.number)).max(stored.map_or(0, |entry| entry.number))
     }
 
     /// Returns the number of a room's first stored message, or the next number.
@@ -160,27 +176,30 @@ impl PartitionLog {
         let entries = &self.stream(room)?.entries;
         entries.get(
             entries
-                .partition_point(|it| it.number <= number)
+                .partition_point(|entry| entry.number <= number)
                 .checked_sub(1)?,
         )
     }
 
-    /// Returns the read position of a member with this count. It may be too low if that message is no longer stored.
+    /// Returns the read position of a member with this count. It may be too low if that message is
+    /// no longer stored.
     pub(super) fn offset_of(&self, room: &StreamKey, count: Number) -> Offset {
         let trail = self.tally(room).map_or(&[][..], |tally| &tally.trail);
-        // A point may have the offset of the message after it.
+        // A milestone may have the same offset as the next message; see `Milestone::before`. The
+        // read position must stay before that message.
         let next = self.numbered(room).next().map(|entry| entry.offset);
         let later = trail.iter().find(|point| point.number > count);
         let is_shared =
-            |offset| Some(offset) == next || later.is_some_and(|it| it.offset == offset);
+            |offset| Some(offset) == next || later.is_some_and(|point| point.offset == offset);
         let dropped = trail.iter().rfind(|point| point.number <= count);
-        let dropped = dropped.map(|it| it.offset.saturating_sub(is_shared(it.offset).into()));
+        let dropped =
+            dropped.map(|point| point.offset.saturating_sub(is_shared(point.offset).into()));
         let stored = self.last_up_to(room, count).map(|entry| entry.offset);
         stored.or(dropped).unwrap_or(0)
     }
 
-    /// Returns the offset up to which the messages of a stream may give way to age and limits: all but the last committed
-    /// one of a conversation.
+    /// Returns the offset up to which a stream's messages may be dropped for their age or for its
+    /// limits. That is all of them, except that a conversation keeps its last committed message.
     pub(crate) fn droppable(&self, key: &StreamKey, committed: Offset) -> Offset {
         if !self.is_conversation(key) {
             return Offset::MAX;
@@ -189,8 +208,9 @@ impl PartitionLog {
         last.map_or(0, |entry| entry.offset - 1)
     }
 
-    /// Returns the operation that drops the [droppable](Self::droppable) messages up to an offset, if there are any.
-    pub(crate) fn dropping(
+    /// Returns the operation that drops the [droppable](Self::droppable) messages up to an offset,
+    /// if there are any.
+    pub(crate) fn drop_operation(
         &self,
         key: &StreamKey,
         through: Offset,
@@ -203,9 +223,9 @@ impl PartitionLog {
         })
     }
 
-    /// Returns the operation that brings the history of a stream back within its limits, if that is due; see
-    /// [`Stream::surplus`](super::Stream::surplus).
-    pub(crate) fn trimming(
+    /// Returns the operation that brings the history of a stream back within its limits, if that is
+    /// due; see [`Stream::surplus`](super::Stream::surplus).
+    pub(crate) fn trim_operation(
         &self,
         key: &StreamKey,
         limits: &StreamLimits,
@@ -228,28 +248,30 @@ impl PartitionLog {
         self.keyed.has_tallies()
     }
 
-    /// Returns the operations that remove the tallies of rooms whose last members are forgotten. One that awaits the members
-    /// of a restore goes only if it has not changed after `abandoned`.
-    pub(super) fn forgetting_tallies(
+    /// Returns the operations that remove the tallies of rooms that have neither members nor marks
+    /// of members. A tally that waits for the members of a restore is removed only if it has not
+    /// changed after the offset `abandoned`.
+    pub(super) fn forget_tallies_operations(
         &self,
         abandoned: Option<Offset>,
     ) -> impl Iterator<Item = Operation> {
         self.keyed.idle().filter_map(move |room| {
             let is_old = Some(self.keyed.offset(room, &Key::Tally)) <= abandoned;
             let mark = Versioned::removed(self.keyed(room, &Key::Tally)?.version);
-            (is_old || !self.is_conversation(room)).then(|| Self::putting(room, Key::Tally, mark))
+            (is_old || !self.is_conversation(room))
+                .then(|| Self::put_operation(room, Key::Tally, mark))
         })
     }
 
     /// Returns the offset after which a room has had no message.
     fn last_offset(&self, room: &StreamKey) -> Offset {
-        let stored = self.stream(room).and_then(|it| it.entries.back());
+        let stored = self.stream(room).and_then(|stream| stream.entries.back());
         let counted = self.tally(room).map_or(0, |tally| tally.offset);
         stored.map_or(0, |entry| entry.offset).max(counted)
     }
 
     /// Returns what a new message from a sender does to the counts of its stream.
-    pub fn counting(&self, stream: &StreamKey, message: &Message) -> Count {
+    pub fn next_count(&self, stream: &StreamKey, message: &Message) -> Count {
         if !stream.is_room() {
             return Count::default();
         }
@@ -275,7 +297,7 @@ impl PartitionLog {
     }
 
     /// Returns the operation that sets a keyed entry, and removes no message.
-    pub(super) fn putting(stream: &StreamKey, key: Key, state: Versioned) -> Operation {
+    pub(super) fn put_operation(stream: &StreamKey, key: Key, state: Versioned) -> Operation {
         Operation::Put {
             stream: stream.clone(),
             key,
@@ -284,14 +306,15 @@ impl PartitionLog {
         }
     }
 
-    /// Returns a tally for a room that has none. `newest` is at least the version of all its messages.
+    /// Returns a tally for a room that has none. `newest` is at least the version of all its
+    /// messages.
     pub(super) fn first_tally(&self, room: &StreamKey, newest: Version) -> Tally {
         let (mut trail, mut next) = (Vec::new(), 1);
         for entry in self.numbered(room) {
             trail.extend((entry.number > next).then(|| Milestone::before(entry, newest)));
             next = entry.number + 1;
         }
-        tally::tidy(&mut trail);
+        tally::normalize_trail(&mut trail);
         let last = self.last_message(room, Offset::MAX);
         Tally {
             number: self.last_number(room),
@@ -305,11 +328,12 @@ impl PartitionLog {
     pub fn starting_tally(&self, room: &StreamKey, version: Version) -> Option<Operation> {
         self.tally(room).is_none().then(|| {
             let value = Value::Tally(Arc::new(self.first_tally(room, version)));
-            Self::putting(room, Key::Tally, Versioned { version, value })
+            Self::put_operation(room, Key::Tally, Versioned { version, value })
         })
     }
 
-    /// Returns the operation that adds a member, or repeats its addition. The room must have a tally.
+    /// Returns the operation that adds a member, or repeats its addition. The room must have a
+    /// tally.
     pub fn adding(
         &self,
         room: &StreamKey,
@@ -328,27 +352,36 @@ impl PartitionLog {
             is_pending: true,
             is_notified: false,
         };
-        let before = self.member_record(room, &key).map_or_else(new, |it| it.0);
+        let before = self
+            .member_record(room, &key)
+            .map_or_else(new, |(record, _)| record);
         let record = MembershipRecord {
             rights: grant.rights.unwrap_or(before.rights),
             hides_history: grant.hides_history.unwrap_or(before.hides_history),
             is_pending: true,
             ..before
         };
-        Self::putting(room, key, record.at(version))
+        Self::put_operation(room, key, record.at(version))
     }
 
     /// Returns the operation that removes a member, also one that this copy does not know.
-    pub fn removing(room: &StreamKey, user: &UserId, version: Version) -> Operation {
-        Self::putting(room, Key::Member(user.clone()), Versioned::leaving(version))
+    pub fn remove_member_operation(room: &StreamKey, user: &UserId, version: Version) -> Operation {
+        Self::put_operation(room, Key::Member(user.clone()), Versioned::leaving(version))
     }
 
-    /// Returns the operation that moves a member's read position to an offset, unless it is there already.
-    pub fn reading(&self, room: &StreamKey, user: &UserId, through: Offset) -> Option<Operation> {
+    /// Returns the operation that moves a member's read position to an offset, unless it is there
+    /// already.
+    pub fn read_operation(
+        &self,
+        room: &StreamKey,
+        user: &UserId,
+        through: Offset,
+    ) -> Option<Operation> {
         let key = Key::Member(user.clone());
         let (before, version) = self.member_record(room, &key)?;
         let read = through.min(self.last_offset(room));
-        // A restore may have counted messages after the last one, which nobody can ever read.
+        // A restore may have counted messages after the last stored one. Nobody can read those, so
+        // a member who has read the last stored message has read all.
         let last = self.numbered(room).next_back();
         let count = if last.is_some_and(|last| last.offset <= read) {
             self.last_number(room)
@@ -362,7 +395,7 @@ impl PartitionLog {
             is_notified: before.is_notified && read <= before.read,
             ..before
         };
-        (record != before).then(|| Self::putting(room, key, record.at(version)))
+        (record != before).then(|| Self::put_operation(room, key, record.at(version)))
     }
 
     /// Like [`Self::unread_by`], with the room's present tally.
@@ -371,8 +404,8 @@ impl PartitionLog {
         (self.tally(room)).map_or(0, |tally| self.unread_by(tally, room, count, committed))
     }
 
-    /// Returns the number of messages up to `committed` that a member with this count has not read. `tally` is the room's,
-    /// from any time since then.
+    /// Returns the number of messages up to `committed` that a member with this count has not read.
+    /// `tally` is the room's tally as it was at `committed` or at any later time.
     pub(crate) fn unread_by(
         &self,
         tally: &Tally,
@@ -383,7 +416,8 @@ impl PartitionLog {
         tally.unread(count, self.committed_number(tally, room, committed))
     }
 
-    /// Returns the last number that a room has given up to `committed`. `tally` is as in [`Self::unread_by`].
+    /// Returns the last number that a room has given up to `committed`. `tally` is as in
+    /// [`Self::unread_by`].
     pub(super) fn committed_number(
         &self,
         tally: &Tally,
@@ -397,7 +431,8 @@ impl PartitionLog {
         last.min(tally.number)
     }
 
-    /// Returns the state of a membership for the user's index, or `None` if the room does not know the user.
+    /// Returns the state of a membership for the user's index, or `None` if the room does not know
+    /// the user.
     pub fn index_change(&self, room: &RoomName, user: &UserId) -> Option<IndexChange> {
         let stream = StreamKey::Room(room.clone());
         let state = self.keyed(&stream, &Key::Member(user.clone()))?;
@@ -410,17 +445,19 @@ impl PartitionLog {
         })
     }
 
-    /// Returns false if [`Self::pending`] and [`Self::covered`] are empty, whatever is committed. Takes constant time.
+    /// Returns false if [`Self::pending`] and [`Self::covered`] are empty, whatever is committed.
+    /// Takes constant time.
     pub fn needs_repair(&self) -> bool {
         self.keyed.pending().next().is_some() || self.keyed.covering().next().is_some()
     }
 
-    /// Returns the changes of memberships up to `committed` that their users' indexes are not known to have.
+    /// Returns the changes of memberships up to `committed` that their users' indexes are not known
+    /// to have.
     pub fn pending(&self, committed: Offset) -> impl Iterator<Item = IndexChange> {
         let is_committed =
             move |room: &StreamKey, key: &Key| self.keyed.offset(room, key) <= committed;
         let erased = self.keyed.covering();
-        let erased = erased.filter(move |it| it.is_room() && is_committed(it, &Key::Members));
+        let erased = erased.filter(move |room| room.is_room() && is_committed(room, &Key::Members));
         let covered = erased.flat_map(|room| self.keyed.covered(room).map(move |key| (room, key)));
         let pending = self.keyed.pending().map(|(room, key)| (room, key));
         pending.chain(covered).filter_map(move |place| {
@@ -432,7 +469,8 @@ impl PartitionLog {
         })
     }
 
-    /// Returns the operation that ends the pending state of a change, unless the membership has changed again.
+    /// Returns the operation that ends the pending state of a change, unless the membership has
+    /// changed again.
     pub fn settling(&self, change: &IndexChange) -> Option<Operation> {
         let room = StreamKey::Room(change.room.clone());
         let key = Key::Member(change.user.clone());
@@ -446,10 +484,11 @@ impl PartitionLog {
         };
         let is_current = self.index_change(&change.room, &change.user).as_ref() == Some(change);
         let is_new = self.keyed(&room, &key) != Some(&state);
-        (is_current && is_new).then(|| Self::putting(&room, key, state))
+        (is_current && is_new).then(|| Self::put_operation(&room, key, state))
     }
 
-    /// Returns the operation that writes a change into its user's index, unless that has it or a later one.
+    /// Returns the operation that writes a change into its user's index, unless that has it or a
+    /// later one.
     pub fn indexing(&self, change: &IndexChange) -> Option<Operation> {
         let value = if change.is_member {
             Value::Indexed
@@ -457,7 +496,7 @@ impl PartitionLog {
             Value::Removed
         };
         let (key, version) = (Key::Room(change.room.clone()), change.version);
-        self.advancing((&change.user).into(), key, &Versioned { version, value })
+        self.put_if_newer_operation((&change.user).into(), key, &Versioned { version, value })
     }
 
     /// Returns the rooms in a user's index by name, each with the version of the membership.
@@ -473,10 +512,12 @@ impl PartitionLog {
         })
     }
 
-    /// Returns the removals that the committed marks "all rooms" still ask for, each with the version of its mark.
+    /// Returns the memberships that still have to be removed because a committed mark "all rooms"
+    /// covers them. Each has the version of that mark.
     pub fn covered(&self, committed: Offset) -> impl Iterator<Item = IndexChange> {
-        let inboxes = self.keyed.covering().filter(|it| !it.is_room());
-        let covered = inboxes.flat_map(|it| self.keyed.covered(it).map(move |key| (it, key)));
+        let inboxes = self.keyed.covering().filter(|inbox| !inbox.is_room());
+        let covered =
+            inboxes.flat_map(|inbox| self.keyed.covered(inbox).map(move |key| (inbox, key)));
         covered.filter_map(move |place| {
             let (inbox @ StreamKey::Inbox(user), Key::Room(room)) = place else {
                 return None;
@@ -491,8 +532,10 @@ impl PartitionLog {
         })
     }
 
-    /// Returns the operation that has to follow this one, because it takes messages from a room with a tally.
-    pub(crate) fn recounting(&self, operation: &Operation) -> Option<Operation> {
+    /// Returns the operation that updates a room's tally, if this operation drops, removes or
+    /// deletes messages of the room. Call it before `operation` is applied, and apply the result
+    /// afterwards.
+    pub(crate) fn recount_operation(&self, operation: &Operation) -> Option<Operation> {
         let (room, through) = match operation {
             Operation::Drop { stream, through }
             | Operation::Put {
@@ -506,7 +549,7 @@ impl PartitionLog {
                 target,
                 change,
                 ..
-            } if change.deletes() => return self.uncounting(stream, *target),
+            } if change.deletes() => return self.uncount_operation(stream, *target),
             Operation::Evict { stream, offsets } => (stream, *offsets.last()?),
             _ => return None,
         };
@@ -521,9 +564,15 @@ impl PartitionLog {
             _ => true,
         };
         let (mut recount, mut newest) = (Recount::default(), Version::default());
-        for entry in self.numbered(room).take_while(|it| it.offset <= through) {
-            // A replica with a gap may lack the points before this one.
-            let before = &tally.trail[..tally.trail.partition_point(|it| it.number < entry.number)];
+        for entry in self
+            .numbered(room)
+            .take_while(|entry| entry.offset <= through)
+        {
+            // Each milestone includes the versions of all earlier ones, because a replica with a
+            // gap may lack those.
+            let before = &tally.trail[..tally
+                .trail
+                .partition_point(|point| point.number < entry.number)];
             let dropped = before.last().map(|point| point.newest).unwrap_or_default();
             newest = newest.max(entry.version).max(dropped);
             if goes(entry) {
@@ -534,30 +583,37 @@ impl PartitionLog {
                 });
             }
         }
+        // Dropped messages stay unread, but removed ones no longer count.
         if let Operation::Put { key, state, .. } = operation {
             let runs = recount.dropped.iter().map(|point| Run {
                 first: point.number,
                 last: point.number,
             });
             recount.uncounted.extend(runs);
-            // The mark also covers messages that were dropped before, but nobody knows their senders any more.
-            let is_covered = |it: &&Milestone| *key == Key::Messages && it.newest <= state.version;
-            // Some of those may lie between stored ones, so only a message that stays ends their run.
+            // The mark also covers messages that were dropped earlier. Their senders are not known
+            // any more, so only a mark for all messages can take them out of the count.
+            let is_covered =
+                |point: &&Milestone| *key == Key::Messages && point.newest <= state.version;
+            // Some dropped messages may lie between stored ones. So their run ends only at the
+            // first message that stays.
             let stays = |entry: &&Entry| entry.offset > through || !goes(entry);
             let first = self.numbered(room).find(stays);
             let first = first.map_or(Number::MAX, |entry| entry.number);
             let last = tally.trail.iter().take_while(is_covered).last();
             let last = last.map(|point| point.number.min(first - 1));
-            (recount.uncounted)
-                .extend(last.filter(|it| *it > 0).map(|last| Run { first: 1, last }));
+            (recount.uncounted).extend(
+                last.filter(|offset| *offset > 0)
+                    .map(|last| Run { first: 1, last }),
+            );
             tally::join(&mut recount.uncounted);
         }
-        tally::tidy(&mut recount.dropped);
+        tally::normalize_trail(&mut recount.dropped);
         (recount != Recount::default()).then(|| self.recount(room, recount))
     }
 
-    /// Returns the operation by which the message at this offset stops counting, because it was deleted.
-    pub fn uncounting(&self, room: &StreamKey, offset: Offset) -> Option<Operation> {
+    /// Returns the operation by which the message at this offset stops counting, because it was
+    /// deleted.
+    pub fn uncount_operation(&self, room: &StreamKey, offset: Offset) -> Option<Operation> {
         let entry = self.stream(room)?.through(offset).next_back()?;
         let (first, last) = (entry.number, entry.number);
         let counts = first > 0 && self.tally(room)?.uncounted_at(first).is_none();
@@ -569,8 +625,10 @@ impl PartitionLog {
     }
 
     fn recount(&self, room: &StreamKey, mut recount: Recount) -> Operation {
-        // Messages also go from the middle of a stream, and their runs would pile up behind an old message that stays. No
-        // more runs than messages can be about stored ones, so the runs before these count as unstored.
+        // Deleted messages also leave the middle of a stream, so their runs could pile up without
+        // bound behind an old message that stays. There cannot be more runs about stored messages
+        // than there are stored messages. So any earlier runs count as unstored, and those are
+        // bounded.
         let stored = self.stream(room).map_or(0, |stream| stream.entries.len());
         let runs = self.tally(room).map_or(&[][..], |tally| &tally.uncounted);
         let surplus = runs.iter().rev().nth(stored).map_or(0, |run| run.last + 1);

@@ -10,7 +10,7 @@ use super::limits::{Author, ENTRY_BYTES, STREAM_BYTES};
 use super::meta::{ChangeKind, MessageChange, MessageState, Meta, Parts};
 use crate::id::{StreamKey, UserId};
 
-/// A stored message, without its place in a stream. A clone copies no text.
+/// A stored message, without its offset and version. A clone copies no text.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Message {
     /// Sender, message id, the packed [`Meta`] and the body, one after the other.
@@ -28,7 +28,8 @@ pub struct Message {
 }
 
 impl Message {
-    /// Creates a message. `id` has 1 to 64 bytes. `body` is JSON text, which is passed on byte for byte.
+    /// Creates a message. `id` has 1 to 64 bytes. `body` is JSON text, which is passed on byte for
+    /// byte.
     pub fn new(from: &UserId, id: &str, body: &str, ts_ms: u64, notify: bool) -> Self {
         Self::joined(from.as_str(), id, Meta::default(), body, ts_ms, notify)
     }
@@ -43,7 +44,8 @@ impl Message {
         notify: bool,
     ) -> Self {
         thread_local! {
-            /// An `Arc` cannot be written in parts, and a second allocation for each message would be slower.
+            /// An `Arc` cannot be written in parts, and a second allocation for each message would
+            /// be slower.
             static JOINED: RefCell<String> = RefCell::default();
         }
         let (text, parts) = JOINED.with_borrow_mut(|text| {
@@ -72,8 +74,9 @@ impl Message {
         }
     }
 
-    /// Returns true if this is no message of its own, but changes another one. A change travels like a message, from its
-    /// sender to the owner and from there to readers. It is never an entry of a stream.
+    /// Returns true if this is not a message of its own, but a change of another one. A change
+    /// travels like a message, from its sender to the owner and from there to readers. It is never
+    /// an entry of a stream.
     pub fn is_change(&self) -> bool {
         self.parts.has_change()
     }
@@ -97,8 +100,8 @@ impl Message {
             .then(|| self.meta_and_body().0.state)?
     }
 
-    /// Records that a backend has sent the message in the sender's name. Such messages count in no user's account, until
-    /// the user edits them or appends to them.
+    /// Records that a backend has sent the message in the sender's name. Such messages count in no
+    /// user's account, until the user edits them or appends to them.
     pub fn mark_of_backend(&mut self) {
         self.author = Author::BACKEND;
     }
@@ -141,7 +144,8 @@ impl Message {
         self.meta_and_body().1
     }
 
-    /// Returns the text that the sender, the id, the texts of the [`Meta`] and the body are parts of.
+    /// Returns the text that the sender, the id, the texts of the [`Meta`] and the body are parts
+    /// of.
     pub(crate) fn text(&self) -> &Arc<str> {
         &self.text
     }
@@ -174,13 +178,14 @@ impl Message {
         MessageKey::new(stream, self.from(), self.id())
     }
 
-    /// Returns the size of sender, id, [`Meta`] and body in bytes. It counts against the limits of a stream.
+    /// Returns the size of sender, id, [`Meta`] and body in bytes. It counts against the limits of
+    /// a stream.
     pub fn size(&self) -> usize {
         self.text.len()
     }
 
-    /// Returns the author, and the bytes that the message adds to the author's account. A user may write to many
-    /// inboxes, so one is included.
+    /// Returns the author, and the bytes that the message adds to the author's account. They
+    /// include the overhead of a stream, because a user can create a new inbox with each message.
     pub(crate) fn charge(&self) -> (Author, usize) {
         (self.author, STREAM_BYTES + ENTRY_BYTES + self.size())
     }
@@ -193,9 +198,10 @@ impl fmt::Debug for Message {
     }
 }
 
-/// Identifies a message on all nodes: the first 128 bits of SHA-256 over its stream, its sender and the sender's id. A
-/// message with a known key is dropped as a repeat, so no user may be able to make one with the key of another message.
-/// A fast hash without a secret does not prevent that, and with a secret the keys of two nodes would differ.
+/// Identifies a message on all nodes: the first 128 bits of SHA-256 over its stream, its sender and
+/// the sender's id. A message with a known key is dropped as a repeat, so no user may be able to
+/// make one with the key of another message. A fast hash without a secret does not prevent that,
+/// and with a secret the keys of two nodes would differ.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MessageKey(pub [u8; 16]);
 
@@ -205,13 +211,14 @@ impl MessageKey {
         Self(digest(stream, &[from, id]))
     }
 
-    /// Computes the id of the `part` of a removal that concerns `stream`. It has three texts, so no message has the same one.
+    /// Computes the id of the `part` of a removal that concerns `stream`. It has three texts, so no
+    /// message has the same one.
     pub fn of_removal(stream: &StreamKey, part: &str, idempotency_key: &str) -> Self {
         Self(digest(stream, &["removal", part, idempotency_key]))
     }
 }
 
-/// Identifies a stream on all nodes, for places that do not need its name.
+/// Identifies a stream on all nodes, where its name is not needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamHash(pub u64);
 

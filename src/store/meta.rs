@@ -6,13 +6,14 @@ use super::history::Offset;
 use super::version::Version;
 use crate::id::SessionId;
 
-/// Number of characters of a packed number. Each has 7 of its bits, the highest first, so that it is ASCII.
+/// Number of characters of a packed number. Each has 7 of its bits, the highest first, so that it
+/// is ASCII.
 const NUMBER_DIGITS: usize = 10;
 /// Number of hexadecimal digits before a packed text, which give its length.
 const LENGTH_DIGITS: usize = 4;
 
-/// What a message carries beside its body. Most messages have the default, which takes no memory. It is no part of a
-/// message's key, so a repeat is recognised whatever it carries.
+/// What a message carries beside its body. Most messages have the default, which takes no memory.
+/// It is not part of a message's key, so a repeat is recognised even if its `Meta` differs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Meta<'a> {
     /// The session that sent the message, if its protocol tells sessions apart.
@@ -23,11 +24,12 @@ pub struct Meta<'a> {
     pub room_info: &'a str,
     /// The tags of a backend: a JSON object of strings, or empty.
     pub tags: &'a str,
-    /// A backend has sent the message in no user's name. Protocols that can leave out the sender do so.
+    /// A backend has sent the message in no user's name. Protocols that can leave out the sender do
+    /// so.
     pub is_unsigned: bool,
     /// What has happened to the message. `None` if it is complete, and as its sender wrote it.
     pub state: Option<MessageState>,
-    /// Set if this is no message of its own, but changes another one.
+    /// Set if this is not a message of its own, but a change of another one.
     pub change: Option<MessageChange<'a>>,
 }
 
@@ -72,8 +74,9 @@ pub enum ChangeKind {
     Finish,
     /// Closes an open message as it is.
     Cancel,
-    /// Has the whole message as it is now, except that the id is in [`MessageChange::target`]. Only an owner makes one:
-    /// in a restore, and for readers, who get no other kind but this and [`Self::Append`].
+    /// Carries the whole message as it is now; the message's id is in [`MessageChange::target`].
+    /// Only an owner makes such a change: in a restore, and for readers. Readers get only this kind
+    /// and [`Self::Append`].
     Replace,
 }
 
@@ -93,7 +96,8 @@ impl ChangeKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MessageChange<'a> {
     pub kind: ChangeKind,
-    /// The sender of the target. Empty if that is the sender of the change, as always except for a cancel.
+    /// The sender of the target. Empty if that is the sender of the change, as always except for a
+    /// cancel.
     pub author: &'a str,
     /// The id of the target.
     pub target: &'a str,

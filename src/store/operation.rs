@@ -1,7 +1,7 @@
 //! The operations of a partition: every way in which its data can change.
 //!
-//! The owner and its replicas apply the same operations in the same order. An operation is a plain change: the owner
-//! alone decides about limits, ages and repeats.
+//! The owner and its replicas apply the same operations in the same order. An operation is a plain
+//! change: the owner alone decides about limits, ages and repeats.
 
 use std::sync::Arc;
 
@@ -36,7 +36,8 @@ pub enum Operation {
         key: Option<MessageKey>,
         /// Offset of the message.
         target: Offset,
-        /// Offset of the message's last change before this one, or of the message. A copy with a gap may lack that one.
+        /// Offset of the message's last change before this one, or of the message. A copy with a
+        /// gap may lack that one.
         after: Offset,
         change: Message,
         version: Version,
@@ -56,8 +57,8 @@ pub enum Operation {
         stream: StreamKey,
         key: Key,
         state: Versioned,
-        /// Messages after this offset stay, and get a version after the mark's. They are not committed, so no reader has
-        /// seen them, and their removal would be a gap for all readers.
+        /// Messages after this offset stay, and get a version after the mark's. They are not
+        /// committed, so no reader has seen them, and their removal would be a gap for all readers.
         through: Offset,
     },
     /// Removes messages to make space for newer ones.
@@ -68,9 +69,11 @@ pub enum Operation {
     },
     /// Changes the tally of a room, because messages have gone or were deleted.
     Recount { stream: StreamKey, recount: Recount },
-    /// Remembers the id of a removal like that of a message, so that its repeats are recognised. It follows the marks.
+    /// Remembers the id of a removal like that of a message, so that its repeats are recognised. It
+    /// follows the marks.
     RememberId(MessageKey),
-    /// Forgets the ids of messages up to this offset, and the marks of deletes. Their repeats are not recognised any more.
+    /// Forgets the ids of messages up to this offset, and the marks of deletes. Their repeats are
+    /// not recognised any more.
     ForgetIds(Offset),
     /// Replaces the floors of empty streams up to this offset by one common floor.
     ForgetFloors(Offset),
@@ -84,26 +87,29 @@ pub enum Operation {
         /// Ages above this one need not be told apart.
         longest_ms: Millis,
     },
-    /// Changes nothing. It carries an event that has no other cause.
+    /// Changes nothing. It lets the owner add an event to the feed without any other change.
     Barrier,
-    /// Another operation together with its event for the feed. They share one offset, so no copy has one without the other.
+    /// Another operation together with its event for the feed. They share one offset, so no copy
+    /// has one without the other.
     Reported(Arc<Reported>),
-    /// Removes events from the feed, because their consumer has them or they are given up.
+    /// Removes events from the feed, because their consumer has them or because they are dropped.
     Settle {
         consumer: Consumer,
         stream: StreamKey,
         offsets: Vec<Offset>,
     },
-    /// Records whether the backend is told of the unread messages in an inbox. A [`Self::Read`] ends that, too.
+    /// Records whether the backend is told of the unread messages in an inbox. A [`Self::Read`]
+    /// ends that, too.
     Notified { inbox: StreamKey, is_notified: bool },
-    /// Stands for a [`Self::Barrier`] at each offset up to this one, and for at least one.
+    /// Changes nothing, and takes all offsets up to this one. It takes at least one offset, like
+    /// any operation.
     SkipTo(Offset),
 }
 
 /// See [`Operation::Reported`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reported {
-    /// Never one with an event of its own. [`Operation::Barrier`] if only the event is added.
+    /// Never a [`Operation::Reported`] itself. [`Operation::Barrier`] if only the event is added.
     pub operation: Operation,
     pub event: Arc<FeedEvent>,
     /// At least one.
@@ -138,12 +144,13 @@ impl Operation {
     /// Returns the operation without its event.
     pub fn plain(&self) -> &Self {
         match self {
-            Self::Reported(it) => &it.operation,
+            Self::Reported(reported) => &reported.operation,
             _ => self,
         }
     }
 
-    /// Returns true if this operation is a delete or a removal that may concern a message at `offset` or later.
+    /// Returns true if this operation is a delete or a removal that may concern a message at
+    /// `offset` or later.
     pub(crate) fn erases_from(&self, offset: Offset) -> bool {
         match self.plain() {
             Self::Change { change, after, .. } => change.deletes() && *after >= offset,
@@ -173,7 +180,7 @@ impl Operation {
             | Self::Put { stream, .. }
             | Self::Recount { stream, .. }
             | Self::Evict { stream, .. } => Some(stream),
-            Self::Reported(it) => Some(&it.event.stream),
+            Self::Reported(reported) => Some(&reported.event.stream),
             _ => None,
         }
     }
@@ -190,7 +197,7 @@ impl Operation {
                 change: message,
                 ..
             } => stream.as_str().len() + message.size(),
-            Self::Reported(it) => it.operation.size().max(it.event.size()),
+            Self::Reported(reported) => reported.operation.size().max(reported.event.size()),
             Self::Evict { stream, offsets }
             | Self::Settle {
                 stream, offsets, ..

@@ -28,19 +28,23 @@ impl Served<'_> {
         self.copy.history().position(offset)
     }
 
-    /// Returns true for a position after the last committed operation, which has all messages before it.
+    /// Returns true for a position in the present epoch that is after the last committed operation.
     pub fn is_ahead(&self, at: Position) -> bool {
         let last = self.position(self.committed);
         let is_of_epoch = at.epoch == last.epoch || at == Position::in_any_epoch(at.offset);
         is_of_epoch && at.offset > last.offset
     }
 
-    /// Returns the earliest offset after which the stream has nothing, and has changed or dropped nothing.
+    /// Returns the offset of the last committed operation that added, changed or dropped a message
+    /// of the stream. For an empty stream it is the last committed offset of the partition.
     pub fn top(&self) -> Offset {
         let last = self.stream.and_then(|stream| {
-            let last = stream.after(0).rfind(|it| it.offset <= self.committed)?;
+            let last = stream
+                .after(0)
+                .rfind(|entry| entry.offset <= self.committed)?;
             let changed = stream.last_change(self.committed);
-            let amended = (self.amendments).and_then(|it| it.range(..=self.committed).next_back());
+            let amended =
+                (self.amendments).and_then(|lane| lane.range(..=self.committed).next_back());
             let changed = amended.map_or(changed, |(offset, _)| changed.max(*offset));
             Some(last.offset.max(changed).max(stream.floor))
         });
@@ -53,9 +57,11 @@ impl Served<'_> {
 pub struct StreamHistory {
     /// The requested position in the current history.
     pub position: Position,
-    /// True if no message after the position is missing. For the messages before a position: true if it is known.
+    /// True if no message after the position is missing. For the messages before a position: true
+    /// if it is known.
     pub recovered: bool,
-    /// The messages with their offsets, the oldest first. A page after a position has changes among them.
+    /// The messages with their offsets, the oldest first. A page after a position has changes among
+    /// them.
     pub messages: Vec<(Offset, Message)>,
     /// Position from which to read on.
     pub upto: Position,
@@ -64,7 +70,8 @@ pub struct StreamHistory {
 }
 
 impl StreamHistory {
-    /// Returns the page for a reader that skips all messages so far. It continues at `known`, if that is later.
+    /// Returns the page for a reader that skips all messages so far. It continues at `known`, if
+    /// that is later.
     #[must_use]
     pub fn skipped(self, known: Position) -> Self {
         let mut end = self.upto;
@@ -81,12 +88,14 @@ impl StreamHistory {
     }
 }
 
-/// Returns the next messages and changes for a reader, about `bytes_max` bytes, and the offset up to which it then has
-/// everything. The result is cut short only if it has that many bytes. `taken` gets the entry of each.
+/// Returns about `bytes_max` bytes of the next messages and changes for a reader, and the offset up
+/// to which the reader then has everything. The page ends early only if it has reached `bytes_max`.
+/// `taken` is called with the entry of each item.
 ///
-/// A message comes as it is now, and again at the offset of its last change. So a reader whose page was cut may be ahead
-/// of its position, and an append would give it some text twice. It gets appends only to a text that it has got after
-/// `exact_after`, and since then no page may have been cut.
+/// A reader gets a message with its present text, and again at the offset of its last change. So
+/// after a page that ended early, the reader may have text from beyond its position, and an append
+/// would give it that text twice. Therefore it gets appends only for a text that it got after the
+/// offset `exact_after`. The caller must ensure that no page has ended early since that offset.
 pub(crate) fn next_messages(
     served: &Served<'_>,
     cursor: Offset,
@@ -97,7 +106,7 @@ pub(crate) fn next_messages(
     let (mut messages, mut bytes) = (Vec::new(), 0);
     let stream = served.stream.into_iter();
     let start = |stream: &Stream| cursor.max(stream.hidden_through(served.visible_from));
-    let mut stored = (stream.flat_map(|it| it.events_after(start(it)))).peekable();
+    let mut stored = (stream.flat_map(|stream| stream.events_after(start(stream)))).peekable();
     let mut amended = served
         .copy
         .amended(served.amendments, cursor, served.committed)

@@ -1,7 +1,7 @@
 //! Restores the copies of a node from its checkpoints and its journal.
 //!
-//! Any records may be missing. Each partition then gets a state that it once had: its last whole checkpoint, and the
-//! changes after that up to the first one that is missing.
+//! Any records may be missing. Each partition then gets a state that it once had: its last whole
+//! checkpoint, and the changes after that up to the first one that is missing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,8 +13,9 @@ use super::limits::Millis;
 use super::log::PartitionLog;
 use crate::ring::PartitionId;
 
-/// Numbers that a process leaves out after records were missing. A record that could not be read this time may be
-/// readable the next time, and must not pass for one of this process then.
+/// A process skips this many record numbers if records were missing at its start. A record that
+/// could not be read now may be readable at the next start, and must then not be taken for one that
+/// this process wrote.
 const SKIPPED_NUMBERS: u64 = 1 << 32;
 
 type Copies = BTreeMap<CopyId, PartitionLog>;
@@ -25,31 +26,32 @@ pub struct Replay {
     journal: Arc<Journal>,
     budget: Arc<Budget>,
     clock: u64,
-    partitions: BTreeMap<PartitionId, Restored>,
+    partitions: BTreeMap<PartitionId, ReplayedPartition>,
     is_damaged: bool,
 }
 
 /// A partition, as far as it is restored.
 #[derive(Debug, Default)]
-struct Restored {
+struct ReplayedPartition {
     copies: Copies,
     /// Number of changes that have led to `copies`.
     applied: u64,
     /// Highest number in any record of the journal. If it is above `applied`, changes are missing.
     seen: u64,
     /// A checkpoint whose last part has not come yet.
-    loading: Option<Loading>,
+    loading: Option<PartialCheckpoint>,
 }
 
 #[derive(Debug)]
-struct Loading {
+struct PartialCheckpoint {
     after: u64,
     next_part: u32,
     copies: Copies,
 }
 
 impl Replay {
-    /// Begins with no copy. `clock` is the wall clock at the time 0 of this node, in milliseconds since the Unix epoch.
+    /// Begins with no copy. `clock` is the wall clock at the time 0 of this node, in milliseconds
+    /// since the Unix epoch.
     pub fn new(journal: &Arc<Journal>, budget: &Arc<Budget>, clock: u64) -> Self {
         Self {
             journal: Arc::clone(journal),
@@ -60,7 +62,8 @@ impl Replay {
         }
     }
 
-    /// Repeats a record. A checkpoint comes before the changes that follow it, and these come in their order.
+    /// Applies a record. The caller gives a partition's checkpoint first, and then its later
+    /// changes in their order.
     pub fn repeat(&mut self, changes: Changes) {
         for (copy, _) in &changes.all {
             self.journal.last_copy.fetch_max(*copy, Ordering::Relaxed);
@@ -71,6 +74,8 @@ impl Replay {
             Place::Journal { after } => {
                 let end = after.saturating_add(changes.all.len() as u64);
                 restored.seen = restored.seen.max(end);
+                // Use a record only if it has the next change. After a missing change all later
+                // ones are ignored, and a checkpoint may already include the first ones.
                 if (after..end).contains(&restored.applied) {
                     let numbered = (after..end).zip(changes.all);
                     for (_, change) in numbered.filter(|(at, _)| *at >= restored.applied) {
@@ -84,19 +89,22 @@ impl Replay {
                 part,
                 is_last,
             } => {
-                let first = (part == 0).then(|| Loading {
+                let first = (part == 0).then(|| PartialCheckpoint {
                     after,
                     next_part: 0,
                     copies: Copies::new(),
                 });
                 let loading = first.or(restored.loading.take());
-                let is_next = |it: &Loading| (it.after, it.next_part) == (after, part);
+                let is_next = |loading: &PartialCheckpoint| {
+                    (loading.after, loading.next_part) == (after, part)
+                };
                 let Some(mut loading) = loading.filter(is_next) else {
                     return;
                 };
                 for change in changes.all {
                     apply(&mut loading.copies, &self.budget, now, change);
                 }
+                // A checkpoint counts only if all its parts were read.
                 if is_last {
                     (restored.copies, restored.applied) = (loading.copies, after);
                 } else {
@@ -107,27 +115,34 @@ impl Replay {
         }
     }
 
-    /// Notes that records could not be read. The last ones of a partition leave no gap that would show it.
+    /// Notes that some records could not be read. The numbers alone would not show that if they
+    /// were the last records of their partition.
     pub fn mark_damaged(&mut self) {
         self.is_damaged = true;
     }
 
-    /// Returns true if records are missing. Then no new change counts until its partition has a new checkpoint.
+    /// Returns true if records are missing. Then no new change counts until its partition has a new
+    /// checkpoint.
     pub fn needs_checkpoints(&self) -> bool {
-        self.is_damaged || self.partitions.values().any(|it| it.seen > it.applied)
+        self.is_damaged
+            || self
+                .partitions
+                .values()
+                .any(|restored| restored.seen > restored.applied)
     }
 
-    /// Returns true if a checkpoint includes changes that never reached the journal, which has earlier ones of that
-    /// partition. They may have removed what the journal still has.
+    /// Returns true if a checkpoint includes changes that never reached the journal, while the
+    /// journal has earlier changes of that partition. The missing changes may have removed text
+    /// that is still in the journal.
     pub fn is_ahead_of_journal(&self) -> bool {
-        (self.partitions.values()).any(|it| (1..it.applied).contains(&it.seen))
+        (self.partitions.values()).any(|restored| (1..restored.applied).contains(&restored.seen))
     }
 
     /// Returns all copies that have not ended, the oldest first. Their next changes are recorded.
     pub fn end(self) -> BTreeMap<PartitionId, Vec<PartitionLog>> {
         let skipped = u64::from(self.needs_checkpoints()) * SKIPPED_NUMBERS;
         let numbers = self.partitions.iter();
-        let numbers = numbers.map(|(id, it)| (*id, it.applied.max(it.seen)));
+        let numbers = numbers.map(|(id, restored)| (*id, restored.applied.max(restored.seen)));
         self.journal.continue_after(numbers, skipped);
         let mut all: BTreeMap<PartitionId, Vec<PartitionLog>> = BTreeMap::new();
         for (partition, restored) in self.partitions {
@@ -137,7 +152,8 @@ impl Replay {
                     partition,
                     copy: id,
                 });
-                // A copy without an epoch was written only in part. It ends here, and the journal says so.
+                // A copy without an epoch was written only in part. Dropping it here records its
+                // end in the journal.
                 if !copy.history().0.is_empty() {
                     all.entry(partition).or_default().push(copy);
                 }

@@ -1,4 +1,5 @@
-//! Decides which operations add events to the feed, and keeps removed text out of the events that wait.
+//! Decides which operations add events to the feed, and keeps removed text out of the events that
+//! wait.
 
 use std::sync::Arc;
 
@@ -18,8 +19,9 @@ use crate::config::WebhookEvent;
 use crate::id::{StreamKey, UserId};
 
 impl PartitionLog {
-    /// Returns the next operation together with its event, or `None` if it has none. `clock` is the node's wall clock.
-    pub(crate) fn reporting(
+    /// Returns the next operation together with its event, or `None` if it has none. `clock` is the
+    /// node's wall clock.
+    pub(crate) fn reported_operation(
         &self,
         operation: &Operation,
         filter: FeedFilter,
@@ -87,7 +89,8 @@ impl PartitionLog {
             version: state.version,
         };
         let Some(after) = membership(Some(state), self.erased(room)) else {
-            // The members of an erased room are reported one by one, as each gets a mark of its own.
+            // The members of an erased room are reported one by one, as each gets a mark of its
+            // own.
             return membership(old, None).map(|_| changed(None));
         };
         match membership(old, self.erased(room)) {
@@ -101,9 +104,10 @@ impl PartitionLog {
         }
     }
 
-    /// Returns the operations that have to precede this one, because it drops messages that still grow. Appends have no
-    /// events, so the consumers would never get that text.
-    pub(crate) fn reporting_unfinished(
+    /// Returns the operations that report open messages as cancelled, if this operation drops them.
+    /// They have to precede it. Appends cause no events, so the consumers would otherwise never get
+    /// the text of these messages.
+    pub(crate) fn report_unfinished_operations(
         &self,
         operation: &Operation,
         filter: FeedFilter,
@@ -131,7 +135,8 @@ impl PartitionLog {
             };
             Some(Reported::new(Operation::Barrier, event, consumers).into())
         };
-        // Only those that go are looked at. A user may keep thousands of messages open, and cause a drop with each new one.
+        // Look only at the messages that are dropped, not at all open ones. A user may keep
+        // thousands of messages open, and cause a drop with each new one.
         match operation {
             Operation::Drop { through, .. } => there.through(*through).filter_map(report).collect(),
             Operation::Evict { offsets, .. } => {
@@ -142,7 +147,8 @@ impl PartitionLog {
         }
     }
 
-    /// Returns a stored message with its changes up to an offset. Its position is in the epoch that appended it.
+    /// Returns a stored message with its changes up to an offset. Its position is in the epoch that
+    /// appended it.
     pub(super) fn record_of(&self, entry: &Entry, through: Offset) -> MessageRecord {
         let position = self.history().operation(entry.offset);
         MessageRecord {
@@ -155,8 +161,8 @@ impl PartitionLog {
 
     // ---- removed text ---------------------------------------------------------------------------
     //
-    // A removal does not search the feed, which may be very long. Events are *redacted* whenever they leave a copy: for a
-    // consumer, for another node and for the disk.
+    // A removal does not search the feed, which may be very long. Events are *redacted* whenever
+    // they leave a copy: for a consumer, for another node and for the disk.
 
     /// Returns the offset of a mark with this key, if that covers a message.
     fn mark_on(&self, stream: &StreamKey, key: &Key, record: &MessageRecord) -> Option<Offset> {
@@ -177,7 +183,7 @@ impl PartitionLog {
         ];
         (keys
             .iter()
-            .filter_map(|it| self.mark_on(stream, it, record)))
+            .filter_map(|key| self.mark_on(stream, key, record)))
         .min()
     }
 
@@ -185,14 +191,15 @@ impl PartitionLog {
     pub(super) fn redacted(&self, event: &Arc<FeedEvent>) -> Arc<FeedEvent> {
         match event
             .record()
-            .and_then(|it| self.erased_at(&event.stream, it))
+            .and_then(|record| self.erased_at(&event.stream, record))
         {
             Some(_) => without_text(event),
             None => Arc::clone(event),
         }
     }
 
-    /// Returns the event at an offset as its consumer gets it. `None` if it is gone, or depends on what is not committed.
+    /// Returns the event at an offset as its consumer gets it. `None` if it is gone, or depends on
+    /// what is not committed.
     pub(crate) fn committed_event(
         &self,
         (consumer, stream, offset): (Consumer, &StreamKey, Offset),
@@ -201,10 +208,11 @@ impl PartitionLog {
     ) -> Option<Arc<FeedEvent>> {
         let event = self.feed.event(consumer, stream, offset)?;
         let record = event.record();
-        let erased = record.and_then(|it| self.erased_at(stream, it));
+        let erased = record.and_then(|record| self.erased_at(stream, record));
         if Some(offset).max(erased) > Some(committed) {
             None
-        } else if erased.is_some() || record.is_some_and(|it| sent.covers(&it.message, it.version))
+        } else if erased.is_some()
+            || record.is_some_and(|record| sent.covers(&record.message, record.version))
         {
             Some(without_text(event))
         } else {
@@ -212,8 +220,9 @@ impl PartitionLog {
         }
     }
 
-    /// Returns the events that a copy may lack if it is whole up to `since`, redacted: all, or those that follow `after`.
-    /// Among them are older events that have lost their text, because the mark of that delete may be forgotten.
+    /// Returns the events that a copy may lack if it is whole up to `since`, redacted: all, or
+    /// those that follow `after`. Among them are older events that have lost their text, because
+    /// the mark of that delete may be forgotten.
     pub fn feed_entries(
         &self,
         since: Offset,
@@ -235,7 +244,8 @@ impl PartitionLog {
         self.feed.extend(redacted);
     }
 
-    /// Gives the events of the messages that a new mark spares the version that these messages get; see [`Operation::Put`].
+    /// Updates the events of the messages that a new mark spares, so that they have the same new
+    /// version as these messages; see [`Operation::Put`].
     pub(super) fn spare_events(&mut self, mark: &KeyedEntry, through: Offset) {
         let version = mark.state.version;
         for consumer in Consumer::ALL {
@@ -249,7 +259,7 @@ impl PartitionLog {
                 (is_covered && is_new(record.position)).then(|| FeedEntry {
                     consumer,
                     offset,
-                    event: Arc::new(event.with_record(|it| it.version = version.next())),
+                    event: Arc::new(event.with_record(|record| record.version = version.next())),
                 })
             };
             let later = lane.flat_map(|lane| lane.range(through + 1..));
@@ -260,5 +270,5 @@ impl PartitionLog {
 }
 
 fn without_text(event: &FeedEvent) -> Arc<FeedEvent> {
-    Arc::new(event.with_record(|it| it.message = it.message.deleted()))
+    Arc::new(event.with_record(|record| record.message = record.message.deleted()))
 }

@@ -12,13 +12,15 @@ use crate::id::StreamKey;
 const SWEEP_MAX_MS: Millis = 30_000;
 /// Minimum interval between two searches for expired messages.
 const SWEEP_MIN_MS: Millis = 100;
-/// Maximum interval at which an owner records that time has passed. A change of owner loses up to this much, and an idle
-/// cluster has 7 such operations a second while all partitions have something to forget.
+/// Maximum interval at which an owner records that time has passed. A change of owner loses up to
+/// this much, and an idle cluster has 7 such operations a second while all partitions have
+/// something to forget.
 const AGE_MAX_MS: Millis = 600_000;
 /// Minimum interval at which an owner records that time has passed.
 const AGE_MIN_MS: Millis = 250;
-/// Floors of empty streams may take this fraction of a node's memory, spread evenly over all partitions, once half of the
-/// memory is used. Each evicted stream leaves a floor, so they would otherwise fill the node in place of the history.
+/// Once half of a node's memory is used, floors of empty streams may take 1/8 of it, spread evenly
+/// over all partitions. Each evicted stream leaves a floor, so without a limit the floors would
+/// fill the memory that eviction frees.
 const FLOORS_FRACTION: usize = 8;
 
 /// How long a node remembers what is not a message. The age of messages is a limit of each stream.
@@ -52,7 +54,7 @@ pub struct Sweep {
 /// What the owner of a partition remembers from one sweep to the next.
 #[derive(Debug, Default)]
 pub struct Retention {
-    ids: Times,
+    ids: OffsetSamples,
     /// Time of this owner's last [`Operation::Age`], or of its first sweep.
     aged: Option<Millis>,
     /// Time of the next sweep; 0 before the first one.
@@ -65,7 +67,8 @@ impl Retention {
         now >= self.due
     }
 
-    /// Finds what is too old in the owner's copy. `may_forget_marks` is false while a replica still has to fetch marks.
+    /// Finds what is too old in the owner's copy. `may_forget_marks` is false while a replica still
+    /// has to fetch marks.
     pub fn sweep(
         &mut self,
         now: Millis,
@@ -81,12 +84,15 @@ impl Retention {
             if let Some(through) = stream.expired(now, &limits(key)) {
                 let unread = stream.read_by(through);
                 expired += if key.is_room() { 0 } else { unread.count() };
-                operations.extend(copy.dropping(key, through, committed));
+                operations.extend(copy.drop_operation(key, through, committed));
             }
         }
+        // The order must not depend on the hash map: simulations with the same seed have to run
+        // alike.
         operations.sort_unstable_by(|one, next| one.stream().cmp(&next.stream()));
         let ids = self.ids.older_than(policy.ids_ms, now, committed);
-        // The operation also ends a period in which streams count their recent messages.
+        // `ForgetIds` also ends the period in which streams count their recent messages. So a copy
+        // with streams needs it even if it has no ids.
         let ids = ids.filter(|through| {
             !copy.ids.is_empty()
                 || copy.streams().len() > 0
@@ -96,7 +102,8 @@ impl Retention {
         operations.extend(old_floors(copy, committed, policy).map(Operation::ForgetFloors));
         let marks = old_marks(copy, policy).filter(|_| may_forget_marks);
         operations.extend(marks.map(Operation::ForgetMarks));
-        operations.extend(copy.forgetting_tallies(copy.timeline.older_than(policy.marks_ms)));
+        operations
+            .extend(copy.forget_tallies_operations(copy.timeline.older_than(policy.marks_ms)));
         operations.extend(old_epochs(copy, policy).map(Operation::ForgetEpochs));
         operations.extend(self.age(now, policy));
         Sweep {
@@ -137,28 +144,36 @@ fn old_marks(copy: &PartitionLog, policy: &RetentionPolicy) -> Option<Offset> {
     last.filter(|_| !copy.keyed.has_covered())
 }
 
-/// Returns the offset up to which epochs can be forgotten, if there are any. All their messages have
-/// expired, in any copy, and no stream has a message for which a client could resume from a position in them.
+/// Returns the offset up to which epochs can be forgotten, if there are any. All their messages
+/// have expired, in any copy, and no stream has a message for which a client could resume from a
+/// position in them.
 fn old_epochs(copy: &PartitionLog, policy: &RetentionPolicy) -> Option<Offset> {
     let oldest = copy.history().past().first()?.last;
     let through = copy.timeline.older_than(policy.longest_ms);
     let through = through.filter(|through| *through >= oldest)?;
     let before = copy.streams().filter_map(|(key, stream)| {
         let first = stream.entries.front()?.offset;
-        // The last message of a conversation outlives its age, and must not keep its epoch for ever.
+        // The last message of a conversation outlives its age, and must not keep its epoch for
+        // ever.
         let is_kept = stream.entries.len() == 1 && first <= through && copy.is_conversation(key);
         (!is_kept).then(|| stream.floor.min(first).saturating_sub(1))
     });
-    before.chain([through]).min().filter(|it| *it >= oldest)
+    before
+        .chain([through])
+        .min()
+        .filter(|offset| *offset >= oldest)
 }
 
-/// Times of operations at their owner, to find the operations that are older than a short age. Unlike the partition's
-/// [`super::Timeline`] they cost no operations, and begin anew with each owner.
+/// Samples of the time at which the owner had reached an offset, to find the operations that are
+/// older than a short age. Unlike the partition's [`super::Timeline`] they need no operations, and
+/// each owner begins anew.
 #[derive(Debug, Default)]
-struct Times(VecDeque<(Millis, Offset)>);
+struct OffsetSamples(VecDeque<(Millis, Offset)>);
 
-impl Times {
-    /// Returns the last operation older than `age`. Four times for each age are exact enough.
+impl OffsetSamples {
+    /// Returns the last operation that has reached this age since the previous call. Also records
+    /// that the owner has reached `end`, at most four times in each period of `age`, which is
+    /// precise enough.
     fn older_than(&mut self, age: Millis, now: Millis, end: Offset) -> Option<Offset> {
         let newest = self.0.back();
         if newest.is_none_or(|(at, last)| *at + age / 4 <= now && *last < end) {

@@ -1,12 +1,14 @@
 //! The marks that remove everything a user has sent, as one node knows them.
 //!
-//! Such a removal concerns all partitions, but a mark in each of them would cost thousands of entries. So it is stored
-//! once, as [`Key::Sent`] in the user's inbox, and each node keeps an index of all these marks in memory. Nodes pass their
-//! indexes to each other when they meet. An owner that finds a message which the index covers removes it by an ordinary
-//! mark in the message's stream.
+//! Such a removal concerns all partitions, but a mark in each of them would cost thousands of
+//! entries. So it is stored once, as [`Key::Sent`] in the user's inbox, and each node keeps an
+//! index of all these marks in memory. Nodes pass their indexes to each other when they meet. An
+//! owner that finds a message which the index covers removes it by an ordinary mark in the
+//! message's stream.
 //!
-//! *Invariant:* a mark in the index is applied to all partitions that the node serves, or its search is still open. The
-//! node that leads a search may lose this one at any step, so an open search is taken over.
+//! *Invariant:* each mark in the index has been applied to all partitions that the node serves, or
+//! its search is still open. The node that leads a search may fail or lose contact after any step.
+//! So this node finishes an abandoned search by itself.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Mutex;
@@ -22,7 +24,8 @@ use crate::util::lock::locked;
 
 /// Interval at which the index is searched for old marks.
 const EXPIRE_MS: Millis = 5000;
-/// Time without a step after which a search counts as abandoned. The answer to a step may wait 5 s for disks.
+/// Time without a step after which a search counts as abandoned. The answer to a step may wait 5 s
+/// for disks.
 const ABANDONED_MS: Millis = 6000;
 
 /// Removes the messages of a sender in all streams, up to a version.
@@ -35,7 +38,7 @@ pub struct SentMark {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Indexed {
+struct IndexedMark {
     version: Version,
     until_ms: Millis,
 }
@@ -43,11 +46,11 @@ struct Indexed {
 /// One step of a search for a sender's messages in the partitions of a node.
 #[derive(Debug, Clone, Copy)]
 pub struct SearchStep {
-    /// Place of the first partition that was searched.
+    /// Index of the first partition that was searched.
     pub from: u32,
-    /// Place of the partition at which the search has to go on, or `None` after the last one.
+    /// Index of the partition at which the search has to go on, or `None` after the last one.
     pub next: Option<u32>,
-    /// True if some of the messages that it has found are still there.
+    /// True if some of the messages that the step found could not be removed.
     pub has_failed: bool,
 }
 
@@ -55,15 +58,16 @@ pub struct SearchStep {
 #[derive(Debug)]
 struct OpenSearch {
     mark: SentMark,
-    /// The partitions before this place are done.
+    /// The partitions before this index are done.
     reached: u32,
     stepped_ms: Millis,
 }
 
-/// A node's index of [`SentMark`]s. It has at most one for each mark that the budget of some node has paid for.
+/// A node's index of [`SentMark`]s. Its size is bounded, because each of them is also a keyed entry
+/// that counts in the budget of some node.
 #[derive(Debug, Default)]
 pub struct SentMarks {
-    by_sender: Mutex<HashMap<UserId, Indexed>>,
+    by_sender: Mutex<HashMap<UserId, IndexedMark>>,
     /// The open searches, by sender. Each stays for at most [`ABANDONED_MS`] after its last step.
     searches: Mutex<BTreeMap<UserId, OpenSearch>>,
     /// The highest version of all marks so far.
@@ -79,7 +83,7 @@ impl SentMarks {
         let is_new = (all.get(&mark.sender)).is_none_or(|known| known.version < mark.version);
         if is_new {
             let (version, until_ms) = (mark.version, now + mark.left_ms);
-            all.insert(mark.sender.clone(), Indexed { version, until_ms });
+            all.insert(mark.sender.clone(), IndexedMark { version, until_ms });
             self.newest.fetch_max(version.0, Ordering::Relaxed);
         }
         is_new
@@ -98,6 +102,8 @@ impl SentMarks {
             (search.mark, search.reached) = (mark.clone(), 0);
         }
         search.stepped_ms = now;
+        // A step makes progress only if it succeeded, left no partition out, and was for the newest
+        // mark.
         if step.has_failed || step.from > search.reached || mark.version < search.mark.version {
             return;
         }
@@ -107,7 +113,8 @@ impl SentMarks {
         }
     }
 
-    /// Ends the searches that nobody continues. Returns their marks, which the caller has to apply to all partitions.
+    /// Ends the searches that nobody continues. Returns their marks, which the caller has to apply
+    /// to all partitions.
     pub fn take_abandoned(&self, now: Millis) -> Vec<SentMark> {
         let mut abandoned = Vec::new();
         locked(&self.searches).retain(|_, search| {
@@ -137,14 +144,15 @@ impl SentMarks {
         marks.filter(|mark| self.add(now, mark)).collect()
     }
 
-    /// Returns the highest version of all marks. New messages need a higher one, also at a node whose clock is behind.
+    /// Returns the highest version of all marks. New messages need a higher one, also at a node
+    /// whose clock is behind.
     pub fn newest(&self) -> Version {
         Version(self.newest.load(Ordering::Relaxed))
     }
 
     /// Returns true if a mark removes a message with this version.
     pub(crate) fn covers(&self, message: &Message, version: Version) -> bool {
-        let covers = |known: &Indexed| version <= known.version;
+        let covers = |known: &IndexedMark| version <= known.version;
         version <= self.newest()
             && locked(&self.by_sender)
                 .get(message.from())
@@ -153,7 +161,7 @@ impl SentMarks {
 
     /// Returns all marks, sorted by sender.
     pub fn all(&self, now: Millis) -> Vec<SentMark> {
-        let mark = |(sender, known): (&UserId, &Indexed)| SentMark {
+        let mark = |(sender, known): (&UserId, &IndexedMark)| SentMark {
             sender: sender.clone(),
             version: known.version,
             left_ms: known.until_ms.saturating_sub(now),
@@ -174,7 +182,8 @@ impl SentMarks {
         shrink(&mut all);
     }
 
-    /// Returns the marks that the streams of a copy need, because they have messages which the index covers.
+    /// Returns the marks that the streams of a copy need, because they have messages which the
+    /// index covers.
     pub(crate) fn needed_by(&self, copy: &PartitionLog) -> BTreeMap<(StreamKey, Key), Version> {
         let (all, newest) = (locked(&self.by_sender), self.newest());
         let mut needed = BTreeMap::new();

@@ -1,4 +1,5 @@
-//! A stream: the messages of one inbox or room in their order, with its read position and the checks of its limits.
+//! A stream: the messages of one inbox or room in their order, with its read position and the
+//! checks of its limits.
 
 use std::cell::OnceCell;
 use std::collections::VecDeque;
@@ -10,10 +11,10 @@ use hashbrown::HashTable;
 use super::budget::Usage;
 use super::history::Offset;
 use super::limits::{
-    Amount, Author, ByAuthor, ENTRY_BYTES, Millis, Recent, STREAM_BYTES, StreamLimits,
+    Amount, Author, ByAuthor, ENTRY_BYTES, Millis, RecentCounts, STREAM_BYTES, StreamLimits,
     USER_MESSAGES_MIN, WhenFull,
 };
-use super::lookup::Lookup;
+use super::lookup::MessageLookup;
 use super::message::Message;
 use super::revision::{ChangeIndex, Revision};
 use super::tally::Number;
@@ -22,24 +23,27 @@ use crate::config::Shares;
 use crate::error::Outcome;
 use crate::id::StreamKey;
 
-/// A message at its place in a stream.
+/// A message in a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     /// Offset of the operation that appended the message.
     pub offset: Offset,
     /// Time when the message was accepted.
     pub at_ms: Millis,
-    /// The message with the changes that are folded into it. [`Self::as_of`] has the later ones, too.
+    /// The message with the changes that are folded into it. [`Self::as_of`] has the later ones,
+    /// too.
     pub message: Message,
-    /// Given by the owner that accepted the message. A mark of removal covers the messages up to its own version.
+    /// Given by the owner that accepted the message. A mark of removal covers the messages up to
+    /// its own version.
     pub version: Version,
     pub number: Number,
-    rare: Option<Box<Rare>>,
+    rare: Option<Box<RareFields>>,
 }
 
-/// What few entries have. The others need only one pointer for it.
+/// Fields that few entries need. They are boxed, so that the other entries pay for only one
+/// pointer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Rare {
+struct RareFields {
     is_restored: bool,
     revision: Option<Box<Revision>>,
     rewritten_at: Offset,
@@ -61,15 +65,16 @@ impl Entry {
             version,
             number: 0,
             rare: is_restored.then(|| {
-                Box::new(Rare {
+                Box::new(RareFields {
                     is_restored,
-                    ..Rare::default()
+                    ..RareFields::default()
                 })
             }),
         }
     }
 
-    /// Returns the author, and what the message adds to the author's account. See [`Stream::history_end`].
+    /// Returns the author, and what the message adds to the author's account. See
+    /// [`Stream::history_end`].
     pub(super) fn charge(&self, history_end: Offset) -> (Author, Usage) {
         let (author, bytes) = self.message.charge();
         let bytes = bytes + self.revision_bytes();
@@ -90,8 +95,9 @@ impl Entry {
         rare.revision.get_or_insert_default()
     }
 
-    /// Returns the last operation that has changed the entry without a reader noticing, or 0: it has folded changes into the
-    /// message, or given it another version. Only a copy that catches up cares.
+    /// Returns the offset of the last operation that changed the entry in a way that readers do not
+    /// see, or 0. Such an operation folds changes into the message, or gives it another version. A
+    /// snapshot uses this to find the entries that a replica lacks.
     pub fn rewritten_at(&self) -> Offset {
         self.rare.as_ref().map_or(0, |rare| rare.rewritten_at)
     }
@@ -106,8 +112,8 @@ impl Entry {
         self.message.size() + self.revision_bytes()
     }
 
-    /// Returns true for the first message of each part of a stream that came from a backup. It may be older than the messages
-    /// before it, and the old cluster may have had others between them.
+    /// Returns true for the first message of each part of a stream that came from a backup. It may
+    /// be older than the messages before it, and the old cluster may have had others between them.
     pub fn is_restored(&self) -> bool {
         self.rare.as_ref().is_some_and(|rare| rare.is_restored)
     }
@@ -118,7 +124,8 @@ impl Entry {
 pub struct Stream {
     /// The messages, by rising offset.
     pub(super) entries: VecDeque<Entry>,
-    /// Offset up to which the user has read. In a room: up to which every node with members has the messages.
+    /// Offset up to which the user has read. In a room: up to which every node with members has the
+    /// messages.
     pub read: Offset,
     /// Last message that was dropped. If none is known, the common floor of all streams.
     pub(super) floor: Offset,
@@ -126,23 +133,26 @@ pub struct Stream {
     pub(crate) last: Offset,
     /// True if `floor` is a message of this stream, and not the common floor.
     pub(super) has_dropped: bool,
-    /// The stream is a conversation, so its last message is promised. The copy keeps this in step with its keyed entries.
+    /// The stream is a conversation, so its last message is promised. The copy keeps this in step
+    /// with its keyed entries.
     pub(super) keeps_last: bool,
     /// The backend was told of unread messages in this inbox, and the user has read nothing since.
     pub(crate) is_notified: bool,
     bytes: u32,
     read_messages: u32,
     read_bytes: u32,
-    /// `None` while the stream has few messages and has dropped none of them: then all count as recent.
-    pub(super) recent: Option<Box<Recent>>,
+    /// Counts the recent messages, for the limit on ids. `None` while the stream has few messages
+    /// and has dropped none of them: then all stored messages count as recent.
+    pub(super) recent: Option<Box<RecentCounts>>,
     /// `None` while no message is open or has changes.
     pub(super) changes: Option<Box<ChangeIndex>>,
-    /// Empty until the stream is searched. Whoever changes the version of a message empties it.
-    pub(super) lookup: OnceCell<Box<Lookup>>,
+    /// Built by the first search. Code that changes the version of a message must clear it.
+    pub(super) lookup: OnceCell<Box<MessageLookup>>,
 }
 
 impl Stream {
-    /// Creates an empty stream. `floor` is the last dropped message, if one is known, and `horizon` the common floor.
+    /// Creates an empty stream. `floor` is the last dropped message, if one is known, and `horizon`
+    /// the common floor.
     pub(super) fn new(floor: Option<Offset>, horizon: Offset) -> Self {
         Self {
             floor: floor.unwrap_or(horizon),
@@ -156,10 +166,10 @@ impl Stream {
         self.entries.range(self.index_after(offset)..)
     }
 
-    /// Returns the number of messages from a time on, in milliseconds since the Unix epoch. It is an estimate if the clocks
-    /// of the senders' nodes differ.
+    /// Returns the number of messages from a time on, in milliseconds since the Unix epoch. It is
+    /// an estimate if the clocks of the senders' nodes differ.
     pub(crate) fn count_since(&self, unix_ms: u64) -> usize {
-        self.entries.len() - (self.entries).partition_point(|it| it.message.ts_ms < unix_ms)
+        self.entries.len() - (self.entries).partition_point(|entry| entry.message.ts_ms < unix_ms)
     }
 
     /// Returns the messages up to an offset, the oldest first.
@@ -167,7 +177,8 @@ impl Stream {
         self.entries.range(..self.index_after(offset))
     }
 
-    /// Returns the messages up to an offset whose version is `visible_from` or later, the oldest first.
+    /// Returns the messages up to an offset whose version is `visible_from` or later, the oldest
+    /// first.
     pub(crate) fn visible(
         &self,
         visible_from: Version,
@@ -177,12 +188,12 @@ impl Stream {
             self.index_after(self.hidden_through(visible_from)),
             self.index_after(through),
         );
-        (self.entries.range(start.min(end)..end)).filter(move |it| it.version >= visible_from)
+        (self.entries.range(start.min(end)..end)).filter(move |entry| entry.version >= visible_from)
     }
 
-    fn lookup(&self) -> &Lookup {
+    fn lookup(&self) -> &MessageLookup {
         self.lookup.get_or_init(|| {
-            let mut lookup = Box::<Lookup>::default();
+            let mut lookup = Box::<MessageLookup>::default();
             for entry in &self.entries {
                 lookup.push(entry.offset, &entry.message, entry.version);
             }
@@ -190,27 +201,32 @@ impl Stream {
         })
     }
 
-    /// Returns the messages with this sender and id, the last one first. There are several if the sender has used the id
-    /// again after the dedupe window.
+    /// Returns the messages with this sender and id, the last one first. There are several if the
+    /// sender has used the id again after the dedupe window.
     pub(crate) fn named(&self, from: &str, id: &str) -> impl Iterator<Item = &Entry> {
-        let entries = self.lookup().places(from, id).map(|it| &self.entries[it]);
-        entries.filter(move |it| it.message.id() == id && it.message.from() == from)
+        let entries = self
+            .lookup()
+            .indexes(from, id)
+            .map(|index| &self.entries[index]);
+        entries.filter(move |entry| entry.message.id() == id && entry.message.from() == from)
     }
 
-    /// Returns the offset up to which all messages have a version before `visible_from`. A restore may have put more such
-    /// messages after it.
+    /// Returns the offset up to which all messages have a version before `visible_from`. A restore
+    /// may have put more such messages after it.
     pub(super) fn hidden_through(&self, visible_from: Version) -> Offset {
         if (self.entries.front()).is_none_or(|first| first.version >= visible_from) {
             return 0;
         }
+        // Versions rise only within a run. Find the first run that ends with a visible message, and
+        // search in it.
         let ends_visible = |end: &Offset| {
             let last = self.through(end - 1).next_back();
-            last.is_some_and(|it| it.version >= visible_from)
+            last.is_some_and(|entry| entry.version >= visible_from)
         };
         let Some(end) = self.lookup().run_ends().find(ends_visible) else {
             return Offset::MAX;
         };
-        let is_hidden = |it: &Entry| it.offset < end && it.version < visible_from;
+        let is_hidden = |entry: &Entry| entry.offset < end && entry.version < visible_from;
         self.entries[self.entries.partition_point(is_hidden)].offset - 1
     }
 
@@ -239,8 +255,9 @@ impl Stream {
 
     /// Returns the offset up to which the budget counts messages as history.
     ///
-    /// That is all of a room, because only its owner knows which messages are delivered. The others are delivered in a
-    /// moment, and the owner does not evict them before. The exception is the [kept](Self::kept) message.
+    /// In a room all messages count as history, because only the owner knows which ones are
+    /// delivered. The others will be delivered in a moment, and the owner does not evict them
+    /// before that. The exception is the [kept](Self::kept) message.
     pub(super) fn history_end(&self, key: &StreamKey) -> Offset {
         if key.is_room() {
             Offset::MAX
@@ -274,12 +291,14 @@ impl Stream {
         Usage::promised(promised) + Usage::history(self.taken() - promised)
     }
 
-    /// Checks whether a new message fits. The limits hold for the messages of all users together, and separately for
-    /// those of all backends, so neither can crowd out the other. Each user has a share.
+    /// Checks whether a new message fits. The limits hold for the messages of all users together,
+    /// and separately for those of all backends, so that neither group can crowd out the other.
+    /// Each single user is limited to a share.
     ///
-    /// Returns the offsets of the unread messages that have to go first, which are none unless the limits say
-    /// [`WhenFull::DropOldest`]. Then the user's own messages go until the new one fits into the share, and those of
-    /// anybody until it fits into the stream.
+    /// Returns the offsets of the unread messages that have to be dropped first. There are none
+    /// unless the limits say [`WhenFull::DropOldest`]. In that case the user's own messages are
+    /// dropped until the new one fits into the user's share, and then anybody's until it fits into
+    /// the stream.
     pub(crate) fn admit(
         &self,
         message: &Message,
@@ -294,9 +313,12 @@ impl Stream {
             // The whole stream is below the share of one user, so nothing has to be added up.
             return Ok(displaced);
         }
+        // Checks the limits against the unread messages that `counts` selects, and adds the oldest
+        // of them to `displaced` where that is allowed.
         let mut fit = |limits: &StreamLimits, ids, counts: &dyn Fn(&Entry) -> bool| {
-            let stays = |it: &&Entry| counts(it) && displaced.binary_search(&it.offset).is_err();
-            let mut oldest = self.waits().filter(stays);
+            let stays =
+                |entry: &&Entry| counts(entry) && displaced.binary_search(&entry.offset).is_err();
+            let mut oldest = self.unread_entries().filter(stays);
             let (mut there, mut more) = (amount(oldest.clone()), Vec::new());
             while limits.when_full == WhenFull::DropOldest
                 && !limits.has_space(there, bytes)
@@ -326,13 +348,15 @@ impl Stream {
             let is_alike = |entry: &Entry| entry.message.is_of_backend() == message.is_of_backend();
             fit(limits, ids, &is_alike).map_err(|of_room| refusal(of_room, Outcome::InboxFull))?;
         }
+        // If both limits are exceeded, the sender has got the error of the full stream above.
         own.map_err(|of_room| refusal(of_room, Outcome::OverInboxShare))?;
         Ok(displaced)
     }
 
-    /// Checks whether a change of `target` fits. Its id counts like that of a message. An unread message of an inbox may
-    /// grow only as far as a new message would fit, and displaces none. One that passes from a backend to a user has to
-    /// fit as a whole.
+    /// Checks whether a change of `target` fits. The id of the change counts like that of a
+    /// message. An unread message of an inbox may grow only as far as a new message would fit, and
+    /// never displaces another one. If the change moves the message from a backend's account to a
+    /// user's, the whole message has to fit into that user's share.
     pub(crate) fn admit_change(
         &self,
         key: &StreamKey,
@@ -351,10 +375,12 @@ impl Stream {
         };
         let fits = |limits: &StreamLimits, ids, counts: &dyn Fn(Author) -> bool| {
             let waits = || {
-                self.waits()
-                    .filter(|it| counts(author_of(it)))
+                self.unread_entries()
+                    .filter(|entry| counts(author_of(entry)))
                     .map(Entry::size_with_changes)
             };
+            // The cheap upper bound of the size comes first, so that most changes need no pass over
+            // the unread messages.
             ids < limits.ids_max
                 && (!is_new || waits().count() < limits.waiting_max)
                 && (growth == 0
@@ -377,28 +403,32 @@ impl Stream {
             self.recent(None) - backend_ids
         };
         let stays_backends = is_of_backend && author_of(target) == Author::BACKEND;
-        if !fits(limits, ids, &|it| (it == Author::BACKEND) == stays_backends) {
+        if !fits(limits, ids, &|author| {
+            (author == Author::BACKEND) == stays_backends
+        }) {
             return Err(refusal(Outcome::InboxFull));
         }
         let (of_user, ids) = (
             limits.of_one_user(shares.user_of_inbox),
             self.recent(Some(change.author)),
         );
-        if !is_of_backend && !fits(&of_user, ids, &|it| it == change.author) {
+        if !is_of_backend && !fits(&of_user, ids, &|author| author == change.author) {
             return Err(refusal(Outcome::OverInboxShare));
         }
         Ok(())
     }
 
-    fn waits(&self) -> impl Iterator<Item = &Entry> + Clone {
+    /// Returns the unread messages, the oldest first.
+    fn unread_entries(&self) -> impl Iterator<Item = &Entry> + Clone {
         self.entries.range(self.read_messages as usize..)
     }
 
+    /// Returns the number of recent messages of one author, or of all authors.
     fn recent(&self, author: Option<Author>) -> usize {
         if let Some(recent) = &self.recent {
             return recent.of(author);
         }
-        let is_theirs = |it: &&Entry| author.is_none_or(|author| it.message.author == author);
+        let is_theirs = |entry: &&Entry| author.is_none_or(|author| entry.message.author == author);
         self.entries.iter().filter(is_theirs).count()
     }
 
@@ -429,9 +459,10 @@ impl Stream {
         }
     }
 
+    /// Creates the counters of recent messages from the stored ones, unless they exist.
     fn count_recent(&mut self) {
         self.recent.get_or_insert_with(|| {
-            let mut recent = Box::<Recent>::default();
+            let mut recent = Box::<RecentCounts>::default();
             let entries = self.entries.iter();
             entries.for_each(|entry| recent.count(entry.message.author));
             recent
@@ -441,7 +472,7 @@ impl Stream {
     /// Adds the next message without counting it as recent.
     pub(super) fn push(&mut self, entry: Entry) {
         if self.entries.capacity() == 0 {
-            // Most inboxes have one message, and `VecDeque` would allocate four places at first.
+            // Most inboxes have one message, and `VecDeque` would allocate four slots at first.
             self.entries.reserve_exact(1);
         }
         let bytes = count(entry.message.size());
@@ -457,7 +488,8 @@ impl Stream {
         self.entries.push_back(entry);
     }
 
-    /// Marks everything up to `through` as read. Returns the number of messages that were unread before.
+    /// Marks everything up to `through` as read. Returns the number of messages that were unread
+    /// before.
     pub(super) fn mark_read(&mut self, through: Offset) -> usize {
         let news = amount(self.read_by(through));
         self.read = self.read.max(through);
@@ -466,7 +498,8 @@ impl Stream {
         news.messages
     }
 
-    /// Moves the read position, also backwards. Returns the places of the messages that it has passed.
+    /// Moves the read position, also backwards. Returns the indexes of the messages that it has
+    /// passed.
     pub(super) fn set_read(&mut self, read: Offset) -> Range<usize> {
         let (before, after) = (self.read_messages as usize, self.index_after(read));
         let passed = before.min(after)..before.max(after);
@@ -482,24 +515,25 @@ impl Stream {
 
     /// Returns the messages that [`Self::mark_read`] would mark.
     pub(crate) fn read_by(&self, through: Offset) -> impl Iterator<Item = &Entry> {
-        self.waits()
+        self.unread_entries()
             .take_while(move |entry| entry.offset <= through)
     }
 
-    /// Returns true if the read messages exceed a limit by more than 1/64. Each drop is an operation, so it is done for
-    /// several messages.
+    /// Returns true if the read messages exceed a limit by more than 1/64. Each drop is an
+    /// operation, so it is done for several messages.
     pub(crate) fn has_surplus(&self, limits: &StreamLimits) -> bool {
         let exceeds = |value: u32, limit: usize| (value - value / 64) as usize > limit;
         exceeds(self.read_messages, limits.read_max)
             || exceeds(self.read_bytes, limits.read_bytes_max)
     }
 
-    /// Returns the offsets of the read messages that have to go for the others to be within the limits, rising. None is
-    /// after `droppable`.
+    /// Returns the offsets of the read messages that have to go for the others to be within the
+    /// limits, rising. None is after `droppable`.
     ///
-    /// First go the oldest messages of users who have more than `user_percent` of the limit that is exceeded, and then the
-    /// oldest of all. To take always from the user who has most would be fairer. But that may be a user with two recent
-    /// messages, and no client can resume from before a message that has gone.
+    /// The oldest messages of users who exceed `user_percent` of a limit are dropped first, and
+    /// then the oldest messages of anybody. It would be fairer to always take from the user who has
+    /// the most. But that user may have only two recent messages, and dropping one would keep all
+    /// clients from resuming at any earlier position.
     pub(crate) fn surplus(
         &self,
         limits: &StreamLimits,
@@ -515,7 +549,7 @@ impl Stream {
         let share = limits.of_one_user(user_percent);
         let is_too_much =
             |all: &Amount| all.messages > limits.read_max || all.bytes > limits.read_bytes_max;
-        let is_greedy = |own: &Amount, all: &Amount| {
+        let exceeds_share = |own: &Amount, all: &Amount| {
             (all.messages > limits.read_max && own.messages > share.read_max)
                 || (all.bytes > limits.read_bytes_max && own.bytes > share.read_bytes_max)
         };
@@ -523,7 +557,7 @@ impl Stream {
             messages: self.read_messages as usize,
             bytes: self.read_bytes as usize,
         };
-        of_users.retain(|_, own| is_greedy(own, &left));
+        of_users.retain(|_, own| exceeds_share(own, &left));
         let oldest = read.take_while(|entry| entry.offset <= droppable);
         let mut offsets = Vec::with_capacity(left.messages.saturating_sub(limits.read_max));
         for entry in oldest.clone() {
@@ -534,15 +568,15 @@ impl Stream {
                 offsets.push(entry.offset);
                 own.subtract(entry.message.size());
                 left.subtract(entry.message.size());
-                of_users.retain(|_, own| is_greedy(own, &left));
+                of_users.retain(|_, own| exceeds_share(own, &left));
             }
         }
-        let of_greedy = offsets.len();
+        let over_share = offsets.len();
         for entry in oldest {
             if !is_too_much(&left) {
                 break;
             }
-            if offsets[..of_greedy].binary_search(&entry.offset).is_err() {
+            if offsets[..over_share].binary_search(&entry.offset).is_err() {
                 offsets.push(entry.offset);
                 left.subtract(entry.message.size());
             }
@@ -561,11 +595,13 @@ impl Stream {
     /// Removes and returns those of the messages up to an offset for which `goes` is true.
     pub(super) fn remove(&mut self, through: Offset, goes: impl Fn(&Entry) -> bool) -> Vec<Entry> {
         let end = self.index_after(through);
+        // The stream outlives this removal, so its stored messages no longer show how many were
+        // recent.
         if end < self.entries.len() || !self.entries.iter().all(&goes) {
             self.count_recent();
         }
         if let Some(lookup) = self.lookup.get_mut() {
-            let first = self.entries.front().map_or(0, |it| it.offset);
+            let first = self.entries.front().map_or(0, |entry| entry.offset);
             lookup.remove(self.entries.range(..end).map(&goes), first);
         }
         let (removed, left): (Vec<_>, Vec<_>) = self.entries.drain(..end).partition(goes);
@@ -582,8 +618,8 @@ impl Stream {
         removed
     }
 
-    /// Replaces the messages after `after` and up to `through` by `new`, which are in that range. Returns the old ones. All
-    /// messages count as recent afterwards.
+    /// Replaces the messages after `after` and up to `through` by `new`, which are in that range.
+    /// Returns the old ones. All messages count as recent afterwards.
     pub(super) fn replace(
         &mut self,
         after: Offset,
@@ -615,7 +651,7 @@ impl Stream {
         Self::unindex(&mut self.changes, entry);
     }
 
-    /// Releases unused places, because the budget counts no more than two for each message.
+    /// Releases unused capacity, because the budget counts at most two slots for each message.
     fn shrink(&mut self) {
         if self.entries.len() < self.entries.capacity() / 2 {
             self.entries.shrink_to(self.entries.len() * 3 / 2);
@@ -634,7 +670,8 @@ fn count(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
-/// Streams by their keys. About half of the places are empty. Each takes 9 bytes, and in a `HashMap` it would take 41.
+/// Streams by their keys. About half of a hash table's slots are empty, so the streams are boxed: a
+/// slot takes 9 bytes here, and would take 41 in a `HashMap`.
 #[derive(Debug, Default)]
 pub(super) struct Streams {
     table: HashTable<Box<(StreamKey, Stream)>>,

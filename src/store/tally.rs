@@ -1,21 +1,24 @@
-//! The count of a conversation's messages, which outlives them.
+//! Counts the messages of a conversation, including dropped ones, so that each member's number of
+//! unread messages is known.
 //!
-//! Each message of a room has a [`Number`], one more than the message before it. Numbers mean something only in their own
-//! copy and its replicas. A restore keeps them unless the room has given them away meanwhile.
+//! Each message of a room has a [`Number`], which is one more than that of the message before it.
+//! Numbers are valid only within one history of the partition. A restore keeps them, unless the
+//! room has given them to other messages meanwhile.
 
 use super::history::Offset;
 use super::version::Version;
 
-/// The place of a message among all that its room has had, from 1. The messages of inboxes have 0.
+/// The sequence number of a message in its room, from 1. The messages of inboxes have 0.
 pub type Number = u64;
 
 /// Maximum number of [`Tally::trail`] points. Beyond it the older half is thinned out.
 pub const TRAIL_MAX: usize = 256;
-/// Maximum number of [`Tally::uncounted`] runs whose messages are no longer stored. Beyond it the oldest count again.
+/// Maximum number of [`Tally::uncounted`] runs whose messages are no longer stored. Beyond it the
+/// oldest count again.
 const UNSTORED_RUNS_MAX: usize = 256;
 
-/// What the operation that appends a message does to the counts of its room. The owner decides it, because a replica with a
-/// gap may lack the tally or the membership.
+/// What the operation that appends a message does to the counts of its room. The owner decides it,
+/// because a replica with a gap may lack the tally or the membership.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Count {
     pub number: Number,
@@ -30,7 +33,8 @@ pub struct Run {
     pub last: Number,
 }
 
-/// What is known about the messages up to a number, when they are no longer stored.
+/// Upper bounds for the offsets and versions of all messages up to a number. They remain when the
+/// messages are dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Milestone {
     pub number: Number,
@@ -40,8 +44,8 @@ pub struct Milestone {
     pub newest: Version,
 }
 
-/// The keyed entry that counts the messages of a conversation. Its version is that of its creation, so two copies with the
-/// same version have the same numbers as far as they have the same history.
+/// The keyed entry that counts the messages of a conversation. Its version is that of its creation,
+/// so two copies with the same version have the same numbers as far as they have the same history.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tally {
     /// The last number that was given.
@@ -50,14 +54,17 @@ pub struct Tally {
     pub offset: Offset,
     /// The messages that were deleted or removed. The runs rise, and do not touch.
     pub uncounted: Vec<Run>,
-    /// Dropped messages by rising number: all of the latest 128, and ever fewer of the older ones. So a client can still
-    /// say that it has read up to one of them.
+    /// Milestones of dropped messages, by rising number: one for each of the latest 128, and ever
+    /// fewer for older ones. They let the owner convert a read position to a number after its
+    /// message is gone.
     pub trail: Vec<Milestone>,
-    /// A restore has brought messages, and the members are still to come. The room has the limits of a conversation.
+    /// A restore has brought messages, and the members are still to come. The room has the limits
+    /// of a conversation.
     pub awaits_members: bool,
 }
 
-/// A change of a tally because messages go. It does not depend on the stream, which a replica with a gap may lack.
+/// A change of a tally, because messages were dropped or deleted. It can be applied without the
+/// stream, which a replica with a gap may lack.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Recount {
     /// Messages that are no longer stored.
@@ -89,7 +96,8 @@ impl Tally {
         (last.saturating_sub(read)).saturating_sub(uncounted.sum())
     }
 
-    /// Returns a function like [`Self::unread`] for many members. The runs are added up once, and each call is a binary search.
+    /// Returns a function like [`Self::unread`] for many members. The runs are added up once, and
+    /// each call is a binary search.
     pub(super) fn counter(&self) -> impl Fn(Number, Number) -> u64 {
         let (runs, mut sums) = (&self.uncounted, vec![0]);
         for run in runs {
@@ -105,18 +113,18 @@ impl Tally {
 
     /// Returns the run of messages that do not count, if it has this number.
     pub(super) fn uncounted_at(&self, number: Number) -> Option<Run> {
-        let place = self.uncounted.partition_point(|run| run.last < number);
-        let run = self.uncounted.get(place).copied();
+        let index = self.uncounted.partition_point(|run| run.last < number);
+        let run = self.uncounted.get(index).copied();
         run.filter(|run| run.first <= number)
     }
 
     /// Returns those of these messages that still count.
-    pub(crate) fn counting(&self, runs: &[Run]) -> Vec<Run> {
+    pub(crate) fn still_counted(&self, runs: &[Run]) -> Vec<Run> {
         subtract(runs, &self.uncounted)
     }
 
     /// Returns the tally in which these messages count again.
-    pub(crate) fn counting_again(&self, mut runs: Vec<Run>) -> Self {
+    pub(crate) fn with_counted_again(&self, mut runs: Vec<Run>) -> Self {
         join(&mut runs);
         Self {
             uncounted: subtract(&self.uncounted, &runs),
@@ -129,7 +137,7 @@ impl Tally {
     pub(super) fn recount(&mut self, recount: &Recount) {
         if !recount.dropped.is_empty() {
             self.trail.extend(&recount.dropped);
-            tidy(&mut self.trail);
+            normalize_trail(&mut self.trail);
         }
         self.uncounted.extend(&recount.uncounted);
         join(&mut self.uncounted);
@@ -143,8 +151,8 @@ impl Tally {
 fn subtract(runs: &[Run], others: &[Run]) -> Vec<Run> {
     let mut rest = Vec::with_capacity(runs.len());
     for &Run { mut first, last } in runs {
-        let later = &others[others.partition_point(|it| it.last < first)..];
-        for other in later.iter().take_while(|it| it.first <= last) {
+        let later = &others[others.partition_point(|other| other.last < first)..];
+        for other in later.iter().take_while(|other| other.first <= last) {
             if first < other.first {
                 let last = other.first - 1;
                 rest.push(Run { first, last });
@@ -170,8 +178,9 @@ pub(super) fn join(runs: &mut Vec<Run>) {
     });
 }
 
-/// Sorts a trail, lets each point cover those before it, and thins it out to [`TRAIL_MAX`] points.
-pub(super) fn tidy(trail: &mut Vec<Milestone>) {
+/// Sorts a trail, raises the version of each milestone to the highest before it, and thins the
+/// trail out to [`TRAIL_MAX`] milestones.
+pub(super) fn normalize_trail(trail: &mut Vec<Milestone>) {
     trail.sort();
     trail.dedup_by_key(|point| point.number);
     let mut newest = Version::default();
@@ -180,10 +189,10 @@ pub(super) fn tidy(trail: &mut Vec<Milestone>) {
         point.newest = newest;
     }
     while trail.len() > TRAIL_MAX {
-        let (older, mut place) = (trail.len() - TRAIL_MAX / 2, 0);
+        let (older, mut index) = (trail.len() - TRAIL_MAX / 2, 0);
         trail.retain(|_| {
-            place += 1;
-            place > older || place % 2 == 1
+            index += 1;
+            index > older || index % 2 == 1
         });
     }
     trail.shrink_to_fit();
@@ -233,9 +242,10 @@ mod tests {
         for (first, last) in (1..12).flat_map(|first| (first..12).map(move |last| (first, last))) {
             let mut before = Tally::default();
             uncount(&mut before, [2, 3, 6, 9].into_iter(), 1);
-            let (mut after, counting) = (before.clone(), before.counting(&[Run { first, last }]));
+            let (mut after, counting) =
+                (before.clone(), before.still_counted(&[Run { first, last }]));
             uncount(&mut after, first..=last, 1);
-            assert_eq!(after.counting_again(counting), before);
+            assert_eq!(after.with_counted_again(counting), before);
         }
     }
 
@@ -259,7 +269,7 @@ mod tests {
         let mut trail = Vec::new();
         for number in 1..=2000 {
             trail.push(point(number));
-            tidy(&mut trail);
+            normalize_trail(&mut trail);
             assert!(trail.len() <= TRAIL_MAX);
         }
         assert_eq!(trail[0], point(1));

@@ -1,10 +1,13 @@
 //! Finds the users who have not read a message in time, for the event `unread`.
 //!
-//! An inbox and a membership each have a flag: their user *is notified*. It is set together with the event. Reading clears
-//! it, and so does the loss of the event, unless the receiver has refused it. So any owner can tell from its copy alone which events are due.
+//! An inbox and a membership each have a flag that says that their user *is notified*. The owner
+//! sets it together with the event. The flag is cleared when the user reads, and when the event is
+//! dropped before the webhook has seen it. So any owner can tell from its copy alone which events
+//! are due.
 //!
-//! *Invariant:* a look reads each message and each member once. A sender chooses the number of messages, and how many of them
-//! are deleted, so no work may grow with the product.
+//! *Invariant:* a scan reads each message and each member once. A sender chooses the number of
+//! messages, and how many of them are deleted, so the work must not grow with messages times
+//! members.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,11 +30,12 @@ const MEMBERS_MAX: usize = 1000;
 /// The messages of a stream that should have been read by now.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Overdue {
-    /// The messages up to this offset were looked at before.
+    /// Earlier scans have covered the messages up to this offset.
     pub after: Offset,
-    /// The last stored one that is overdue, or 0.
+    /// The last stored message that is overdue, or 0.
     pub through: Offset,
-    /// The first one has given way to newer ones, which stand for it.
+    /// The first overdue message was dropped to make room for newer ones. These are then reported
+    /// in its place.
     pub is_displaced: bool,
     pub committed: Offset,
     /// The node's wall clock.
@@ -56,9 +60,9 @@ fn unread(stream: &Stream, read: Offset, through: Offset) -> impl Iterator<Item 
     entries.filter(|entry| entry.state_as_of(Offset::MAX) != Some(MessageState::Deleted))
 }
 
-/// The result of a look at a stream.
+/// The result of a scan of a stream for unread messages.
 #[derive(Debug, Default)]
-pub(crate) struct Look {
+pub(crate) struct UnreadScan {
     /// The events, and then the flags of their users. So no copy has a flag without its event.
     pub operations: Vec<Operation>,
     /// Number of memberships that were read, also ended ones.
@@ -72,16 +76,16 @@ impl PartitionLog {
     }
 
     /// Finds the users who have to be notified.
-    pub(crate) fn notifying(&self, key: &StreamKey, overdue: Overdue) -> Look {
+    pub(crate) fn scan_unread(&self, key: &StreamKey, overdue: Overdue) -> UnreadScan {
         let stream = self.stream(key).filter(|_| self.reports_unread(key));
-        let look = stream.and_then(|stream| match key {
-            StreamKey::Inbox(user) => self.notifying_user(user, stream, overdue),
-            StreamKey::Room(_) => self.notifying_members(key, stream, overdue),
+        let scan = stream.and_then(|stream| match key {
+            StreamKey::Inbox(user) => self.scan_inbox(user, stream, overdue),
+            StreamKey::Room(_) => self.scan_room(key, stream, overdue),
         });
-        look.unwrap_or_default()
+        scan.unwrap_or_default()
     }
 
-    fn notifying_user(&self, user: &UserId, inbox: &Stream, overdue: Overdue) -> Option<Look> {
+    fn scan_inbox(&self, user: &UserId, inbox: &Stream, overdue: Overdue) -> Option<UnreadScan> {
         if inbox.is_notified {
             return None;
         }
@@ -96,40 +100,40 @@ impl PartitionLog {
                 inbox: key.clone(),
                 is_notified: true,
             };
-            Look {
-                operations: vec![self.reporting_unread(flag, &key, (first, users), overdue)],
+            UnreadScan {
+                operations: vec![self.unread_event_operation(flag, &key, (first, users), overdue)],
                 members: 0,
             }
         })
     }
 
-    fn notifying_members(
-        &self,
-        room: &StreamKey,
-        stream: &Stream,
-        overdue: Overdue,
-    ) -> Option<Look> {
+    fn scan_room(&self, room: &StreamKey, stream: &Stream, overdue: Overdue) -> Option<UnreadScan> {
         let candidates = overdue.candidates(stream, 0);
         let candidates: Vec<_> = candidates.filter(|entry| entry.number > 0).collect();
         let tally = self.tally(room).filter(|_| !candidates.is_empty())?;
         let (count, erased) = (tally.counter(), self.erased(room));
         let last = self.committed_number(tally, room, overdue.committed);
-        // Returns the place of the message that a member is notified of, and the membership afterwards.
+        // If a member is due for a notice, returns the index of the message in `candidates`, and
+        // the updated membership.
         let notice = |member: MembershipRecord| {
             let is_read =
                 |entry: &&Entry| entry.offset <= member.read || entry.number <= member.count;
-            // Only a restore puts messages after the read position that are older than the membership.
-            let place = (candidates.partition_point(is_read)..candidates.len())
-                .find(|place| candidates[*place].version >= member.since)?;
-            let first = candidates[place];
+            // Only a restore puts messages after the read position that are older than the
+            // membership.
+            let index = (candidates.partition_point(is_read)..candidates.len())
+                .find(|index| candidates[*index].version >= member.since)?;
+            let first = candidates[index];
             let has_older = count(member.count, first.number - 1) > 0;
             let is_due =
                 first.offset <= overdue.through || member.read <= overdue.after && has_older;
-            // A member whose unread messages were all deleted has nothing to read, and would never be notified again.
+            // If all messages of an earlier notice were deleted, the member has nothing to read
+            // that would clear its flag. So the flag is ignored then, or the member would never be
+            // notified again.
             let is_notified = member.is_notified && (has_older || first.number == member.count + 1);
             let notified = MembershipRecord {
                 is_notified: true,
-                // So the same deleted messages do not end this notice, too.
+                // Count the deleted messages as read, so that they do not make the next scan ignore
+                // the flag again.
                 count: if has_older {
                     member.count
                 } else {
@@ -137,7 +141,7 @@ impl PartitionLog {
                 },
                 ..member
             };
-            (is_due && !is_notified).then_some((place, notified))
+            (is_due && !is_notified).then_some((index, notified))
         };
         let (mut by_message, mut flags, mut members) =
             (BTreeMap::<_, Vec<_>>::new(), Vec::new(), 0);
@@ -145,38 +149,38 @@ impl PartitionLog {
             let Key::Member(user) = key else { break };
             members += 1;
             if let Some((member, version)) = record(Some(state), erased)
-                && let Some((place, notified)) = notice(member)
+                && let Some((index, notified)) = notice(member)
             {
-                by_message.entry(place).or_default().push(UnreadCount {
+                by_message.entry(index).or_default().push(UnreadCount {
                     user: user.clone(),
                     count: count(member.count, last),
                 });
-                flags.push(Self::setting_member(room, user, notified, version));
+                flags.push(Self::put_member_operation(room, user, notified, version));
             }
         }
-        let events = by_message.into_iter().map(|(place, users)| {
-            self.reporting_unread(
+        let events = by_message.into_iter().map(|(index, users)| {
+            self.unread_event_operation(
                 Operation::Barrier,
                 room,
-                (candidates[place], users),
+                (candidates[index], users),
                 overdue,
             )
         });
         let operations = events.chain(flags).collect();
-        Some(Look {
+        Some(UnreadScan {
             operations,
             members,
         })
     }
 
-    fn setting_member(
+    fn put_member_operation(
         room: &StreamKey,
         user: &UserId,
         member: MembershipRecord,
         version: Version,
     ) -> Operation {
         let value = Value::Member(member);
-        Self::putting(
+        Self::put_operation(
             room,
             Key::Member(user.clone()),
             Versioned { version, value },
@@ -184,7 +188,7 @@ impl PartitionLog {
     }
 
     /// Adds to an operation the one event for all users who have not read a message.
-    fn reporting_unread(
+    fn unread_event_operation(
         &self,
         operation: Operation,
         stream: &StreamKey,
@@ -202,9 +206,10 @@ impl PartitionLog {
         Reported::new(operation, event, vec![Consumer::Webhook]).into()
     }
 
-    /// Returns the operations that clear the flags of the users whose `unread` is among these lost events. Otherwise a sender
-    /// whose events are given up could keep its recipients from being notified of anybody's messages.
-    pub(crate) fn withdrawing_notices(
+    /// Returns the operations that clear the flags of the users whose `unread` is among these lost
+    /// events. Otherwise a sender whose events are given up could keep its recipients from being
+    /// notified of anybody's messages.
+    pub(crate) fn withdraw_notices_operations(
         &self,
         stream: &StreamKey,
         lost: &[Arc<FeedEvent>],
@@ -218,12 +223,12 @@ impl PartitionLog {
             last_lost.extend(users.map(|unread| (&unread.user, record.position.offset)));
         }
         // The flag of a user who has read the message belongs to a later event.
-        let withdrawing = |(user, message): (&UserId, Offset)| {
+        let withdraw = |(user, message): (&UserId, Offset)| {
             if stream.is_room() {
                 let state = self.keyed(stream, &Key::Member(user.clone()));
                 let (mut member, version) = record(state, self.erased(stream))?;
                 (std::mem::take(&mut member.is_notified) && member.read < message)
-                    .then(|| Self::setting_member(stream, user, member, version))
+                    .then(|| Self::put_member_operation(stream, user, member, version))
             } else {
                 let inbox = self.stream(stream)?;
                 (inbox.is_notified && inbox.read < message).then(|| Operation::Notified {
@@ -232,11 +237,12 @@ impl PartitionLog {
                 })
             }
         };
-        last_lost.into_iter().filter_map(withdrawing).collect()
+        last_lost.into_iter().filter_map(withdraw).collect()
     }
 
-    /// Returns the message from which a stream has to be looked at again, because an `unread` is lost: the next one of another
-    /// sender. An event about the same sender's would be lost in the same way.
+    /// Returns the offset from which a stream has to be scanned again after an `unread` was
+    /// dropped. That is the next message of another sender, because an event about the same sender
+    /// would be dropped again.
     pub(crate) fn after_lost_notice(&self, lost: &FeedEvent) -> Option<Offset> {
         let EventKind::Unread { record, .. } = &lost.kind else {
             return None;

@@ -1,4 +1,5 @@
-//! What nodes ask and tell each other to find a map or to found one, and what they keep of it on disk.
+//! What nodes ask and tell each other to find a map or to found one, and what they keep of it on
+//! disk.
 
 use std::sync::Arc;
 
@@ -7,7 +8,8 @@ use crate::id::Generation;
 use crate::map::voters::{Electorate, Voter};
 use crate::map::{MapId, PartitionMap};
 
-/// Names an entry of Raft's log. Of two logs, the one whose last position is greater is the better one.
+/// Names an entry of Raft's log. Of two logs, the one whose last position is greater is the better
+/// one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogPosition {
     pub term: u64,
@@ -51,13 +53,15 @@ pub struct Proposed {
     pub plan: Arc<Plan>,
 }
 
-/// What a node must never forget while it is this voter. It is on disk before any answer that depends on it.
+/// The persistent state of a voter in the founding. It must be on disk before the node sends an
+/// answer that depends on it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pledge {
     pub voter: Voter,
     /// The generation that the node knows. Its ballots are about the next one.
     pub lineage: Option<Lineage>,
-    /// The highest ballot that it has promised. With any, it has renounced its generation.
+    /// The highest ballot that it has promised. After any promise the node no longer votes in its
+    /// generation.
     pub promised: Option<Ballot>,
     pub accepted: Option<Proposed>,
 }
@@ -74,7 +78,7 @@ pub struct Report {
     pub leads: bool,
     /// A coordinator has lately confirmed to it that it has a majority.
     pub has_coordinator: bool,
-    /// None has for longer than an election or a restart takes.
+    /// No coordinator has confirmed that for longer than an election or a restart takes.
     pub is_stalled: bool,
 }
 
@@ -99,7 +103,8 @@ pub enum Question {
     Hello(Report),
     /// The sender wants to take the receiver's map.
     Fetch,
-    /// Asks for a promise. Only a node that knows the generation `parent`, or none without one, gives it.
+    /// Asks for a promise. Only a node that knows the generation `parent`, or none without one,
+    /// gives it.
     Prepare {
         parent: Option<MapId>,
         ballot: Ballot,
@@ -124,7 +129,7 @@ pub enum Answer {
     Begun(Ballot),
 }
 
-/// A node will accept no lower ballot, and votes no more in its generation.
+/// A node's promise to accept no lower ballot, and to vote no more in its generation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Promise {
     pub ballot: Ballot,

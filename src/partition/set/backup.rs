@@ -12,19 +12,21 @@ impl<T> PartitionSet<T> {
     /// Returns the part of a backup at a cursor.
     ///
     /// # Errors
-    /// [`Outcome::NotOwner`] and [`Outcome::Busy`] if this node does not serve the partition now, or has to wait
-    /// for a commit. [`Outcome::Unreachable`] if the partition waits for absent nodes.
+    /// [`Outcome::NotOwner`] and [`Outcome::Busy`] if this node does not serve the partition now,
+    /// or has to wait for a commit. [`Outcome::Unreachable`] if the partition waits for absent
+    /// nodes.
     pub fn save(&mut self, ctx: &Context<'_>, cursor: &Cursor) -> Result<Part, Outcome> {
         let partition = cursor.partition;
-        let machine = &self.all[self.place(partition)];
+        let machine = &self.all[self.index_of(partition)];
         let served = machine.served().filter(|_| ctx.has_majority);
         let (copy, committed) = served.ok_or_else(|| refusal(ctx, partition))?;
         self.listings.read(ctx, copy, committed, cursor)
     }
 
-    /// Like [`Self::save`], for a partition without an owner: returns a part of this node's best copy, which may lack data.
+    /// Like [`Self::save`], for a partition without an owner: returns a part of this node's best
+    /// copy, which may lack data.
     pub fn save_unserved(&mut self, ctx: &Context<'_>, cursor: &Cursor) -> Result<Part, Outcome> {
-        match self.all[self.place(cursor.partition)].copy() {
+        match self.all[self.index_of(cursor.partition)].copy() {
             Some(copy) => Ok(Part {
                 may_lack: true,
                 ..self.listings.read(ctx, copy, copy.end(), cursor)?
@@ -37,9 +39,10 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Restores parts of streams, which belong to this partition. `waiter` gets the numbers of messages that are left out.
-    /// The sender that it returns is answered once enough disks have the rest. After any other outcome than
-    /// [`Outcome::Done`] some streams may be restored, and a repeat does no harm.
+    /// Restores parts of streams, which belong to this partition. `waiter` gets the numbers of
+    /// messages that are left out. The sender that it returns is answered once enough disks have
+    /// the rest. After any other outcome than [`Outcome::Done`] some streams may be restored, and a
+    /// repeat does no harm.
     pub fn restore(
         &mut self,
         ctx: &Context<'_>,
@@ -47,7 +50,8 @@ impl<T> PartitionSet<T> {
         streams: Vec<SavedStream>,
         waiter: impl FnOnce(Skipped) -> T,
     ) {
-        let has_sent = |saved: &&SavedStream| saved.keyed.iter().any(|it| it.key == Key::Sent);
+        let has_sent =
+            |saved: &&SavedStream| saved.keyed.iter().any(|entry| entry.key == Key::Sent);
         let senders = streams.iter().filter(has_sent);
         let senders: Vec<StreamKey> = senders.map(|saved| saved.stream.clone()).collect();
         self.change(ctx, partition, |machine, step| {
@@ -61,7 +65,7 @@ impl<T> PartitionSet<T> {
                 let is_conversation = saved.has_tally() || copy.is_conversation(&saved.stream);
                 let age_max_ms = ctx.limits_as(&saved.stream, is_conversation).age_max_ms;
                 let (operations, more) =
-                    copy.restoring(saved, ctx.unix_ms(), age_max_ms, ctx.sent)?;
+                    copy.restore_operations(saved, ctx.unix_ms(), age_max_ms, ctx.sent)?;
                 skipped += more;
                 machine.append_all(step, &operations);
                 // A repeat adds nothing, but has to wait for the copies of the first attempt.
@@ -73,7 +77,8 @@ impl<T> PartitionSet<T> {
                 Err(outcome) => machine.wait(step, waiter(skipped), vec![(0, outcome)]),
             }
         });
-        // A search of all keyed entries for each part would take quadratic time.
+        // Add the restored marks about senders to the node's index. Only the inboxes of this part
+        // are read, because a search of all keyed entries for each part would take quadratic time.
         let (copy, left_ms) = (
             self.of(partition).copy(),
             ctx.config.sent_marks_ms(ctx.rules),
@@ -90,7 +95,7 @@ impl<T> PartitionSet<T> {
             }
         });
         let new: Vec<_> = marks
-            .filter(|it| ctx.sent.add(millis(ctx.now), it))
+            .filter(|mark| ctx.sent.add(millis(ctx.now), mark))
             .collect();
         if !new.is_empty() {
             self.effects.push_back(Effect::SentMarks(new));

@@ -1,8 +1,9 @@
-//! Accepts changes of messages, folds them into their targets, and cancels open messages whose senders have fallen silent.
+//! Accepts changes of messages, folds them into their targets, and cancels open messages whose
+//! senders have fallen silent.
 
 use std::collections::BTreeMap;
 
-use super::upkeep::Urgent;
+use super::upkeep::UrgentFold;
 use super::{Effect, PartitionSet};
 use crate::config::millis;
 use crate::error::Outcome;
@@ -13,37 +14,41 @@ use crate::partition::step::Step;
 use crate::ring::PartitionId;
 use crate::store::{ChangeKind, Message, Offset, Operation, PartitionLog, Version};
 
-/// Maximum memory of a stream's unfolded changes, in bytes. From half of it on, changes are folded as soon as they are
-/// committed. Beyond it their senders wait.
+/// Maximum memory of a stream's unfolded changes, in bytes. From half of it on, changes are folded
+/// as soon as they are committed. Beyond it their senders wait.
 const STEP_BYTES_MAX: usize = 1024 * 1024;
 
 /// The message that an accepted change is about.
 #[derive(Debug)]
-pub(super) struct Target {
+pub(super) struct ChangeTarget {
     pub offset: Offset,
     /// Offset of its last change so far.
     pub after: Offset,
-    /// The change is folded as soon as it is committed: it takes text away, or memory is short.
+    /// The change is folded as soon as it is committed, because it replaces text that must not stay
+    /// readable, or because memory is short.
     pub is_urgent: bool,
-    /// The operations that delete older messages with the same id, each with the offset of its message.
+    /// The operations that delete older messages with the same id, each with the offset of its
+    /// message.
     pub namesakes: Vec<(Offset, Operation)>,
 }
 
-impl Target {
-    /// Appends the operation of an accepted change, and returns its offset. Adds what is to be folded soon to `urgent`.
+impl ChangeTarget {
+    /// Appends the operation of an accepted change, and returns its offset. Adds what is to be
+    /// folded soon to `urgent`.
     pub(super) fn apply<T>(
         self,
         machine: &mut Partition<T>,
         step: &mut Step<'_, T>,
         stream: &StreamKey,
         operation: Operation,
-        urgent: &mut Vec<Urgent>,
+        urgent: &mut Vec<UrgentFold>,
     ) -> Option<Offset> {
-        // The change with the id is the last one, so its repeat is recognised only when all is done.
+        // The sender's change comes last, because it has the id. So a repeat is recognised only if
+        // the older messages are deleted, too.
         let mut last = None;
         for (target, operation) in self.namesakes.into_iter().chain([(self.offset, operation)]) {
             last = machine.append(step, &operation);
-            urgent.extend(last.filter(|_| self.is_urgent).map(|offset| Urgent {
+            urgent.extend(last.filter(|_| self.is_urgent).map(|offset| UrgentFold {
                 offset,
                 target,
                 stream: stream.clone(),
@@ -57,9 +62,12 @@ impl<T> PartitionSet<T> {
     /// Folds old changes and cancels silent messages, in the partitions in which that is due.
     pub(super) fn visit_changing(&mut self, ctx: &Context<'_>) {
         let now = millis(ctx.now);
-        let due = self.changing.iter().filter(|(_, it)| it.due_ms <= now);
+        let due = self
+            .changing
+            .iter()
+            .filter(|(_, upkeep)| upkeep.due_ms <= now);
         for partition in due.map(|(id, _)| *id).collect::<Vec<_>>() {
-            let served = self.all[self.place(partition)].served();
+            let served = self.all[self.index_of(partition)].served();
             let served = served.filter(|(copy, _)| copy.is_changing());
             let Some(((copy, committed), upkeep)) = served.zip(self.changing.get_mut(&partition))
             else {
@@ -67,7 +75,7 @@ impl<T> PartitionSet<T> {
                 continue;
             };
             let operations = upkeep.visit(now, copy, committed);
-            let is_cancel = |it: &&Operation| matches!(it, Operation::Change { .. });
+            let is_cancel = |operation: &&Operation| matches!(operation, Operation::Change { .. });
             if let count @ 1.. = operations.iter().filter(is_cancel).count() {
                 self.effects.push_back(Effect::Cancelled(count));
             }
@@ -77,16 +85,18 @@ impl<T> PartitionSet<T> {
 
     /// Folds the urgent changes of a partition that are committed.
     pub(super) fn fold_urgent(&mut self, ctx: &Context<'_>, partition: PartitionId) {
-        let place = self.place(partition);
+        let index = self.index_of(partition);
         let Some(upkeep) = self.changing.get_mut(&partition) else {
             return;
         };
-        let Some((copy, through)) = self.all[place].served() else {
+        let Some((copy, through)) = self.all[index].served() else {
             return;
         };
-        let count = upkeep.urgent.partition_point(|it| it.offset <= through);
+        let count = upkeep
+            .urgent
+            .partition_point(|urgent| urgent.offset <= through);
         let due = upkeep.urgent.drain(..count);
-        let due: BTreeMap<_, _> = due.map(|it| (it.target, it.stream)).collect();
+        let due: BTreeMap<_, _> = due.map(|urgent| (urgent.target, urgent.stream)).collect();
         let folds = due.into_iter().filter_map(|(target, stream)| {
             let can_fold = copy.stream(&stream)?.entry(target)?.can_fold(through);
             can_fold.then_some(Operation::Fold {
@@ -98,7 +108,8 @@ impl<T> PartitionSet<T> {
         self.apply_folds(ctx, partition, folds.collect());
     }
 
-    /// Applies operations that may make messages larger, and then drops the history that exceeds its limits.
+    /// Applies operations that may make messages larger, and then drops the history that exceeds
+    /// its limits.
     fn apply_folds(&mut self, ctx: &Context<'_>, partition: PartitionId, all: Vec<Operation>) {
         let mut streams: Vec<_> = all.iter().filter_map(Operation::stream).cloned().collect();
         streams.dedup();
@@ -109,15 +120,16 @@ impl<T> PartitionSet<T> {
     }
 }
 
-/// Checks whether a change fits its target and the limits. `is_next` is false if an earlier message of its sender is
-/// missing, which may be the target.
+/// Checks whether a change fits its target and the limits. `is_next` is false if an earlier message
+/// of its sender has not been accepted yet. That message may be the target, so a refusal is not
+/// final then.
 pub(super) fn check(
     ctx: &Context<'_>,
     copy: &PartitionLog,
     key: &StreamKey,
     (change, version): (&Message, Version),
     is_next: bool,
-) -> Result<Target, Outcome> {
+) -> Result<ChangeTarget, Outcome> {
     let found = copy
         .stream(key)
         .ok_or(Outcome::NotFound)
@@ -129,11 +141,13 @@ pub(super) fn check(
         Outcome::NotFound | Outcome::TooLarge if !is_next => Outcome::OutOfOrder,
         outcome => outcome,
     })?;
-    let kind = change.change().map(|it| it.kind);
+    let kind = change.change().map(|change| change.kind);
     let mut namesakes = Vec::new();
     if kind == Some(ChangeKind::Delete) {
         let older = stream.namesakes(entry);
-        namesakes.extend(older.map(|it| (it.offset, it.deleting(key, version))));
+        namesakes.extend(
+            older.map(|namesake| (namesake.offset, namesake.delete_operation(key, version))),
+        );
     }
     if stream.step_bytes() >= STEP_BYTES_MAX {
         return Err(Outcome::Busy);
@@ -142,15 +156,15 @@ pub(super) fn check(
         Some(ChangeKind::Delete) if entry.message.is_of_backend() => {
             copy.admit_mark(key, &entry.message, change)?;
         }
-        // A message is deleted or cancelled only once, and its sender's share has had space for it. So these need no limit,
-        // and a full node keeps no text readable.
+        // A message is deleted or cancelled only once, and it already counts in its sender's share.
+        // So these changes need no limit, and text can be deleted even in a full node.
         Some(ChangeKind::Delete | ChangeKind::Cancel) => {}
         _ => {
-            copy.budget.takes(entry.charge_of(change))?;
+            copy.budget.check_fits(entry.charge_of(change))?;
             stream.admit_change(key, entry, change, &ctx.limits(key), ctx.config.shares)?;
         }
     }
-    Ok(Target {
+    Ok(ChangeTarget {
         offset: entry.offset,
         after: entry.last_change(),
         is_urgent: matches!(kind, Some(ChangeKind::Edit | ChangeKind::Delete))

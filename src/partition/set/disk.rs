@@ -1,9 +1,9 @@
-//! Steps that wait for the node's disk: acknowledgements, commits and flushes.
+//! Actions that wait for the node's disk: acknowledgements, commits and flushes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Effect, PartitionSet, Unwritten};
+use super::{DiskWait, Effect, PartitionSet};
 use crate::partition::context::Context;
 use crate::partition::message::ReplicaMessage;
 use crate::ring::PartitionId;
@@ -18,36 +18,40 @@ impl<T> PartitionSet<T> {
         ack: ReplicaMessage,
         is_just_filled: bool,
     ) {
-        // An owner relies on an acknowledgement, and would be wrong if this node lost its memory now.
+        // Wait for the disk if the journal demands it. Also wait if the copy has just become whole:
+        // the owner may then drop other copies, so this one must survive a crash.
         let needs_disk = self.journal.as_ref().is_some_and(|journal| {
             journal.count() > journal.written() && (is_just_filled || journal.delays_acks())
         });
         // No acknowledgement overtakes another one of its partition.
-        let is_before = |(_, id, step): &(_, _, Unwritten)| {
-            *id == partition && matches!(step, Unwritten::Ack(..))
+        let is_before = |(_, id, step): &(_, _, DiskWait)| {
+            *id == partition && matches!(step, DiskWait::Ack(..))
         };
         if !needs_disk && !self.unwritten.iter().rev().any(is_before) {
             return self.effects.push_back(Effect::Send(to, partition, ack));
         }
         if self.journal.iter().any(|journal| journal.refuses()) {
-            // A failed disk confirms nothing. But a copy is filled only once, so that must not get lost.
+            // With a failed disk the node acknowledges nothing. But it keeps the acknowledgement of
+            // a copy that has just become whole, because that is given only once. It replaces the
+            // earlier ones that wait.
             if !is_just_filled {
                 return;
             }
             (self.unwritten)
-                .retain(|(_, id, step)| *id != partition || matches!(step, Unwritten::Own(_)));
+                .retain(|(_, id, step)| *id != partition || matches!(step, DiskWait::Own(_)));
         }
         if needs_disk {
-            self.await_disk(partition, Unwritten::Ack(to, ack));
+            self.await_disk(partition, DiskWait::Ack(to, ack));
         } else {
-            // With a write of its own it would hold back the next one in turn, for as long as operations come.
+            // This acknowledgement only keeps its order. If it waited for a write of its own, it
+            // would hold back the next one in turn, and so on for as long as operations come.
             self.unwritten
-                .push_back((0, partition, Unwritten::Ack(to, ack)));
+                .push_back((0, partition, DiskWait::Ack(to, ack)));
         }
     }
 
-    /// Lets a step wait until all changes so far are on disk.
-    pub(super) fn await_disk(&mut self, partition: PartitionId, step: Unwritten) {
+    /// Lets an action wait until all changes so far are on disk.
+    pub(super) fn await_disk(&mut self, partition: PartitionId, step: DiskWait) {
         if let Some(journal) = &self.journal {
             journal.hurry();
             self.unwritten.push_back((journal.count(), partition, step));
@@ -62,14 +66,17 @@ impl<T> PartitionSet<T> {
         let mut owned = BTreeMap::new();
         for (_, partition, waiting) in self.unwritten.drain(..done).collect::<Vec<_>>() {
             match waiting {
-                Unwritten::Ack(to, ack) => self.effects.push_back(Effect::Send(to, partition, ack)),
-                Unwritten::Own(position) => _ = owned.insert(partition, position),
-                Unwritten::Flushed(..) if self.journal.iter().any(|it| it.has_failed()) => {}
-                Unwritten::Flushed(to, message) => self.confirm_flush(ctx, partition, to, message),
+                DiskWait::Ack(to, ack) => self.effects.push_back(Effect::Send(to, partition, ack)),
+                DiskWait::Own(position) => _ = owned.insert(partition, position),
+                DiskWait::Flushed(..)
+                    if self.journal.iter().any(|journal| journal.has_failed()) => {}
+                DiskWait::Flushed(to, message) => self.confirm_flush(ctx, partition, to, message),
             }
         }
         for (partition, through) in owned {
-            self.change(ctx, partition, |it, step| it.written(step, through));
+            self.change(ctx, partition, |machine, step| {
+                machine.written(step, through);
+            });
         }
     }
 
@@ -84,7 +91,7 @@ impl<T> PartitionSet<T> {
         match &self.journal {
             Some(journal) if journal.has_failed() => {}
             Some(journal) if journal.count() > journal.written() => {
-                self.await_disk(partition, Unwritten::Flushed(to, answer));
+                self.await_disk(partition, DiskWait::Flushed(to, answer));
             }
             _ => self.confirm_flush(ctx, partition, to, answer),
         }
@@ -106,7 +113,8 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Keeps all copies on disk from now on. Takes this shard's part of `copies`; see [`Partition::attach_journal`].
+    /// Keeps all copies on disk from now on. Takes this shard's part of `copies`; see
+    /// [`crate::partition::Partition::attach_journal`].
     pub fn attach_journal(
         &mut self,
         journal: &Arc<Journal>,

@@ -7,14 +7,15 @@ use crate::id::StreamKey;
 use crate::partition::context::Context;
 use crate::ring::PartitionId;
 use crate::store::{
-    Consumer, EpochId, FeedEvent, FeedTrim, Lane, Loss, Millis, Offset, Operation, PartitionLog,
-    Position,
+    Consumer, DroppedEvents, EpochId, FeedEvent, FeedTrim, Lane, Millis, Offset, Operation,
+    PartitionLog, Position,
 };
 
-/// Time for which an owner keeps events that it sends to nobody: those for readers, and those of a consumer that it lacks.
-/// That is long enough to change the settings of a cluster node by node.
+/// Time for which an owner keeps events that it sends nowhere: those for readers, and those for a
+/// consumer that this node has no settings for. It is long enough to change the settings of a
+/// cluster node by node.
 const UNSENT_MS: Millis = 3_600_000;
-/// More operations than one partition has in a millisecond, on average over its life.
+/// An upper bound for the average number of operations that one partition has in a millisecond.
 const OFFSETS_PER_MS: u64 = 256;
 
 impl<T> PartitionSet<T> {
@@ -24,13 +25,15 @@ impl<T> PartitionSet<T> {
         served.flat_map(move |(copy, _)| copy.feed.lanes(consumer))
     }
 
-    /// Returns the copy with a stream and its last committed offset, if this node may send its events now.
+    /// Returns the copy with a stream and its last committed offset, if this node may send its
+    /// events now.
     fn sending(&self, ctx: &Context<'_>, stream: &StreamKey) -> Option<(&PartitionLog, Offset)> {
         let machine = self.of(ctx.partition(stream));
         (machine.accepting().and(machine.served())).filter(|_| ctx.has_majority)
     }
 
-    /// Returns the committed events of a stream in the order for a consumer: gaps first. They are not redacted.
+    /// Returns the committed events of a stream in the order for a consumer: gaps first. They are
+    /// not redacted.
     pub fn waiting_events<'a>(
         &'a self,
         ctx: &Context<'_>,
@@ -41,13 +44,17 @@ impl<T> PartitionSet<T> {
         let lane = copy.feed.lane(consumer, stream)?;
         let gaps = copy.feed.gaps(consumer).filter(|(of, _)| *of == stream);
         let gaps: Vec<Offset> = gaps.map(|(_, offset)| offset).collect();
-        let first = (gaps.clone().into_iter()).filter_map(|it| lane.get_key_value(&it));
-        let all = first.chain(lane.iter().filter(move |(it, _)| !gaps.contains(it)));
+        let first = (gaps.clone().into_iter()).filter_map(|offset| lane.get_key_value(&offset));
+        let all = first.chain(
+            lane.iter()
+                .filter(move |(offset, _)| !gaps.contains(offset)),
+        );
         let committed = all.take_while(move |(offset, _)| **offset <= committed);
         Some(committed.map(|(offset, event)| (copy.history().position(*offset), event)))
     }
 
-    /// Returns one of the [waiting events](Self::waiting_events) as it is to be sent now, if this node may still send it.
+    /// Returns one of the [waiting events](Self::waiting_events) as it is to be sent now, if this
+    /// node may still send it.
     pub fn event(
         &self,
         ctx: &Context<'_>,
@@ -60,11 +67,11 @@ impl<T> PartitionSet<T> {
         event.filter(|_| copy.history().position(at.offset) == at)
     }
 
-    /// Returns true if this node owns a stream, and has done so since it gave out positions in this epoch.
+    /// Returns true if this node owns a stream and is still in this epoch.
     pub fn owns_since(&self, ctx: &Context<'_>, stream: &StreamKey, epoch: EpochId) -> bool {
         let machine = self.of(ctx.partition(stream));
         let copy = machine.copy().filter(|_| machine.is_owner());
-        copy.is_some_and(|it| it.history().position(0).epoch == epoch)
+        copy.is_some_and(|copy| copy.history().position(0).epoch == epoch)
     }
 
     /// Returns true if an event to which this node has given a position is still in its feed.
@@ -111,9 +118,10 @@ impl<T> PartitionSet<T> {
         self.apply(ctx, ctx.partition(stream), vec![operation]);
     }
 
-    /// Adds a gap for one [part](FeedEvent::part) of an event, which its consumer refuses. The event goes if no other part
-    /// is still to be sent. The user of an `unread` stays notified: a receiver that refuses each of them would hold up the
-    /// stream after every message.
+    /// Adds a gap for one [part](FeedEvent::part) of an event that its consumer has refused.
+    /// `is_last` says that no other part is still to be sent, and removes the event. The user of an
+    /// `unread` stays notified. Otherwise a receiver that refuses every `unread` would get a new
+    /// one after each message, and hold up the stream each time.
     pub fn give_up_part(
         &mut self,
         ctx: &Context<'_>,
@@ -127,11 +135,12 @@ impl<T> PartitionSet<T> {
                 vec![event.part(part)],
                 Vec::from_iter(is_last.then_some(offset)),
             );
-            self.lose(ctx, consumer, stream, &Loss { events, settled });
+            self.drop_events(ctx, consumer, stream, &DroppedEvents { events, settled });
         }
     }
 
-    /// Replaces events of a stream that this node serves by a gap. The users of an `unread` among them can be notified again.
+    /// Replaces events of a stream that this node serves by a gap. The users of an `unread` among
+    /// them can be notified again.
     fn give_up(
         &mut self,
         ctx: &Context<'_>,
@@ -143,26 +152,37 @@ impl<T> PartitionSet<T> {
         let events: Vec<_> = settled.iter().filter_map(stored).cloned().collect();
         let partition = ctx.partition(stream);
         if let Some(copy) = self.of(partition).copy() {
-            self.apply(ctx, partition, copy.withdrawing_notices(stream, &events));
+            self.apply(
+                ctx,
+                partition,
+                copy.withdraw_notices_operations(stream, &events),
+            );
         }
         self.await_reads_again(ctx, stream, &events);
-        self.lose(ctx, consumer, stream, &Loss { events, settled });
+        self.drop_events(ctx, consumer, stream, &DroppedEvents { events, settled });
     }
 
-    /// Carries out a loss, if this node owns the stream.
-    fn lose(&mut self, ctx: &Context<'_>, consumer: Consumer, stream: &StreamKey, loss: &Loss) {
+    /// Drops events and adds their gap, if this node owns the stream.
+    fn drop_events(
+        &mut self,
+        ctx: &Context<'_>,
+        consumer: Consumer,
+        stream: &StreamKey,
+        dropped: &DroppedEvents,
+    ) {
         let partition = ctx.partition(stream);
         let machine = self.of(partition);
         if let Some(copy) = machine.copy().filter(|_| machine.is_owner()) {
-            let operations = copy.giving_up(consumer, stream, loss, ctx.config.feed.bytes_max);
+            let operations =
+                copy.give_up_operations(consumer, stream, dropped, ctx.config.feed.bytes_max);
             self.apply(ctx, partition, operations);
-            let count = loss.events.iter().map(|event| event.parts()).sum();
+            let count = dropped.events.iter().map(|event| event.parts()).sum();
             let given_up = Effect::GivenUp(consumer, stream.clone(), count);
             (self.effects).extend((consumer != Consumer::Readers).then_some(given_up));
         }
     }
 
-    /// Gives up events as a node asks, if this node serves the partition.
+    /// Drops the events that a node with a full feed has chosen, if this node serves the partition.
     pub fn trim_feed(&mut self, ctx: &Context<'_>, trim: &FeedTrim) {
         let served = self.of(trim.partition).served();
         for (stream, offsets) in served.map_or(Vec::new(), |(copy, _)| copy.trimmed_by(trim)) {
@@ -170,24 +190,25 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Gives up the old events that this node sends to nobody. Removals and gaps stay for as long as marks do.
+    /// Drops the old events that this node sends nowhere. Events about removals, and gaps, stay for
+    /// as long as marks do.
     pub(super) fn expire_events(&mut self, ctx: &Context<'_>, partition: PartitionId) {
         let Some((copy, _)) = self.of(partition).served() else {
             return;
         };
-        let is_unserved = |it: &Consumer| !ctx.config.feed.filter.serves(*it);
-        let age_ms = |it: &FeedEvent| ctx.unix_ms().saturating_sub(it.at.unix_ms());
+        let is_unserved = |consumer: &Consumer| !ctx.config.feed.filter.serves(*consumer);
+        let age_ms = |event: &FeedEvent| ctx.unix_ms().saturating_sub(event.at.unix_ms());
         let mut expired = Vec::new();
         for consumer in Consumer::ALL.into_iter().filter(is_unserved) {
-            let goes = |it: &FeedEvent| {
+            let goes = |event: &FeedEvent| {
                 consumer == Consumer::Readers
-                    || it.is_expendable()
-                    || age_ms(it) >= ctx.config.absence_ms
+                    || event.is_expendable()
+                    || age_ms(event) >= ctx.config.absence_ms
             };
             for (stream, lane) in copy.feed.lanes(consumer) {
                 let old = lane
                     .iter()
-                    .filter(|(_, it)| age_ms(it) >= UNSENT_MS && goes(it));
+                    .filter(|(_, event)| age_ms(event) >= UNSENT_MS && goes(event));
                 let offsets: Vec<Offset> = old.map(|(offset, _)| *offset).collect();
                 expired.extend((!offsets.is_empty()).then(|| (consumer, stream.clone(), offsets)));
             }
@@ -197,13 +218,16 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Lets the offsets of a partition that began empty jump above those of all earlier ones, if there is an archive. Their
-    /// messages are in the same pages, and some clients know a message only by its offset.
+    /// If there is an archive, lets the offsets of a new partition start from the clock. So a
+    /// cluster that has lost its data never reuses an offset that is in the archive. That matters
+    /// because old and new messages appear in the same pages, and some clients know a message only
+    /// by its offset.
     pub fn skip_archived_offsets(&mut self, ctx: &Context<'_>, stream: &StreamKey) {
         let by_clock = ctx.unix_ms() * OFFSETS_PER_MS;
         if ctx.config.feed.filter.serves(Consumer::Archive)
             && let partition = ctx.partition(stream)
             && let Some((copy, _)) = self.of(partition).accepting()
+            // An end far below the clock shows that the partition has not skipped yet.
             && copy.end() < by_clock / 2
         {
             self.apply(ctx, partition, vec![Operation::SkipTo(by_clock)]);

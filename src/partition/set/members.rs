@@ -1,12 +1,12 @@
 //! Changes the members of rooms, their read positions, and the indexes of users.
 //!
-//! Unless it says otherwise, each function fails with [`Outcome::NotOwner`] or [`Outcome::Busy`] if this node does not serve
-//! the partition now, and one that writes fails with [`Outcome::Unreachable`] if too few replicas follow. A function that
-//! fails has changed nothing.
+//! Unless it says otherwise, each function fails with [`Outcome::NotOwner`] or [`Outcome::Busy`] if
+//! this node does not serve the partition now, and one that writes fails with
+//! [`Outcome::Unreachable`] if too few replicas follow. A function that fails has changed nothing.
 
 use std::collections::BTreeSet;
 
-use super::removal::{conclude, is_repeat};
+use super::removal::{finish_removal, is_repeat};
 use super::{PartitionSet, refusal, writable};
 use crate::error::Outcome;
 use crate::id::{RoomName, StreamKey, UserId};
@@ -28,7 +28,8 @@ pub struct MemberUpdate {
     pub remove: Vec<UserId>,
     /// All changes get a higher version than this one.
     pub above: Version,
-    /// A member with a higher version than this one is not removed. It is pending again instead.
+    /// A member with a higher version than this one is not removed. Its membership becomes pending
+    /// instead, so that it is written to the user's index again.
     pub only_up_to: Option<Version>,
 }
 
@@ -43,7 +44,8 @@ pub enum ReadError {
     Refused(Outcome),
 }
 
-/// The index of a user's rooms at the user's owner. It is a hint, so it includes what is not committed yet.
+/// The index of a user's rooms at the user's owner. It is a hint, so it includes what is not
+/// committed yet.
 #[derive(Debug, Clone, Copy)]
 pub struct UserIndex<'a> {
     user: &'a UserId,
@@ -65,17 +67,23 @@ impl<'a> UserIndex<'a> {
     pub fn has(&self, room: &RoomName) -> bool {
         let inbox = StreamKey::from(self.user);
         let state = self.copy.keyed(&inbox, &Key::Room(room.clone()));
-        state.is_some_and(|it| !it.value.is_mark() && Some(it.version) > self.copy.erased(&inbox))
+        state.is_some_and(|state| {
+            !state.value.is_mark() && Some(state.version) > self.copy.erased(&inbox)
+        })
     }
 
     /// Returns the highest version that the index has for a room, or in its mark "all rooms".
     pub fn version(&self, room: &RoomName) -> Version {
         let inbox = StreamKey::from(self.user);
         let state = self.copy.keyed(&inbox, &Key::Room(room.clone()));
-        (state.map(|it| it.version).max(self.copy.erased(&inbox))).unwrap_or_default()
+        (state
+            .map(|state| state.version)
+            .max(self.copy.erased(&inbox)))
+        .unwrap_or_default()
     }
 
-    /// Returns the removals that the mark "all rooms" still asks for; see [`PartitionSet::covered_rooms`].
+    /// Returns the memberships that still have to be removed because the mark "all rooms" covers
+    /// them; see [`PartitionSet::covered_rooms`].
     pub fn covered(&self) -> impl Iterator<Item = IndexChange> + use<'a> {
         let user = self.user;
         (self.copy.covered(Offset::MAX)).filter(move |change| change.user == *user)
@@ -83,12 +91,12 @@ impl<'a> UserIndex<'a> {
 
     /// Returns true if the node has memory for this room in the index.
     pub fn has_space_for(&self, room: &RoomName) -> bool {
-        self.copy.takes(size_of_member(room.as_str())).is_ok()
+        self.copy.check_fits(size_of_member(room.as_str())).is_ok()
     }
 }
 
 /// Returns the copy of a partition that [`writable`] has accepted in this step.
-fn own<T>(machine: &Partition<T>) -> &PartitionLog {
+fn owner_copy<T>(machine: &Partition<T>) -> &PartitionLog {
     machine.copy().expect("an owner has a copy")
 }
 
@@ -100,7 +108,7 @@ fn admit(
     members_max: usize,
 ) -> Result<(), Outcome> {
     let is_member = |user: &&UserId| copy.member(room, user).is_some();
-    let new: BTreeSet<_> = update.add.iter().filter(|it| !is_member(it)).collect();
+    let new: BTreeSet<_> = update.add.iter().filter(|user| !is_member(user)).collect();
     let gone: BTreeSet<_> = update.remove.iter().filter(is_member).collect();
     if new.len() > gone.len() && copy.count_live(room) + new.len() - gone.len() > members_max {
         return Err(Outcome::TooMany);
@@ -109,7 +117,7 @@ fn admit(
     let unknown = all.filter(|user| copy.keyed(room, &Key::Member((*user).clone())).is_none());
     match unknown.map(|user| size_of_member(user.as_str())).sum() {
         0 => Ok(()),
-        bytes => copy.takes(bytes),
+        bytes => copy.check_fits(bytes),
     }
 }
 
@@ -141,7 +149,8 @@ impl<T> PartitionSet<T> {
         })
     }
 
-    /// Like [`Self::live_conversation`], for any stream that is `served`. It is `None` unless that has or had members.
+    /// Like [`Self::live_conversation`], for any stream that is `served`. It is `None` unless that
+    /// has or had members.
     pub fn members_of(
         &self,
         ctx: &Context<'_>,
@@ -156,11 +165,13 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Adds and removes members. `waiter` gets the changes, which are pending now. The sender that it returns gets one outcome:
-    /// when they are committed, and if there is a removal, when enough disks have them.
+    /// Adds and removes members. `waiter` gets the changes, which are pending now. The sender that
+    /// it returns gets one outcome: when they are committed, and if there is a removal, when enough
+    /// disks have them.
     ///
     /// # Errors
-    /// Also [`Outcome::TooMany`] if the room would have too many members, and [`Outcome::NodeFull`].
+    /// Also [`Outcome::TooMany`] if the room would have too many members, and
+    /// [`Outcome::NodeFull`].
     pub fn change_members(
         &mut self,
         ctx: &Context<'_>,
@@ -175,14 +186,17 @@ impl<T> PartitionSet<T> {
             admit(copy, &stream, update, ctx.config.room_members_max)?;
             let version = copy.next_version(step.clock.max(update.above.next()));
             let removal = |user| match copy.member(&stream, user) {
-                Some(later) if update.only_up_to.is_some_and(|it| later.version > it) => {
+                Some(later) if update.only_up_to.is_some_and(|bound| later.version > bound) => {
                     copy.adding(&stream, user, Grant::default(), later.version)
                 }
-                // A later addition that is still on its way has to win.
+                // A removal with a bound gets that version instead of a new one, so that a later
+                // addition which is still on its way wins over it.
                 _ => {
-                    let known = copy.index_change(room, user).map(|it| it.version);
-                    let bound = update.only_up_to.map(|it| it.max(known.unwrap_or(it)));
-                    PartitionLog::removing(&stream, user, bound.unwrap_or(version))
+                    let known = copy.index_change(room, user).map(|change| change.version);
+                    let bound = update
+                        .only_up_to
+                        .map(|bound| bound.max(known.unwrap_or(bound)));
+                    PartitionLog::remove_member_operation(&stream, user, bound.unwrap_or(version))
                 }
             };
             let mut operations: Vec<_> = update.remove.iter().map(removal).collect();
@@ -190,10 +204,10 @@ impl<T> PartitionSet<T> {
                 operations.extend(copy.starting_tally(&stream, version));
             }
             machine.append_all(step, &operations);
-            let addition = |user| own(machine).adding(&stream, user, update.grant, version);
+            let addition = |user| owner_copy(machine).adding(&stream, user, update.grant, version);
             let operations: Vec<_> = update.add.iter().map(addition).collect();
             machine.append_all(step, &operations);
-            let (copy, users) = (own(machine), update.add.iter().chain(&update.remove));
+            let (copy, users) = (owner_copy(machine), update.add.iter().chain(&update.remove));
             let changes = users.filter_map(|user| copy.index_change(room, user));
             let (to, end) = (waiter(changes.collect()), copy.end());
             if update.remove.is_empty() {
@@ -205,9 +219,10 @@ impl<T> PartitionSet<T> {
         })
     }
 
-    /// Removes all members and all committed messages of a room. The members become [pending](Self::pending_changes)
-    /// removals. `waiter` gets the numbers of messages and of members. The sender that it returns is answered once enough
-    /// disks have the marks. A repeat, which has a known `id`, removes nothing.
+    /// Removes all members and all committed messages of a room. The members become
+    /// [pending](Self::pending_changes) removals. `waiter` gets the numbers of messages and of
+    /// members. The sender that it returns is answered once enough disks have the marks. A repeat,
+    /// which has a known `id`, removes nothing.
     ///
     /// # Errors
     /// Also [`Outcome::NodeFull`] if the marks free nothing and have no space.
@@ -223,26 +238,29 @@ impl<T> PartitionSet<T> {
         self.change(ctx, partition, |machine, step| {
             let (copy, committed) = writable(ctx, partition, machine)?;
             if is_repeat(machine, id) {
-                let end = conclude(machine, step, id)?;
+                let end = finish_removal(machine, step, id)?;
                 machine.wait_for_disks(step, waiter(0, 0), end);
                 return Ok(());
             }
             let entries = copy.messages(&stream);
-            let messages = entries.take_while(|it| it.offset <= committed).count();
+            let messages = entries
+                .take_while(|entry| entry.offset <= committed)
+                .count();
             let members = copy.count_live(&stream);
             if messages + members == 0 && copy.erased(&stream).is_none() {
-                copy.takes(2 * size_of_member(room.as_str()))?;
+                copy.check_fits(2 * size_of_member(room.as_str()))?;
             }
             machine.put(step, &stream, Key::Members, Value::Removed);
             machine.put(step, &stream, Key::Messages, Value::Removed);
-            let end = conclude(machine, step, id)?;
+            let end = finish_removal(machine, step, id)?;
             machine.wait_for_disks(step, waiter(messages as u64, members as u64), end);
             Ok(())
         })
     }
 
-    /// Moves a member's read position forward to what a client has seen at a position. `waiter` gets the read position, also
-    /// if it has not moved. The sender that it returns is answered when that is committed.
+    /// Moves a member's read position forward to what a client has seen at a position. `waiter`
+    /// gets the read position, also if it has not moved. The sender that it returns is answered
+    /// when that is committed.
     pub fn mark_read(
         &mut self,
         ctx: &Context<'_>,
@@ -259,13 +277,14 @@ impl<T> PartitionSet<T> {
             let before = copy.member(&stream, user).ok_or(ReadError::NotMember)?;
             let through = copy.read_at(copy.with_epoch(position), committed);
             let through = through.ok_or(ReadError::UnknownPosition)?;
-            if let Some(operation) = copy.reading(&stream, user, through) {
+            if let Some(operation) = copy.read_operation(&stream, user, through) {
                 machine.append(step, &operation);
             }
-            let copy = own(machine);
+            let copy = owner_copy(machine);
             let read = copy.member(&stream, user).unwrap_or(before).read;
             let offset = copy.keyed_offset(&stream, &Key::Member(user.clone()));
-            // A replica that is being filled may lack an old operation, which is committed all the same.
+            // Do not wait for an operation that is committed already. A replica that is being
+            // filled may lack it, and the outcome would then be unknown.
             let offset = if offset > committed { offset } else { 0 };
             let to = waiter(copy.history().position(read));
             machine.wait(step, to, vec![(offset, Outcome::Done)]);
@@ -273,19 +292,21 @@ impl<T> PartitionSet<T> {
         })
     }
 
-    /// Returns the served copies that [need repair](PartitionLog::needs_repair), each with its last committed offset.
+    /// Returns the served copies that [need repair](PartitionLog::needs_repair), each with its last
+    /// committed offset.
     fn copies_to_repair(&self) -> impl Iterator<Item = (&PartitionLog, Offset)> {
         self.repairing.iter().filter_map(|id| self.of(*id).served())
     }
 
-    /// Returns the committed changes of members that their users' indexes are not known to have, in all partitions that
-    /// this node serves. It takes time only for those that the caller takes.
+    /// Returns the committed changes of members that their users' indexes are not known to have, in
+    /// all partitions that this node serves. It takes time only for those that the caller takes.
     pub fn pending_changes(&self) -> impl Iterator<Item = IndexChange> {
         (self.copies_to_repair()).flat_map(|(copy, committed)| copy.pending(committed))
     }
 
-    /// Returns the committed memberships of a partition by room and user, from the first one or from the one that follows
-    /// `after`, to repair indexes. Returns none if this node does not serve the partition.
+    /// Returns the committed memberships of a partition by room and user, from the first one or
+    /// from the one that follows `after`, to repair indexes. Returns none if this node does not
+    /// serve the partition.
     pub fn memberships(
         &self,
         partition: PartitionId,
@@ -296,28 +317,30 @@ impl<T> PartitionSet<T> {
         let served = self.of(partition).served().into_iter();
         served.flat_map(move |(copy, committed)| {
             let entries = copy.keyed_entries(after.as_ref());
-            // An entry also changes with each read. Only a pending one may be a membership that is not committed.
+            // Each read also changes the entry, so an uncommitted offset does not mean an
+            // uncommitted membership. Only a pending one can be that.
             let entries = entries.filter(move |entry| {
                 entry.offset <= committed
                     || matches!(entry.state.value, Value::Member(record) if !record.is_pending)
             });
             entries.filter_map(|entry| match (&entry.stream, &entry.key) {
-                (StreamKey::Room(room), Key::Member(user)) => {
-                    copy.index_change(room, user).filter(|it| it.is_member)
-                }
+                (StreamKey::Room(room), Key::Member(user)) => copy
+                    .index_change(room, user)
+                    .filter(|change| change.is_member),
                 _ => None,
             })
         })
     }
 
-    /// Records that the users' indexes have these changes, whose rooms belong to this shard. A change stays pending if this
-    /// node cannot write now. Nothing happens to a membership that has changed again.
+    /// Records that the users' indexes have these changes, whose rooms belong to this shard. A
+    /// change stays pending if this node cannot write now. Nothing happens to a membership that has
+    /// changed again.
     pub fn clear_pending(&mut self, ctx: &Context<'_>, changes: &[IndexChange]) {
         for changes in changes.chunk_by(|one, next| one.room == next.room) {
             let partition = ctx.view.partition(changes[0].room.as_str());
             let machine = self.of(partition);
             if let Some((copy, _)) = machine.served().and(machine.accepting()) {
-                let operations = changes.iter().filter_map(|it| copy.settling(it));
+                let operations = changes.iter().filter_map(|change| copy.settling(change));
                 self.apply(ctx, partition, operations.collect());
             }
         }
@@ -335,8 +358,9 @@ impl<T> PartitionSet<T> {
         Ok(UserIndex { user, copy })
     }
 
-    /// Writes changes into the indexes of users, who belong to this partition. Each entry keeps the higher version. `waiter`
-    /// gets one outcome when all are committed. No limit applies, because the rooms have accepted the changes.
+    /// Writes changes into the indexes of users, who belong to this partition. Each entry keeps the
+    /// higher version. `waiter` gets one outcome when all are committed. No limit applies, because
+    /// the rooms have accepted the changes.
     pub fn write_index(
         &mut self,
         ctx: &Context<'_>,
@@ -346,23 +370,25 @@ impl<T> PartitionSet<T> {
     ) -> Result<(), Outcome> {
         self.change(ctx, partition, |machine, step| {
             let (_, committed) = writable(ctx, partition, machine)?;
-            if (changes.iter()).any(|it| ctx.view.partition(it.user.as_str()) != partition) {
+            if (changes.iter()).any(|change| ctx.view.partition(change.user.as_str()) != partition)
+            {
                 return Err(Outcome::NotOwner);
             }
             for change in changes {
-                if let Some(operation) = own(machine).indexing(change) {
+                if let Some(operation) = owner_copy(machine).indexing(change) {
                     machine.append(step, &operation);
                 }
             }
             // A repeat adds nothing, but has to wait for the commit of the first attempt.
-            let end = Some(own(machine).end()).filter(|end| *end > committed);
+            let end = Some(owner_copy(machine).end()).filter(|end| *end > committed);
             machine.wait(step, waiter(), vec![(end.unwrap_or(0), Outcome::Done)]);
             Ok(())
         })
     }
 
-    /// Sets a user's mark "all rooms". `waiter` gets the removals that it asks for. The sender that it returns is answered
-    /// once enough disks have the mark. A repeat, which has a known `id`, leaves the mark as it is.
+    /// Sets a user's mark "all rooms". `waiter` gets the removals that it asks for. The sender that
+    /// it returns is answered once enough disks have the mark. A repeat, which has a known `id`,
+    /// leaves the mark as it is.
     ///
     /// # Errors
     /// Also [`Outcome::NodeFull`] if the mark frees nothing and has no space.
@@ -379,21 +405,22 @@ impl<T> PartitionSet<T> {
             let (copy, _) = writable(ctx, partition, machine)?;
             if !is_repeat(machine, id) {
                 if copy.count_live(&inbox) == 0 && copy.erased(&inbox).is_none() {
-                    copy.takes(size_of_member(user.as_str()))?;
+                    copy.check_fits(size_of_member(user.as_str()))?;
                 }
                 let put = machine.put(step, &inbox, Key::Rooms, Value::Removed);
                 put.ok_or(Outcome::Busy)?;
             }
-            let offset = conclude(machine, step, id)?;
-            let copy = own(machine);
+            let offset = finish_removal(machine, step, id)?;
+            let copy = owner_copy(machine);
             let to = waiter(UserIndex { user, copy }.covered().collect());
             machine.wait_for_disks(step, to, offset);
             Ok(())
         })
     }
 
-    /// Returns the entries that committed marks "all rooms" cover, in all partitions that this node serves. Each is a
-    /// removal to ask the room for, with the version for [`MemberUpdate::only_up_to`].
+    /// Returns the entries that committed marks "all rooms" cover, in all partitions that this node
+    /// serves. Each is a removal to ask the room for, with the version for
+    /// [`MemberUpdate::only_up_to`].
     pub fn covered_rooms(&self) -> impl Iterator<Item = IndexChange> {
         (self.copies_to_repair()).flat_map(|(copy, committed)| copy.covered(committed))
     }

@@ -1,4 +1,4 @@
-//! Serves readers: the place from which they go on, and pages of history.
+//! Serves readers: finds the offset from which they read on, and builds pages of history.
 
 use super::{PartitionSet, refusal};
 use crate::config::millis;
@@ -11,7 +11,8 @@ use crate::store::{
 };
 
 impl<T> PartitionSet<T> {
-    /// Returns the place from which a reader of this stream starts; see [`PartitionLog::resume`].
+    /// Returns the offset from which a reader of this stream starts; see
+    /// [`crate::store::PartitionLog::resume`].
     pub fn subscribe(
         &self,
         ctx: &Context<'_>,
@@ -30,8 +31,8 @@ impl<T> PartitionSet<T> {
         self.change(ctx, ctx.partition(key), Partition::refresh);
     }
 
-    /// Tells `waiter` one outcome: [`Outcome::Done`] if what this node serves of a stream is up to date, and else why it cannot
-    /// tell; see [`Partition::confirm`].
+    /// Tells `waiter` one outcome: [`Outcome::Done`] if what this node serves of a stream is up to
+    /// date, and else why it cannot tell; see [`Partition::confirm`].
     pub fn confirm(&mut self, ctx: &Context<'_>, key: &StreamKey, waiter: T) {
         let partition = ctx.partition(key);
         self.change(ctx, partition, |machine, step| {
@@ -43,8 +44,9 @@ impl<T> PartitionSet<T> {
         });
     }
 
-    /// Returns the messages and changes after a position, without appends: about `bytes_max` bytes, and at least one
-    /// if there is any. It leaves out messages with a version before `visible_from`, and their changes.
+    /// Returns the messages and changes after a position, without appends: about `bytes_max` bytes,
+    /// and at least one if there is any. It leaves out messages with a version before
+    /// `visible_from`, and their changes.
     pub fn history(
         &self,
         ctx: &Context<'_>,
@@ -70,9 +72,9 @@ impl<T> PartitionSet<T> {
         })
     }
 
-    /// Returns the last messages before a position, or of all if the position is unknown: at most `count`, and about
-    /// `bytes_max` bytes. The offset of the result's position is 0 if there are no older messages. `visible_from` is as
-    /// in [`Self::history`].
+    /// Returns the last messages before a position, or of all if the position is unknown: at most
+    /// `count`, and about `bytes_max` bytes. The offset of the result's position is 0 if there are
+    /// no older messages. `visible_from` is as in [`Self::history`].
     pub fn latest(
         &self,
         ctx: &Context<'_>,
@@ -87,7 +89,9 @@ impl<T> PartitionSet<T> {
         let end = before.map_or(served.committed, |at| at.offset.saturating_sub(1));
         let end = end.min(served.committed);
         let stream = served.stream.into_iter();
-        let mut older = stream.flat_map(|it| it.visible(visible_from, end)).rev();
+        let mut older = stream
+            .flat_map(|stream| stream.visible(visible_from, end))
+            .rev();
         let (mut messages, mut bytes) = (Vec::new(), 0);
         let next = older.find(|entry| {
             let is_full = messages.len() >= count || bytes >= bytes_max;
@@ -108,7 +112,8 @@ impl<T> PartitionSet<T> {
         })
     }
 
-    /// Like [`Self::served`], with the outcome of a request that finds no such stream.
+    /// Like [`Self::served`], but returns the outcome for the request if this node does not serve
+    /// the stream.
     pub fn served_past(&self, ctx: &Context<'_>, key: &StreamKey) -> Result<Served<'_>, Outcome> {
         (self.served(ctx, key)).ok_or_else(|| refusal(ctx, ctx.partition(key)))
     }

@@ -13,7 +13,7 @@ use crate::store::{
     size_of_entry,
 };
 
-/// Marks about senders may exceed the node's budget by this fraction of it.
+/// Marks about senders may exceed the node's budget by 1/16.
 const SENT_RESERVE: usize = 16;
 
 /// The messages that a mark of removal covers.
@@ -43,16 +43,17 @@ pub(super) fn is_repeat<T>(machine: &Partition<T>, id: Option<MessageKey>) -> bo
     (machine.copy().zip(id)).is_some_and(|(copy, id)| copy.accepted(&id).is_some())
 }
 
-/// Ends the operations of a removal, and returns the offset for which its answer has to wait. So a removal that has been
-/// answered is recognised by every later owner.
-pub(super) fn conclude<T>(
+/// Appends the id of a removal after its marks, and returns the offset for which the answer has to
+/// wait. So every later owner recognises the repeat of a removal that has been answered.
+pub(super) fn finish_removal<T>(
     machine: &mut Partition<T>,
     step: &mut Step<'_, T>,
     id: Option<MessageKey>,
 ) -> Result<Offset, Outcome> {
     let offset = match id {
         None => machine.copy().map(PartitionLog::end),
-        // The first try may not be on enough disks yet. To remember the id again would extend its window.
+        // A repeat needs an operation to wait for, because the first try may not be on enough disks
+        // yet. Remembering the id again would extend its dedupe window.
         Some(_) if is_repeat(machine, id) => machine.append(step, &Operation::Barrier),
         Some(id) => machine.append(step, &Operation::RememberId(id)),
     };
@@ -60,12 +61,14 @@ pub(super) fn conclude<T>(
 }
 
 impl<T> PartitionSet<T> {
-    /// Sets a mark of removal, and removes the messages of the stream that it is about and covers. `waiter` gets their
-    /// number and the mark's version. The sender that it returns is answered once enough disks have the mark.
+    /// Sets a mark of removal, and removes the messages of the stream that it is about and covers.
+    /// `waiter` gets their number and the mark's version. The sender that it returns is answered
+    /// once enough disks have the mark.
     ///
     /// # Errors
-    /// [`Outcome::NotOwner`] and [`Outcome::Busy`] if this node does not serve the stream now, [`Outcome::Unreachable`] if
-    /// too few replicas follow, and [`Outcome::NodeFull`] if the mark frees nothing and has no space. Nothing is removed then.
+    /// [`Outcome::NotOwner`] and [`Outcome::Busy`] if this node does not serve the stream now,
+    /// [`Outcome::Unreachable`] if too few replicas follow, and [`Outcome::NodeFull`] if the mark
+    /// frees nothing and has no space. Nothing is removed then.
     pub fn remove(
         &mut self,
         ctx: &Context<'_>,
@@ -82,9 +85,10 @@ impl<T> PartitionSet<T> {
                 MarkScope::UpTo(version) => (None, &move |entry| entry.version <= version),
             };
             if is_repeat(machine, id) {
-                // If the mark is a later one, another removal has asked for all that it covers.
+                // Answer with the version of the present mark. If that is from a later removal,
+                // that removal has asked for all that it covers anyway.
                 let version = copy.keyed(stream, &key).map(|mark| mark.version);
-                let offset = conclude(machine, step, id)?;
+                let offset = finish_removal(machine, step, id)?;
                 machine.wait_for_disks(step, waiter(0, version.unwrap_or_default()), offset);
                 return Ok(());
             }
@@ -94,7 +98,8 @@ impl<T> PartitionSet<T> {
                 && copy.keyed(stream, &key).is_none()
                 && !copy.replaces_marks(stream, &key);
             let bytes = copy.budget.usage().promised + size_of_entry(stream, &key, &Value::Removed);
-            // A mark about a sender frees nothing by itself, but the search after it may be what a full node needs.
+            // A mark about a sender frees nothing by itself, but the search that follows it may
+            // free much. So a full node still accepts it, from a reserve.
             let bytes_max = ctx.config.node_bytes_max;
             let reserve = if key == Key::Sent {
                 bytes_max / SENT_RESERVE
@@ -117,13 +122,14 @@ impl<T> PartitionSet<T> {
                     (version, mark)
                 }
                 MarkScope::UpTo(version) => {
-                    let mark = copy.advancing(stream, key, &Versioned::removed(version));
+                    let mark =
+                        copy.put_if_newer_operation(stream, key, &Versioned::removed(version));
                     // If the stream has the mark already, that may not be on enough disks yet.
                     (version, mark.unwrap_or(Operation::Barrier))
                 }
             };
             machine.append(step, &operation).ok_or(Outcome::Busy)?;
-            let offset = conclude(machine, step, id)?;
+            let offset = finish_removal(machine, step, id)?;
             machine.wait_for_disks(step, waiter(count as u64, version), offset);
             Ok(())
         })
@@ -139,7 +145,8 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Removes the messages that the node's index of marks covers from all partitions that this node serves.
+    /// Removes the messages that the node's index of marks covers from all partitions that this
+    /// node serves.
     pub fn remove_sent(&mut self, ctx: &Context<'_>) {
         self.ids().for_each(|id| self.remove_sent_from(ctx, id));
     }
@@ -149,8 +156,9 @@ impl<T> PartitionSet<T> {
             return;
         };
         let needed = ctx.sent.needed_by(copy).into_iter();
-        let mark =
-            |((stream, key), version)| copy.advancing(stream, key, &Versioned::removed(version));
+        let mark = |((stream, key), version)| {
+            copy.put_if_newer_operation(stream, key, &Versioned::removed(version))
+        };
         let operations = needed.filter_map(mark).collect();
         self.apply(ctx, partition, operations);
     }

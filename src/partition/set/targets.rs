@@ -1,7 +1,8 @@
-//! The archived messages that edits and deletes are about.
+//! Looks up the archived messages that edits and deletes are about.
 //!
-//! An owner cannot wait for a database. So it answers such a change with `Busy`, and has the message looked up. The sender's
-//! queue repeats the change, which keeps its place among that sender's messages.
+//! An owner cannot wait for a database. So it answers such a change with `Busy`, and asks for the
+//! message to be looked up. The sender's queue repeats the change until the answer is there, which
+//! also keeps the order of that sender's messages.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,8 @@ const KEPT_MS: Millis = 5000;
 pub struct Lookup {
     pub stream: StreamKey,
     pub target: MessageName,
-    /// The user who has sent the change. `None` for a backend, which must not wait behind the user whose message it changes.
+    /// The user who has sent the change. `None` for a backend, which must not wait behind the user
+    /// whose message it changes.
     pub user: Option<UserId>,
     /// The change that waits for the answer.
     pub change: MessageKey,
@@ -29,7 +31,7 @@ pub struct Lookup {
 
 /// A lookup that was started.
 #[derive(Debug)]
-struct Started {
+struct PendingLookup {
     at_ms: Millis,
     target: MessageName,
     /// The account of [`Lookup::user`]. The anonymous clients of one address share one.
@@ -40,13 +42,15 @@ struct Started {
 /// The lookups of a shard.
 #[derive(Debug, Default)]
 pub struct ArchivedTargets {
-    by_change: BTreeMap<MessageKey, Started>,
+    by_change: BTreeMap<MessageKey, PendingLookup>,
     /// Those that the archive has not been asked for yet.
     pub(super) new: Vec<Lookup>,
 }
 
 impl ArchivedTargets {
-    /// Starts a lookup, unless its change has one. Only a change that `is_next` in its queue gets the last places of its sender.
+    /// Starts a lookup, unless its change has one. A change that is not next in its sender's queue
+    /// may use only half of the sender's limit, so that later changes cannot block the one that
+    /// they wait for.
     pub(super) fn look_up(&mut self, now: Millis, lookup: Lookup, is_next: bool) {
         if self.by_change.len() >= LOOKUPS_MAX || self.by_change.contains_key(&lookup.change) {
             return;
@@ -54,7 +58,7 @@ impl ArchivedTargets {
         let account = lookup.user.as_ref().map(UserId::account);
         let own = (self.by_change.values()).filter(|started| started.account == account);
         if own.count() < SENDER_LOOKUPS_MAX / if is_next { 1 } else { 2 } {
-            let started = Started {
+            let started = PendingLookup {
                 at_ms: now,
                 target: lookup.target.clone(),
                 account,
@@ -65,7 +69,8 @@ impl ArchivedTargets {
         }
     }
 
-    /// Keeps the answer to a lookup. Its body is not needed. After [`Outcome::Busy`] the next repeat starts another one.
+    /// Keeps the answer to a lookup. Its body is not needed. After [`Outcome::Busy`] the next
+    /// repeat starts another one.
     pub fn answer(&mut self, change: MessageKey, answer: Result<MessageRecord, Outcome>) {
         if answer == Err(Outcome::Busy) {
             self.by_change.remove(&change);
@@ -90,7 +95,8 @@ impl ArchivedTargets {
 
     /// Forgets old lookups.
     pub(super) fn expire(&mut self, now: Millis) {
-        self.by_change.retain(|_, it| now < it.at_ms + KEPT_MS);
+        self.by_change
+            .retain(|_, started| now < started.at_ms + KEPT_MS);
     }
 }
 

@@ -10,14 +10,17 @@ use crate::partition::context::Context;
 use crate::ring::PartitionId;
 use crate::store::{FeedEvent, Millis, Offset, Overdue, WhenFull};
 
-/// Minimum time between two looks at a stream, each of which reads all its members.
-const LOOK_MS: Millis = 250;
-/// Time between two looks for each unit of the first one's work. A sender who deletes what was not read can have all members
-/// notified again and again. This allows 500 a second in one room.
+/// Minimum time between two scans of a stream, each of which reads all its members.
+const SCAN_MS: Millis = 250;
+/// Pause after a scan, for each unit of work that it took. A sender can have all members notified
+/// again and again, by deleting what they have not read. This bounds that to 500 notices a second
+/// in one room.
 const WORK_MS: Millis = 2;
-/// Number of members whose reading is one unit of work. So is a look, and each of its operations.
+/// Reading so many members is one unit of work. A scan itself and each of its operations are one
+/// unit, too.
 const MEMBERS_PER_WORK: usize = 32;
-/// Time that a new owner leaves to readers, whose acknowledgements had nowhere to go.
+/// Time for which a new owner waits before its first scan, because readers could not acknowledge
+/// while the partition had no owner.
 const NEW_OWNER_MS: Millis = 2000;
 /// Work after which a shard leaves the rest to its next tick.
 const WORK_MAX: usize = 256;
@@ -28,7 +31,7 @@ impl<T> PartitionSet<T> {
         let feed = ctx.config.feed;
         let copy = || self.of(ctx.partition(stream)).copy();
         if feed.filter.posts(WebhookEvent::Unread)
-            && copy().is_some_and(|it| it.reports_unread(stream))
+            && copy().is_some_and(|copy| copy.reports_unread(stream))
         {
             let (due_ms, first) = (millis(ctx.now) + feed.unread_after_ms, Some(offset));
             self.unread.start(stream, Timer { due_ms, first });
@@ -37,7 +40,7 @@ impl<T> PartitionSet<T> {
 
     /// Sets the timers of a partition that this node begins to serve.
     pub(super) fn await_all_reads(&mut self, ctx: &Context<'_>, partition: PartitionId) {
-        let copy = self.all[self.place(partition)].copy();
+        let copy = self.all[self.index_of(partition)].copy();
         let Some(copy) = copy.filter(|_| ctx.config.feed.filter.posts(WebhookEvent::Unread)) else {
             return;
         };
@@ -49,7 +52,8 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Sets the timer for the messages that the `unread` among these lost events of one stream has stood for.
+    /// Sets the timer for another scan, if an `unread` is among these dropped events of one stream.
+    /// That event also stood for later messages, which need a new one.
     pub(super) fn await_reads_again(
         &mut self,
         ctx: &Context<'_>,
@@ -63,36 +67,34 @@ impl<T> PartitionSet<T> {
             && let Some((copy, notice)) = self.of(ctx.partition(stream)).copy().zip(notice)
             && let first @ Some(_) = copy.after_lost_notice(notice)
         {
-            let due_ms = millis(ctx.now) + LOOK_MS;
+            let due_ms = millis(ctx.now) + SCAN_MS;
             self.unread.bring_forward(stream, Timer { due_ms, first });
         }
     }
 
-    /// Returns whether a tick would look for unread messages now. One tick may be too short for all.
+    /// Returns whether a tick would look for unread messages now. One tick may be too short for
+    /// all.
     pub fn has_due_timers(&self, now: Millis) -> bool {
         self.unread.is_due(now)
     }
 
-    /// Looks at the streams whose timers are due.
+    /// Scans the streams whose timers are due.
     pub(super) fn report_unread(&mut self, ctx: &Context<'_>) {
         let mut work = 0;
         while work < WORK_MAX
             && let Some((stream, timer)) = self.unread.pop(millis(ctx.now))
         {
-            work += 1 + self.look_for_unread(ctx, &stream, timer.first);
+            work += 1 + self.scan_stream(ctx, &stream, timer.first);
         }
     }
 
     /// Adds the events of one stream, and sets its next timer. Returns the work that it took.
-    fn look_for_unread(
-        &mut self,
-        ctx: &Context<'_>,
-        key: &StreamKey,
-        first: Option<Offset>,
-    ) -> usize {
+    fn scan_stream(&mut self, ctx: &Context<'_>, key: &StreamKey, first: Option<Offset>) -> usize {
         let (now, partition) = (millis(ctx.now), ctx.partition(key));
-        let (machine, soon) = (&self.all[self.place(partition)], now + LOOK_MS);
+        let (machine, soon) = (&self.all[self.index_of(partition)], now + SCAN_MS);
         let Some((copy, committed)) = machine.accepting().and(machine.served()) else {
+            // An owner that is stalled or hands over tries again soon. Any other node drops the
+            // timer, because a new owner sets its own.
             if machine.is_owner() {
                 self.unread.set(
                     key,
@@ -108,7 +110,7 @@ impl<T> PartitionSet<T> {
             return 0;
         };
         let (after, wait_ms) = (
-            first.map_or(0, |it| it - 1),
+            first.map_or(0, |offset| offset - 1),
             ctx.config.feed.unread_after_ms,
         );
         let (mut through, mut next) = (0, None);
@@ -123,18 +125,18 @@ impl<T> PartitionSet<T> {
         let overdue = Overdue {
             after,
             through,
-            is_displaced: first.is_some_and(|it| stream.entry(it).is_none() && displaces()),
+            is_displaced: first.is_some_and(|offset| stream.entry(offset).is_none() && displaces()),
             committed,
             clock: ctx.clock(),
         };
-        let look = copy.notifying(key, overdue);
-        let work = look.operations.len() + look.members / MEMBERS_PER_WORK;
+        let scan = copy.scan_unread(key, overdue);
+        let work = scan.operations.len() + scan.members / MEMBERS_PER_WORK;
         if let Some(entry) = next {
             let rested = soon.max(now + work as Millis * WORK_MS);
             let (due_ms, first) = (rested.max(entry.at_ms + wait_ms), Some(entry.offset));
             self.unread.set(key, Timer { due_ms, first });
         }
-        self.apply(ctx, partition, look.operations);
+        self.apply(ctx, partition, scan.operations);
         work
     }
 }

@@ -7,13 +7,13 @@ use crate::store::{Millis, Offset, Operation, PartitionLog};
 
 /// Time without an append after which an open message is cancelled.
 pub(super) const OPEN_MS: Millis = 60_000;
-/// Interval between two visits of the messages that change. An append is folded by the second visit after it, so live
-/// readers have at least this long to get it as an append.
+/// Interval between two visits of the messages that change. An append is folded by the second visit
+/// after it, so live readers have at least this long to get it as an append.
 const VISIT_MS: Millis = 1000;
 
 /// A change that is folded as soon as it is committed.
 #[derive(Debug)]
-pub(super) struct Urgent {
+pub(super) struct UrgentFold {
     pub offset: Offset,
     pub target: Offset,
     pub stream: StreamKey,
@@ -26,7 +26,8 @@ struct Silence {
     since_ms: Millis,
 }
 
-/// What the owner of a partition remembers about its messages that change. A new owner begins without it.
+/// An owner's schedule for the messages of one partition that are open or have unfolded changes. A
+/// new owner begins with an empty one.
 #[derive(Debug, Default)]
 pub(super) struct Upkeep {
     /// Time of the next visit.
@@ -35,8 +36,9 @@ pub(super) struct Upkeep {
     committed: Offset,
     /// The open messages, by offset.
     open: BTreeMap<Offset, Silence>,
-    /// By rising offset. Each is a step in its stream, so `STEP_BYTES_MAX` in `changes` bounds them.
-    pub urgent: VecDeque<Urgent>,
+    /// By rising offset. Each is a step in its stream, so `STEP_BYTES_MAX` in `changes` bounds
+    /// them.
+    pub urgent: VecDeque<UrgentFold>,
 }
 
 impl Upkeep {
@@ -48,6 +50,7 @@ impl Upkeep {
         committed: Offset,
     ) -> Vec<Operation> {
         self.due_ms = now + VISIT_MS;
+        // Fold only what was committed at the previous visit; see `VISIT_MS`.
         let through = std::mem::replace(&mut self.committed, committed).min(committed);
         let (known, mut operations) = (std::mem::take(&mut self.open), Vec::new());
         for (key, stream) in copy.changing_streams() {
@@ -63,12 +66,14 @@ impl Upkeep {
                     continue;
                 }
                 let after = entry.last_change();
-                let known = known.get(&entry.offset).filter(|it| it.after == after);
-                let since_ms = known.map_or(now, |it| it.since_ms);
+                let known = known
+                    .get(&entry.offset)
+                    .filter(|silence| silence.after == after);
+                let since_ms = known.map_or(now, |silence| silence.since_ms);
                 if now < since_ms + OPEN_MS {
                     self.open.insert(entry.offset, Silence { after, since_ms });
                 } else {
-                    operations.push(entry.cancelling(key));
+                    operations.push(entry.cancel_operation(key));
                 }
             }
         }

@@ -1,6 +1,6 @@
 //! Accepts messages and read positions, and drops what is too old or too much.
 
-use super::changes::{self, Target};
+use super::changes::{self, ChangeTarget};
 use super::targets::{ArchivedTargets, Lookup};
 use super::{Effect, PartitionSet, can_age, check_copies, refusal};
 use crate::config::millis;
@@ -15,7 +15,8 @@ use crate::store::{
 };
 
 impl<T> PartitionSet<T> {
-    /// Returns the first of these messages that this node has not accepted as the owner of their stream.
+    /// Returns the first of these messages that this node has not accepted as the owner of their
+    /// stream.
     pub fn first_missing(
         &self,
         ctx: &Context<'_>,
@@ -26,11 +27,14 @@ impl<T> PartitionSet<T> {
         let Some((copy, _)) = self.of(ctx.partition(stream)).accepting() else {
             return Some(first);
         };
-        keys.iter().copied().find(|it| copy.accepted(it).is_none())
+        keys.iter()
+            .copied()
+            .find(|key| copy.accepted(key).is_none())
     }
 
-    /// Appends messages and changes of one sender, in order. `sender` gets their outcomes when those that are accepted are committed.
-    /// `previous` is a message of the sender that has to be accepted before these. `condition` holds for all of them.
+    /// Appends messages and changes of one sender, in order. `sender` gets their outcomes when
+    /// those that are accepted are committed. `previous` is a message of the sender that has to be
+    /// accepted before these. `condition` holds for all of them.
     pub fn append(
         &mut self,
         ctx: &Context<'_>,
@@ -42,7 +46,8 @@ impl<T> PartitionSet<T> {
     ) {
         let journal = self.journal.clone();
         let (mut displaced_count, mut urgent) = (0, Vec::new());
-        // Clients learn positions from the messages that they read, so their receipts need no such list.
+        // Clients learn positions from the messages that they read, so their receipts need no such
+        // list.
         let wants_positions = messages.first().is_some_and(Message::is_of_backend);
         let partition = ctx.partition(stream);
         let (mut targets, mut first_new) = (std::mem::take(&mut self.targets), None);
@@ -70,7 +75,7 @@ impl<T> PartitionSet<T> {
                             let stream = stream.clone();
                             machine.append(step, &Operation::Evict { stream, offsets });
                         }
-                        let count = machine.copy().map(|it| it.counting(stream, &message));
+                        let count = machine.copy().map(|copy| copy.next_count(stream, &message));
                         let operation = Operation::Append {
                             count: count.unwrap_or_default(),
                             stream: stream.clone(),
@@ -84,10 +89,12 @@ impl<T> PartitionSet<T> {
                         first_new = first_new.or(offset);
                         appended(offset)
                     }
-                    Ok(Admission::Amendment(it)) => {
-                        let limiting = machine.copy().and_then(|it| it.limiting_amendments(stream));
+                    Ok(Admission::Amendment(amendment)) => {
+                        let limiting = machine
+                            .copy()
+                            .and_then(|copy| copy.limit_amendments_operation(stream));
                         machine.append_all(step, limiting.as_slice());
-                        appended(machine.append(step, &it))
+                        appended(machine.append(step, &amendment))
                     }
                     Ok(Admission::Change { version, target }) => {
                         let operation = Operation::Change {
@@ -100,7 +107,9 @@ impl<T> PartitionSet<T> {
                         };
                         appended(target.apply(machine, step, stream, operation, &mut urgent))
                     }
-                    // The sender does not repeat these, so later messages need not wait. But a shorter append must.
+                    // The sender does not repeat a message after a final refusal, so later messages
+                    // may pass it. The exception is an append that is too large: a shorter one
+                    // after it would leave a hole in the text.
                     Err(outcome)
                         if outcome.is_lasting_refusal()
                             && !(outcome == Outcome::TooLarge && message.is_append()) =>
@@ -156,11 +165,12 @@ impl<T> PartitionSet<T> {
         self.trim(ctx, partition, inbox);
     }
 
-    /// Records that every node with members has a room's messages up to `through`. From now on they are history.
+    /// Records that every node with members has a room's messages up to `through`. From now on they
+    /// are history.
     pub fn delivered(&mut self, ctx: &Context<'_>, room: &StreamKey, through: Offset) {
         let partition = ctx.partition(room);
-        let place = self.place(partition);
-        if self.all[place].mark_delivered(room, through) {
+        let index = self.index_of(partition);
+        if self.all[index].mark_delivered(room, through) {
             self.trim(ctx, partition, room);
         }
     }
@@ -169,7 +179,7 @@ impl<T> PartitionSet<T> {
     pub(super) fn trim(&mut self, ctx: &Context<'_>, partition: PartitionId, key: &StreamKey) {
         let operation = self.of(partition).served().and_then(|(copy, committed)| {
             let limits = ctx.limits_as(key, copy.is_conversation(key));
-            copy.trimming(key, &limits, ctx.config.shares.user_of_inbox, committed)
+            copy.trim_operation(key, &limits, ctx.config.shares.user_of_inbox, committed)
         });
         if let Some(operation) = operation {
             self.apply(ctx, partition, vec![operation]);
@@ -178,7 +188,7 @@ impl<T> PartitionSet<T> {
 
     /// Drops what is too old.
     pub(super) fn sweep(&mut self, ctx: &Context<'_>, partition: PartitionId) {
-        let machine = &self.all[self.place(partition)];
+        let machine = &self.all[self.index_of(partition)];
         let may_forget = machine.may_forget_marks();
         let served = machine.served();
         let Some((copy, committed)) = served.filter(|(copy, _)| can_age(copy)) else {
@@ -199,8 +209,9 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Removes history as a node asks, if this node owns the partition. `is_empty` is true for a room that has no members
-    /// on any node. A new owner has not seen the deliveries of such a room, and there will be none.
+    /// Evicts the history that a node has chosen, if this node serves the partition. `is_empty` is
+    /// true for a room that has no listeners on any node. All committed messages of such a room
+    /// count as delivered: a new owner has seen no deliveries, and there will be none.
     pub fn evict(
         &mut self,
         ctx: &Context<'_>,
@@ -237,7 +248,10 @@ enum Admission {
         displaced: Vec<Offset>,
     },
     /// The message is a change of this one.
-    Change { version: Version, target: Target },
+    Change {
+        version: Version,
+        target: ChangeTarget,
+    },
     /// The message is a change of an archived one, which this operation makes.
     Amendment(Box<Operation>),
 }
@@ -262,8 +276,8 @@ fn check<T>(
     if let Some(offset) = copy.accepted(&key) {
         return Ok(Admission::Repeat(offset));
     }
-    // These checks precede the check of the order, so that all messages of a burst are refused for the same reason,
-    // and not only the first one. A refused message breaks no order.
+    // These checks precede the check of the order, so that all messages of a burst are refused for
+    // the same reason, and not only the first one. A refused message breaks no order.
     if !copy.meets(stream, || message.sender(), condition) {
         return Err(Outcome::NotAllowed);
     }
@@ -278,7 +292,8 @@ fn check<T>(
             user: (!message.is_of_backend()).then(|| message.sender()),
             change: key,
         };
-        // Also out of order, so that the lookups of a burst run side by side.
+        // Start the lookup even if the change is out of order, so that the lookups of a burst run
+        // in parallel.
         targets.look_up(millis(ctx.now), lookup, is_next);
         if !is_next {
             return Err(Outcome::OutOfOrder);
@@ -287,7 +302,7 @@ fn check<T>(
         copy.admit_amendment(stream, both, ctx.sent, config.message_bytes_max)?;
         copy.admit_among_amendments(stream, message, config.shares.user_of_inbox)?;
         Admission::Amendment(
-            PartitionLog::amending(stream, both, key, version, config.feed.filter).into(),
+            PartitionLog::amend_operation(stream, both, key, version, config.feed.filter).into(),
         )
     } else if message.is_change() {
         let target = changes::check(ctx, copy, stream, (message, version), is_next)?;
@@ -295,14 +310,15 @@ fn check<T>(
     } else {
         let there = copy.stream(stream);
         let last = there.and_then(Stream::kept);
-        copy.budget.takes_instead(message.charge(), last)?;
+        copy.budget.check_fits_replacing(message.charge(), last)?;
         let (mut displaced, shares) = (Vec::new(), ctx.config.shares);
         if let Some(there) = there {
             displaced = there.admit(message, stream.is_room(), &ctx.limits(stream), shares)?;
         }
         let committed = machine.served().map(|(_, committed)| committed);
         if displaced.last().copied() > committed {
-            // Not even a connected reader has had the chance to get that message.
+            // The message that would be displaced is not committed, so not even a connected reader
+            // has had the chance to get it.
             return Err(Outcome::Busy);
         }
         Admission::New { version, displaced }

@@ -13,7 +13,7 @@ use crate::router::Compactions;
 use crate::storage::data_dir::Lock;
 use crate::storage::disk::{Disk, Settings, Source};
 use crate::storage::error::FORMAT;
-use crate::storage::recovery::{self, Loss};
+use crate::storage::recovery::{self, LossReason};
 use crate::store::{
     Changes, Count, EpochId, Journal, Message, Operation, PartitionLog, Replay, Version,
 };
@@ -30,7 +30,8 @@ impl Scratch {
         Self::below(&std::env::temp_dir())
     }
 
-    /// Returns a directory in memory if the system has such a place, for a test that syncs thousands of times.
+    /// Returns a directory in memory if the system has such a place, for a test that syncs
+    /// thousands of times.
     pub fn quick() -> Self {
         let memory = Some(Path::new("/dev/shm")).filter(|path| path.is_dir());
         memory.map_or_else(Self::new, Self::below)
@@ -46,9 +47,9 @@ impl Scratch {
     /// Returns all files by their names.
     pub fn contents(&self) -> BTreeMap<String, Vec<u8>> {
         let entries = fs::read_dir(&self.0).unwrap().map(Result::unwrap);
-        let read = |it: fs::DirEntry| {
-            let name = it.file_name().into_string().unwrap();
-            (name, fs::read(it.path()).unwrap())
+        let read = |entry: fs::DirEntry| {
+            let name = entry.file_name().into_string().unwrap();
+            (name, fs::read(entry.path()).unwrap())
         };
         entries.map(read).collect()
     }
@@ -65,7 +66,7 @@ impl Scratch {
 
     pub fn bytes(&self) -> u64 {
         let entries = fs::read_dir(&self.0).unwrap().map(Result::unwrap);
-        entries.map(|it| it.metadata().unwrap().len()).sum()
+        entries.map(|entry| entry.metadata().unwrap().len()).sum()
     }
 
     /// Returns a copy, as `cp -r` makes it.
@@ -120,7 +121,7 @@ pub struct Node {
     pub copies: Copies,
     pub disk: Disk,
     requests: Arc<Compactions>,
-    pub loss: Option<Loss>,
+    pub loss: Option<LossReason>,
     pub damaged: Vec<String>,
 }
 
@@ -153,7 +154,7 @@ impl Node {
         let (loss, has_gaps) = (found.loss, replay.needs_checkpoints());
         let damaged = found.damaged.iter().map(|(name, _)| name.clone()).collect();
         let all = replay.end().into_iter();
-        let all: BTreeMap<_, _> = all.map(|(id, mut it)| (id, it.remove(0))).collect();
+        let all: BTreeMap<_, _> = all.map(|(id, mut copies)| (id, copies.remove(0))).collect();
         let requests = Arc::<Compactions>::default();
         let settings = Settings {
             directory: directory.0.clone(),
@@ -218,7 +219,10 @@ impl Node {
     pub fn bodies(&self) -> BTreeMap<u16, Vec<String>> {
         let of = |(id, copy): (&PartitionId, &PartitionLog)| {
             let entries = copy.stream(&inbox())?.after(0);
-            Some((id.0, entries.map(|it| it.message.body().into()).collect()))
+            Some((
+                id.0,
+                entries.map(|entry| entry.message.body().into()).collect(),
+            ))
         };
         self.copies.all.iter().filter_map(of).collect()
     }

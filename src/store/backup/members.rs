@@ -1,10 +1,13 @@
 //! Saves and restores tallies and memberships.
 //!
-//! A restored message keeps its number, so counts need no translation, and read positions are found again by them. Indexes
-//! are not saved: restored memberships are pending, which builds them anew.
+//! A restored message keeps its number. So the counts of members stay valid, and a restore computes
+//! their read positions from the counts. The indexes of users are not saved: restored memberships
+//! are pending, so the owner writes them to the indexes again.
 //!
-//! The members of a room come after its messages. Until then [`Tally::awaits_members`] gives it the limits of a conversation.
-//! The backup ends that wait by an empty tally behind the room's last entry, because the members may be gone by their turn.
+//! A backup has the members of a room after its messages. Until they are restored,
+//! [`Tally::awaits_members`] gives the room the limits of a conversation. The members may be
+//! removed before the backup reaches them, so the backup ends each room with an empty tally, which
+//! clears that flag in any case.
 
 use std::sync::Arc;
 
@@ -23,8 +26,9 @@ fn state_of(version: Version, tally: Tally) -> Versioned {
     Versioned { version, value }
 }
 
-/// Returns the state of a membership after a restore: the one with the higher version. A saved one is pending, and has read
-/// nothing yet, because its offsets mean nothing here.
+/// Returns the state of a membership after a restore: of the copy's own state and the saved one,
+/// that with the higher version. A saved membership becomes pending and loses its read position,
+/// because offsets from another cluster mean nothing here.
 fn restored(own: Option<&Versioned>, saved: &Versioned) -> Versioned {
     if let Some(own) = own.filter(|own| own.version >= saved.version) {
         return own.clone();
@@ -43,7 +47,8 @@ fn restored(own: Option<&Versioned>, saved: &Versioned) -> Versioned {
 }
 
 impl PartitionLog {
-    /// Returns an entry without its offsets, or `None` if a backup leaves it out. A tally says whether members follow it.
+    /// Returns an entry without its offsets, or `None` if a backup leaves it out. A tally says
+    /// whether members follow it.
     pub(super) fn saved(&self, mut entry: KeyedEntry) -> Option<KeyedEntry> {
         match (&entry.key, &mut entry.state.value) {
             (Key::Room(_), _) | (Key::Tally, Value::Removed) => return None,
@@ -58,9 +63,10 @@ impl PartitionLog {
         Some(entry)
     }
 
-    /// Returns the state that goes with the messages of a conversation: an empty tally. The members come later, and without it
-    /// a restore would apply the limits of other rooms.
-    pub(super) fn announcing(&self, room: &StreamKey) -> Option<Versioned> {
+    /// Returns the empty tally that a backup saves with the messages of a conversation, to announce
+    /// that members follow. Without it a restore would trim the messages to the limits of a room
+    /// without members.
+    pub(super) fn opening_tally(&self, room: &StreamKey) -> Option<Versioned> {
         let state = self.keyed(room, &Key::Tally);
         let version = state.filter(|_| self.is_conversation(room))?.version;
         let tally = Tally {
@@ -70,14 +76,17 @@ impl PartitionLog {
         Some(state_of(version, tally))
     }
 
-    /// Returns the state that follows the last entry of a room with a tally. It says that no more members follow.
-    pub(super) fn concluding(&self, room: &StreamKey) -> Option<Versioned> {
+    /// Returns the empty tally that a backup saves after the last entry of a room. It says that no
+    /// more members follow.
+    pub(super) fn closing_tally(&self, room: &StreamKey) -> Option<Versioned> {
         let (_, state) = self.tally(room).zip(self.keyed(room, &Key::Tally))?;
         Some(state_of(state.version, Tally::default()))
     }
 
-    /// Returns true if a backup has to wait for a commit before it saves this entry. In a busy room the tally is never
-    /// committed, nor is the read position of a sender. So they may count a message that is lost afterwards.
+    /// Returns true if a backup has to wait for a commit before it saves this entry. It does not
+    /// wait for a tally or for the read position of a sender: each message changes these, so in a
+    /// busy room they are never committed. The price is that they may count a message that is lost
+    /// afterwards.
     pub(super) fn must_wait_for(&self, entry: &KeyedEntry, committed: Offset) -> bool {
         entry.offset > committed
             && match entry.key {
@@ -88,7 +97,11 @@ impl PartitionLog {
     }
 
     /// Returns the operation that restores a tally. It has to precede the messages of its part.
-    pub(super) fn restoring_tally(&self, room: &StreamKey, saved: &Versioned) -> Option<Operation> {
+    pub(super) fn restore_tally_operation(
+        &self,
+        room: &StreamKey,
+        saved: &Versioned,
+    ) -> Option<Operation> {
         let Value::Tally(theirs) = &saved.value else {
             return None;
         };
@@ -112,11 +125,12 @@ impl PartitionLog {
         });
         tally.awaits_members = theirs.awaits_members && self.count_live(room) == 0;
         let is_new = own.is_none_or(|(own, _)| *own != tally);
-        is_new.then(|| Self::putting(room, Key::Tally, state_of(version, tally)))
+        is_new.then(|| Self::put_operation(room, Key::Tally, state_of(version, tally)))
     }
 
-    /// Returns the operations that restore a membership or its removal, after the messages and the tally of its room.
-    pub(super) fn restoring_member(
+    /// Returns the operations that restore a membership or its removal, after the messages and the
+    /// tally of its room.
+    pub(super) fn restore_member_operations(
         &self,
         room: &StreamKey,
         key: Key,
@@ -135,7 +149,7 @@ impl PartitionLog {
             }
         }
         if own != Some(&state) {
-            operations.push(Self::putting(room, key, state));
+            operations.push(Self::put_operation(room, key, state));
         }
         operations
     }

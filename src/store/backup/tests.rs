@@ -5,12 +5,13 @@ use crate::id::{RoomName, UserId};
 use crate::store::{Budget, Count, EpochId, Resume, SentMark};
 
 const HOUR_MS: Millis = 3_600_000;
-/// The node that saves, and the one that restores a minute later. Their own clocks have nothing in common.
-const SAVED: Moment = Moment {
+/// The node that saves, and the one that restores a minute later. Their own clocks have nothing in
+/// common.
+const SAVED: ClockReading = ClockReading {
     own_ms: 10 * HOUR_MS,
     unix_ms: 1000 * HOUR_MS,
 };
-const RESTORED: Moment = Moment {
+const RESTORED: ClockReading = ClockReading {
     own_ms: 50 * HOUR_MS,
     unix_ms: SAVED.unix_ms + 60_000,
 };
@@ -50,7 +51,7 @@ fn ack(copy: &mut PartitionLog, stream: &StreamKey, through: Offset) {
 
 fn remove(copy: &mut PartitionLog, stream: &StreamKey) {
     let mark = Versioned::removed(copy.next_version(Version(0)));
-    let put = copy.advancing(stream.clone(), Key::Messages, &mark);
+    let put = copy.put_if_newer_operation(stream.clone(), Key::Messages, &mark);
     copy.apply(0, &put.unwrap());
 }
 
@@ -76,7 +77,8 @@ fn restore(copy: &mut PartitionLog, streams: &[SavedStream]) -> Result<Skipped, 
     let mut all = Skipped::default();
     for saved in streams.iter().cloned() {
         let sent = SentMarks::default();
-        let (operations, skipped) = copy.restoring(saved, RESTORED.unix_ms, HOUR_MS, &sent)?;
+        let (operations, skipped) =
+            copy.restore_operations(saved, RESTORED.unix_ms, HOUR_MS, &sent)?;
         for operation in &operations {
             copy.apply(RESTORED.own_ms, operation);
         }
@@ -87,10 +89,10 @@ fn restore(copy: &mut PartitionLog, streams: &[SavedStream]) -> Result<Skipped, 
 
 /// Returns the ids in a stream, each with `+` if it is acknowledged.
 fn ids(copy: &PartitionLog, key: &StreamKey) -> String {
-    let read = copy.stream(key).map_or(0, |it| it.read);
-    let ids = copy.messages(key).map(|it| {
-        let sign = if it.offset <= read { "+" } else { "" };
-        format!("{}{sign}", it.message.id())
+    let read = copy.stream(key).map_or(0, |stream| stream.read);
+    let ids = copy.messages(key).map(|entry| {
+        let sign = if entry.offset <= read { "+" } else { "" };
+        format!("{}{sign}", entry.message.id())
     });
     ids.collect::<Vec<_>>().join(" ")
 }
@@ -143,7 +145,9 @@ fn a_restored_copy_has_the_same_messages_ages_acks_and_marks_also_after_a_repeat
     }
     let keyed = |copy: &PartitionLog| -> Vec<_> {
         let entries = copy.keyed_entries(None);
-        entries.map(|it| (it.stream, it.key, it.state)).collect()
+        entries
+            .map(|entry| (entry.stream, entry.key, entry.state))
+            .collect()
     };
     assert_eq!(keyed(&restored), keyed(&copy));
 }
@@ -188,7 +192,8 @@ fn a_restore_that_was_cut_off_after_any_operation_is_completed_by_a_repeat() {
     let streams = saved(&copy);
     for done in 0..=5 {
         let (mut restored, sent) = (open(1, Budget::default()), SentMarks::default());
-        let first = restored.restoring(streams[0].clone(), RESTORED.unix_ms, HOUR_MS, &sent);
+        let first =
+            restored.restore_operations(streams[0].clone(), RESTORED.unix_ms, HOUR_MS, &sent);
         for operation in &first.unwrap().0[..done] {
             restored.apply(0, operation);
         }
@@ -209,7 +214,8 @@ fn a_message_that_has_come_meanwhile_stays_unread() {
     assert_eq!(ids(&restored, &bob), "new b");
 }
 
-/// Returns the parts of a stream with the messages `a` to `f`, two in each. In an inbox all are acknowledged.
+/// Returns the parts of a stream with the messages `a` to `f`, two in each. In an inbox all are
+/// acknowledged.
 fn three_parts(stream: &StreamKey) -> Vec<SavedStream> {
     let mut copy = open(0, Budget::default());
     for id in ["a", "b", "c", "d", "e", "f"] {
@@ -223,7 +229,7 @@ fn three_parts(stream: &StreamKey) -> Vec<SavedStream> {
 
 /// Drops the first messages of a stream.
 fn evict(copy: &mut PartitionLog, stream: &StreamKey, count: usize) {
-    let offsets = copy.messages(stream).take(count).map(|it| it.offset);
+    let offsets = copy.messages(stream).take(count).map(|entry| entry.offset);
     let (stream, offsets) = (stream.clone(), offsets.collect());
     copy.apply(0, &Operation::Evict { stream, offsets });
 }
@@ -231,7 +237,7 @@ fn evict(copy: &mut PartitionLog, stream: &StreamKey, count: usize) {
 #[test]
 fn a_repeat_does_not_append_evicted_history_behind_later_messages() {
     for stream in [inbox("bob"), StreamKey::Room(RoomName::new("r").unwrap())] {
-        for (evicted, forgets_ids) in (0..6).flat_map(|it| [(it, false), (it, true)]) {
+        for (evicted, forgets_ids) in (0..6).flat_map(|count| [(count, false), (count, true)]) {
             let (parts, mut restored) = (three_parts(&stream), open(1, Budget::default()));
             restore(&mut restored, &parts).unwrap();
             evict(&mut restored, &stream, evicted);
@@ -288,7 +294,9 @@ fn expired_and_removed_messages_are_counted_and_not_restored() {
         );
     }
     let (empty, sent) = (open(1, Budget::default()), SentMarks::default());
-    let plan = |age_max_ms| empty.restoring(before[0].clone(), RESTORED.unix_ms, age_max_ms, &sent);
+    let plan = |age_max_ms| {
+        empty.restore_operations(before[0].clone(), RESTORED.unix_ms, age_max_ms, &sent)
+    };
     assert_eq!(plan(61_000).unwrap().1.expired, 1);
     assert_eq!(plan(61_001).unwrap().0.len(), 1);
     let mark = SentMark {

@@ -77,13 +77,15 @@ impl Aging {
                 may_forget_marks,
                 limits,
             );
-            (sweep.operations.iter()).for_each(|it| _ = copy.apply(self.now, it));
+            (sweep.operations.iter()).for_each(|operation| _ = copy.apply(self.now, operation));
         }
     }
 
     fn remove(&mut self) {
         let mark = Versioned::removed(self.copy.next_version(Version(0)));
-        let operation = self.copy.advancing(inbox(), Key::Messages, &mark);
+        let operation = self
+            .copy
+            .put_if_newer_operation(inbox(), Key::Messages, &mark);
         self.copy.apply(self.now, &operation.unwrap());
     }
 
@@ -117,7 +119,7 @@ fn the_history_does_not_grow_and_has_the_epochs_of_all_stored_messages() {
         let history = aging.copy.history();
         assert!(history.0.len() <= 6, "{history:?}");
         let mut messages = aging.copy.messages(&inbox());
-        assert!(messages.all(|it| history.operation(it.offset).is_some()));
+        assert!(messages.all(|entry| history.operation(entry.offset).is_some()));
     }
 }
 
