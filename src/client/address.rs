@@ -15,7 +15,7 @@ use crate::net::tls::RootCertificates;
 pub struct Target {
     pub(super) authority: Authority,
     pub(super) tls: bool,
-    /// With TLS, the root certificates that the node's certificate is verified with.
+    /// With TLS, the node's certificate is verified against these root certificates.
     pub(super) roots: RootCertificates,
 }
 
@@ -83,13 +83,14 @@ impl FromStr for Target {
         };
         let (node, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
         let authority: Authority = node.parse().map_err(|_| invalid())?;
+        // Text after the host must be a valid port: `Authority` also accepts "host:0" and "host:abc".
         let has_port = authority.port_u16().is_some_and(|port| port > 0);
         let is_whole = has_port || node == authority.host();
         if !is_whole || node.contains('@') || authority.host().is_empty() {
             return Err(invalid());
         }
         if !matches!(path, "" | "/" | "/ws") {
-            // Like the URL that a node behind a proxy advertises.
+            // A path is probably copied from the URL that a node behind a proxy advertises. The client does not need it.
             let without = format!("{scheme}{node}, without a path: that leads to any node");
             return Err(InvalidTarget(without));
         }

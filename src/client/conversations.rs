@@ -12,9 +12,9 @@ pub struct Conversations {
     pub unread: u64,
     /// The rooms, the newest last message first.
     pub rooms: Vec<Conversation>,
-    /// Names the next page; `None` on the last one.
+    /// Pass this as `after` to get the next page. `None` on the last page.
     pub next: Option<String>,
-    /// Rooms whose owner has not answered. Ask again later.
+    /// Rooms that are missing from the list because their owner did not answer. Ask again later.
     #[serde(default)]
     pub unavailable: Vec<String>,
 }
@@ -31,9 +31,9 @@ pub struct Conversation {
     pub unread: u64,
     /// The member's read position.
     pub read: Position,
-    /// The position that `unread` and `last` are true for. The room has no later message or change.
+    /// The end of the room's stream when the list was made. `unread` and `last` describe the room at this position.
     pub top: Position,
-    /// The current connection brings the messages and changes after this position. `None` until it listens in the room.
+    /// The current connection delivers the messages and changes after this position. `None` until the session listens to the room.
     pub start: Option<Position>,
     /// The last message, unless the member may see none.
     pub last: Option<Message>,
@@ -47,11 +47,11 @@ pub struct Members {
     pub count: u64,
     /// The members of this page, in a stable order.
     pub members: Vec<Member>,
-    /// Names the next page; `None` on the last one.
+    /// Pass this as `after` to get the next page. `None` on the last page.
     pub next: Option<String>,
 }
 
-/// A lasting member of a room.
+/// A member of a room. Unlike a join, a membership outlives the user's connections.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[non_exhaustive]
 pub struct Member {

@@ -1,4 +1,4 @@
-//! The tasks behind a client: one for the time, and one for each connection.
+//! The tasks that drive a client's state machine: one for its timers, and one for each connection.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
@@ -22,7 +22,7 @@ use super::websocket::{self, Reader, Received};
 use crate::error::CloseCode;
 use crate::util::lock::locked_ignoring_poison;
 
-/// Close codes of RFC 6455, 7.4.1. The second one stands for a Close without a code, and is never sent.
+/// Close codes of RFC 6455, 7.4.1. `NO_STATUS` reports a Close frame that had no code; it is never sent.
 const NORMAL_CLOSURE: u16 = 1000;
 const NO_STATUS: u16 = 1005;
 /// Maximum time to write the last texts, and again from sending Close to the end of the connection.
@@ -32,16 +32,17 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(super) struct Shared {
     machine: Mutex<Machine>,
-    /// Notified when the program, or a connection that is not read, may go on.
-    news: Notify,
-    /// Notified when the next deadline has come closer.
-    earlier: Notify,
-    /// Has a permit for each request that may be outstanding.
+    /// Notified when [`Machine::wake_state`] changes. Wakes the program, and any connection whose reading is paused.
+    woken: Notify,
+    /// Notified when the machine's next deadline has moved earlier. Wakes the timer task.
+    deadline_moved: Notify,
+    /// Has one permit for each request that may be outstanding.
     pub permits: Arc<Semaphore>,
-    /// Sent only to the nodes that the program named.
+    /// Sent only to the nodes that the program named, never to the target of a redirect.
     credentials: HeaderMap,
+    /// Maximum size of a received message.
     message_bytes_max: usize,
-    /// All tasks, to wait for them.
+    /// All tasks of the client. [`Client::close`](super::Client::close) waits for them.
     pub tasks: TaskTracker,
     /// Ends all tasks. It is cancelled when the program has dropped the client.
     pub stop: CancellationToken,
@@ -58,8 +59,8 @@ impl Shared {
         let credentials = options.credentials()?;
         let permits = options.outstanding_max.clamp(1, Semaphore::MAX_PERMITS);
         let shared = Arc::new(Self {
-            news: Notify::new(),
-            earlier: Notify::new(),
+            woken: Notify::new(),
+            deadline_moved: Notify::new(),
             permits: Arc::new(Semaphore::new(permits)),
             credentials,
             message_bytes_max: options.message_bytes_max,
@@ -67,77 +68,80 @@ impl Shared {
             stop: CancellationToken::new(),
             machine: Mutex::new(Machine::new(now(), nodes, options, rand::random())),
         });
-        shared.spawn(Arc::clone(&shared).keep_time());
+        shared.spawn(Arc::clone(&shared).run_timers());
         Ok(shared)
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         // Each poll of a token takes its lock, so each task gets a token of its own.
         let stop = self.stop.child_token();
-        // Boxed, because the future around a large one would hold and copy it several times.
+        // Boxed: otherwise the wrapping future would contain the large inner future, and copy it several times.
         self.tasks
             .spawn(stop.run_until_cancelled_owned(Box::pin(task)));
     }
 
-    /// Changes the machine, and wakes all who may have waited for that.
+    /// Runs `change` on the machine. Then starts the connection that the machine asks
+    /// for, and wakes the tasks that the change concerns.
     pub fn with<T>(self: &Arc<Self>, change: impl FnOnce(&mut Machine) -> T) -> T {
         let machine = &mut *locked_ignoring_poison(&self.machine);
-        let (news, deadline) = (machine.news(), machine.next_deadline());
+        let (wake_state, deadline) = (machine.wake_state(), machine.next_deadline());
         let changed = change(machine);
         if let Some(attempt) = machine.attempt.take() {
             self.spawn(Arc::clone(self).connect(attempt));
         }
-        if machine.news() != news {
-            self.news.notify_waiters();
+        if machine.wake_state() != wake_state {
+            self.woken.notify_waiters();
         }
-        // After the end there is no deadline, and `None` is the least.
+        // A machine that has ended has no deadline. `None` sorts first, so the timer task then wakes and ends, too.
         if machine.next_deadline() < deadline {
-            self.earlier.notify_one();
+            self.deadline_moved.notify_one();
         }
         changed
     }
 
-    /// Waits until `look` returns a value. Calls it again after each change.
-    pub async fn until<T>(self: &Arc<Self>, mut look: impl FnMut(&mut Machine) -> Option<T>) -> T {
+    /// Waits until `check` returns a value. Calls it again after each change of the machine.
+    pub async fn until<T>(self: &Arc<Self>, mut check: impl FnMut(&mut Machine) -> Option<T>) -> T {
         loop {
-            let news = self.news.notified();
-            if let Some(found) = self.with(&mut look) {
+            // Created before the check, so that a change between the check and the wait is not missed.
+            let woken = self.woken.notified();
+            if let Some(found) = self.with(&mut check) {
                 return found;
             }
-            news.await;
+            woken.await;
         }
     }
 
-    async fn keep_time(self: Arc<Self>) {
+    /// Runs the machine's timers until the client has ended.
+    async fn run_timers(self: Arc<Self>) {
         while let Some(deadline) = self.with(|machine| machine.tick(now())) {
-            // The timeout is the usual end of this.
-            let _ = timeout_at(deadline.into(), self.earlier.notified()).await;
+            // Both ends of this wait, the deadline and the notification, lead to the next tick.
+            let _ = timeout_at(deadline.into(), self.deadline_moved.notified()).await;
         }
     }
 
     /// Makes a connection, and reads and writes until the node or the machine closes it.
     async fn connect(self: Arc<Self>, mut attempt: Attempt) {
         let (id, node, texts) = (attempt.id, &attempt.node, &mut attempt.texts);
-        let tell = |input| self.with(|machine| machine.handle(now(), id, input));
+        let report = |input| self.with(|machine| machine.handle(now(), id, input));
         let credentials = attempt.given.then_some(&self.credentials);
         let handshake = tokio::select! {
-            // In a box, because the connection outlives it by far.
+            // Boxed, so that the handshake's state does not enlarge the task for the whole life of the connection.
             handshake = Box::pin(http::upgrade(node, &attempt.path, credentials)) => handshake,
-            // The machine writes nothing before the welcome, so the queue has ended.
+            // The machine writes nothing before the welcome. So this returns only if it has dropped the attempt.
             _ = texts.recv() => return,
         };
         let (socket, received) = match handshake {
             Ok(Ok(open)) => open,
-            Ok(Err(url)) => return tell(Input::redirect(url)),
+            Ok(Err(url)) => return report(Input::redirect(url)),
             Err(error) => {
                 tracing::debug!(%error, "a client could not connect");
-                return tell(Input::Ended(error));
+                return report(Input::Ended(error));
             }
         };
         let (mut incoming, mut outgoing) = split(socket);
         let halves = (&mut incoming, &mut outgoing);
-        if let Some(close_by) = self.converse(&mut attempt, received, halves).await {
-            // The node closes the connection when it has our Close. After the timeout the socket is closed anyway.
+        if let Some(close_by) = self.exchange_frames(&mut attempt, received, halves).await {
+            // The node closes the connection when it has read our Close frame. After the timeout we close the socket ourselves.
             let _ = timeout_at(close_by, async {
                 copy(&mut incoming, &mut sink()).await?;
                 outgoing.shutdown().await
@@ -146,38 +150,41 @@ impl Shared {
         }
     }
 
-    /// Reads and writes frames, beginning with the bytes that were `received` with the handshake. If it ends with our
-    /// Close, returns the time until which the node may take to close the connection.
-    async fn converse(
+    /// Reads and writes frames, beginning with the bytes that were `received` with the handshake. If
+    /// we have sent a Close frame, returns the deadline by which the node should close the connection.
+    async fn exchange_frames(
         self: &Arc<Self>,
         attempt: &mut Attempt,
         received: Bytes,
         (incoming, outgoing): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
     ) -> Option<time::Instant> {
         let (id, node, texts) = (attempt.id, &attempt.node, &mut attempt.texts);
-        let tell = |input| self.with(|machine| machine.handle(now(), id, input));
-        // A large message may take long, so any bytes show that the node lives.
+        let report = |input| self.with(|machine| machine.handle(now(), id, input));
+        // A large message may take long to arrive, so any bytes count as a sign of life.
         let heard = InspectReader::new(received.as_ref().chain(incoming), |bytes: &[u8]| {
             if !bytes.is_empty() {
-                tell(Input::Heard);
+                report(Input::Heard);
             }
         });
-        let (reader, writer) = websocket::halves(heard, outgoing, self.message_bytes_max);
+        let (reader, writer) =
+            websocket::reader_and_writer(heard, outgoing, self.message_bytes_max);
         let (pings, pinged) = watch::channel(Bytes::new());
         // Pinned, so that it can finish its frame when the reader has ended.
         let mut writing = pin!(writer.run(texts, pinged));
+        // The writer may be blocked on a node that reads nothing. Give up on it a while
+        // after the machine has dropped the connection.
         let overdue = async {
             let _ = (&mut attempt.dropped).await;
             time::sleep(CLOSE_TIMEOUT).await;
         };
         let (writer, code) = tokio::select! {
             (error, code) = self.read(id, node, reader, pings) => {
-                tell(Input::Ended(error));
+                report(Input::Ended(error));
                 (None, code)
             }
             written = &mut writing => match written {
                 Ok(writer) => (Some(writer), Some(NORMAL_CLOSURE)),
-                Err(error) => { tell(Input::Ended(Error::broken(node, error))); return None; }
+                Err(error) => { report(Input::Ended(Error::broken(node, error))); return None; }
             },
             () = overdue => return None,
         };
@@ -193,7 +200,7 @@ impl Shared {
         matches!(closed, Ok(Ok(()))).then_some(close_by)
     }
 
-    /// Reads and handles messages until the connection has ended. Returns the reason, and the code of our Close.
+    /// Reads and handles messages until the connection ends. Returns why it ended, and the code for our Close frame.
     async fn read(
         self: &Arc<Self>,
         id: ConnectionId,
@@ -222,7 +229,7 @@ impl Shared {
                     return (Error::Closed { node, code, reason }, sent);
                 }
             };
-            // The message waits here, and the rest at the node, while the program has not taken enough events.
+            // Backpressure: while the program's queue of events is full, this message waits here and later ones wait at the node.
             let handle = |machine: &mut Machine| {
                 let input = input.take_if(|_| machine.may_read(id))?;
                 machine.handle(now(), id, input);

@@ -12,7 +12,7 @@ use super::address::Target;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the names of the fields say it")]
 pub enum Error {
-    /// An address, the token or the lack of a user is invalid. No connection was attempted.
+    /// An address or the token is invalid, or the options name no user. No connection was attempted.
     #[error("{0}")]
     Invalid(String),
     /// The TCP connection or the TLS handshake failed.
@@ -63,7 +63,8 @@ pub enum Error {
     /// The connection ended without a close, or the node stopped answering.
     #[error("the connection to {node} broke: {reason}")]
     Broken { node: Target, reason: String },
-    /// The client has reconnected, and is no longer the user whose position and requests it has.
+    /// After a reconnect the node logged the client in as another user. The client's
+    /// position and pending requests belong to the previous user, so it ends.
     #[error("{node} has logged the client in as another user")]
     OtherUser { node: Target },
     /// The program closed the client.
@@ -72,13 +73,13 @@ pub enum Error {
 }
 
 impl Error {
-    /// The error for an answer that no node would give.
+    /// Creates the error for an answer that a Ringpost node would never give.
     pub(super) fn strange(node: &Target, reason: impl Into<String>) -> Self {
         let (node, reason) = (node.clone(), reason.into());
         Self::Strange { node, reason }
     }
 
-    /// The error for a connection that has ended without a Close.
+    /// Creates the error for a connection that ended without a Close frame.
     pub(super) fn broken(node: &Target, reason: impl Display) -> Self {
         let (node, reason) = (node.clone(), reason.to_string());
         Self::Broken { node, reason }
@@ -89,7 +90,7 @@ impl Error {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
     /// The cluster refused the request. [`Failure::definite`] tells whether the message may still have been delivered.
-    #[error("{}: {}{}", .0.code, .0.message, doubt(.0.definite))]
+    #[error("{}: {}{}", .0.code, .0.message, delivery_warning(.0.definite))]
     Failed(Box<Failure>),
     /// The message may have been delivered: the receipt was lost and qos 0 forbids a repeat, or the client has ended.
     #[error("it may or may not have been delivered: {0}")]
@@ -98,7 +99,7 @@ pub enum SendError {
     #[error("not sent: {0}")]
     NotSent(Error),
     /// The message is larger than the node's limit.
-    #[error("the message has {bytes} bytes, and the node takes {bytes_max}{}", doubt(*.definite))]
+    #[error("the message has {bytes} bytes, and the node takes {bytes_max}{}", delivery_warning(*.definite))]
     TooLarge {
         /// Bytes of the whole message, envelope included.
         bytes: usize,
@@ -128,8 +129,9 @@ pub struct Failure {
     pub message: String,
     /// True if the same request may succeed later, and a repeat does no harm. The client does not repeat it by itself.
     pub retry: bool,
-    /// Set if the node is overloaded: it has done nothing, and wants no request for this time. The program sees such a
-    /// failure only if the client could not repeat the request; see [`Options::wait_out_overload`](super::Options::wait_out_overload).
+    /// Set if the node is overloaded. It has not carried out the request, and asks the client to send
+    /// none for this many milliseconds. The program sees such a failure only if the client could not
+    /// repeat the request; see [`Options::wait_out_overload`](super::Options::wait_out_overload).
     pub retry_after_ms: Option<u64>,
     /// True if certainly nothing was delivered, on any connection. Always false for the code `unknown`.
     #[serde(skip)]
@@ -144,7 +146,8 @@ impl Failure {
         self.retry_after_ms.map(Duration::from_millis)
     }
 
-    /// Completes the `error` of a reply. A reply of the wrong type, which no node should send, has none.
+    /// Builds the failure from the `error` of a reply and the reply's text. Without an
+    /// `error` the reply has the wrong type, which no node should send.
     pub(super) fn new(error: Option<Self>, json: &Arc<str>) -> Self {
         let error = error.unwrap_or_else(|| Self {
             code: "unknown".to_owned(),
@@ -171,8 +174,8 @@ impl SendError {
     }
 }
 
-/// End of the error messages for requests that may have been delivered.
-fn doubt(definite: bool) -> &'static str {
+/// Returns the suffix that warns, in an error message, that the request may have been delivered.
+fn delivery_warning(definite: bool) -> &'static str {
     const DOUBT: &str = "; it may have been delivered all the same";
     if definite { "" } else { DOUBT }
 }

@@ -54,6 +54,7 @@ impl Client {
             _alive: Arc::new(shared.stop.clone().drop_guard()),
             shared,
         };
+        // A client that was welcomed counts as connected even if it has ended since: `next` reports that end.
         let welcomed = client.shared.until(|machine| match &machine.end {
             _ if machine.welcomed => Some(Ok(())),
             end => end.clone().map(Err),
@@ -232,7 +233,7 @@ impl Client {
         let reply = self.query(Kind::Other, |id| {
             Request::Rooms { id, after, limit }.encode()
         });
-        reply.await?.page().ok_or_else(odd)
+        reply.await?.page().ok_or_else(unexpected_reply)
     }
 
     /// Returns a page of the members of a room, like [`Client::rooms`].
@@ -254,7 +255,7 @@ impl Client {
             }
             .encode()
         });
-        reply.await?.page().ok_or_else(odd)
+        reply.await?.page().ok_or_else(unexpected_reply)
     }
 
     /// Moves the member's read position in a room forward, to the position of a message.
@@ -276,7 +277,7 @@ impl Client {
         let reply = self.query(Kind::Other, |id| {
             Request::UserPresence { id, users }.encode()
         });
-        reply.await?.online.ok_or_else(odd)
+        reply.await?.online.ok_or_else(unexpected_reply)
     }
 
     /// Joins a room. Messages sent to it from now on arrive as [`Event::Message`], with the `stream` `room:NAME`.
@@ -304,7 +305,7 @@ impl Client {
     ) -> Result<Joined, SendError> {
         let since = position.into();
         let reply = self.ask(|machine, id, caller| machine.join(id, room, since, caller));
-        reply.await?.joined.ok_or_else(odd)
+        reply.await?.joined.ok_or_else(unexpected_reply)
     }
 
     /// Leaves a room. Queued messages of the room are dropped, and none arrive after the first poll of this future. If
@@ -350,7 +351,7 @@ impl Client {
         let reply = self.query(Kind::Other, |id| {
             Request::RoomPresence { id, room, after }.encode()
         });
-        reply.await?.page().ok_or_else(odd)
+        reply.await?.page().ok_or_else(unexpected_reply)
     }
 
     /// Returns stored messages of a stream, `inbox` or `room:NAME`: the last ones before a position, or of all. `limit` is
@@ -375,7 +376,7 @@ impl Client {
             }
             .encode()
         });
-        reply.await?.history().ok_or_else(odd)
+        reply.await?.history().ok_or_else(unexpected_reply)
     }
 
     /// Calls a method of the backend, or of the program that the node runs in. `argument` is serialized as JSON; a
@@ -392,16 +393,17 @@ impl Client {
         let reply = self.query(Kind::AtMostOnce, |id| {
             Request::Call { id, method, body }.encode()
         });
-        reply.await?.body.ok_or_else(odd)
+        reply.await?.body.ok_or_else(unexpected_reply)
     }
 
-    /// Makes the request that `encode` writes for a new id, and waits for its reply.
+    /// Sends the request that `encode` writes for a new id, and waits for its reply.
     async fn query(&self, kind: Kind, encode: impl FnOnce(&str) -> Vec<u8>) -> Outcome {
         let ask =
             |machine: &mut Machine, id: &str, caller| machine.request(id, encode(id), kind, caller);
         self.ask(ask).await
     }
 
+    /// Lets `make` submit a request under a new id, and waits for its reply.
     async fn ask(
         &self,
         make: impl FnOnce(&mut Machine, &str, Caller) -> Result<(), SendError>,
@@ -423,7 +425,7 @@ impl Client {
         Ok(received)
     }
 
-    /// Returns the next event, or `None` after the last one. With several callers, each event goes to one of them.
+    /// Returns the next event, or `None` after the last one. If several tasks call this, each event goes to one of them.
     ///
     /// Call this continually: while [`Options::events_ahead`] events are waiting the client reads nothing, not even
     /// receipts. Dropping the future loses no event.
@@ -455,7 +457,7 @@ impl Client {
     /// messages that the program has taken, and closes the connection.
     ///
     /// Requests without a receipt then fail, with [`SendError::Unknown`] if they were written. Messages that arrive
-    /// meanwhile are left to the next connection; events that waited before can still be taken.
+    /// meanwhile stay in the inbox for the user's next connection. Events that were already queued can still be taken.
     pub async fn close(&self) {
         self.shared.with(|machine| machine.close(now()));
         self.shared.tasks.close();
@@ -483,17 +485,17 @@ impl Future for PendingReceipt {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let reply = settled(ready!(Pin::new(&mut self.reply).poll(cx)))?;
-        Poll::Ready(reply.receipt().ok_or_else(odd))
+        Poll::Ready(reply.receipt().ok_or_else(unexpected_reply))
     }
 }
 
-/// Returns the outcome of a request. It has none if the client was dropped.
+/// Unwraps the result of a request. The channel closes without a result only if the client was dropped.
 fn settled(outcome: Result<Outcome, oneshot::error::RecvError>) -> Outcome {
     outcome.unwrap_or(Err(SendError::Unknown(Error::ByProgram)))
 }
 
 /// Error for a reply of the wrong type.
-fn odd() -> SendError {
+fn unexpected_reply() -> SendError {
     SendError::Failed(Box::new(Failure::new(None, &Arc::default())))
 }
 

@@ -60,7 +60,7 @@ pub async fn send(
     Ok(body)
 }
 
-/// The body of an answer that is read while it arrives.
+/// The body of a streaming answer, which the caller reads chunk by chunk.
 #[derive(Debug)]
 pub struct Streamed {
     body: Incoming,
@@ -98,8 +98,8 @@ impl Streamed {
 
 /// Requests an upgrade to WebSocket. Returns the socket and the bytes that followed the server's 101, or the URL of a redirect.
 ///
-/// fastwebsockets makes the key and the answer that it must get. Its `handshake::client` cannot make the request: of any
-/// other answer than 101 it returns only the status, and a redirect or a refusal is in the headers and the body.
+/// fastwebsockets generates the key and the expected `Sec-WebSocket-Accept`. We do not use its `handshake::client`: for
+/// any answer other than 101 it returns only the status, and we need the headers and the body of a redirect or a refusal.
 pub(super) async fn upgrade(
     target: &Target,
     path: &str,
@@ -162,9 +162,10 @@ fn refused(target: &Target, head: &Head, body: &[u8]) -> Error {
     }
 }
 
-/// Drives a connection, which ends when this is dropped.
+/// The task that drives an HTTP connection. Dropping the handle closes the connection.
 type Connection = AbortOnDropHandle<hyper::Result<Parts<TokioIo<Socket>>>>;
 
+/// Connects, sends one request and returns the head of the answer. The body can be read as long as the `Connection` is kept.
 async fn exchange(
     target: &Target,
     request: Builder,

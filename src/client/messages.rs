@@ -1,4 +1,4 @@
-//! The messages of nodes, and the events, messages and receipts that the program gets from them.
+//! The messages that nodes send, and the events, messages and receipts that the client makes of them for the program.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
 use super::error::{Error, Failure};
-use super::text::{Ends, Piece, joined};
+use super::text::{LoneSurrogates, TextPiece, joined};
 
 /// An event of a client. Events come in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,13 +18,13 @@ use super::text::{Ends, Piece, joined};
 pub enum Event {
     /// A message has arrived. Repeats are dropped.
     Message(Message),
-    /// A message was edited, deleted or closed, or has grown. It may be one that the program has never had.
+    /// A message was edited, deleted or closed, or has grown. The program may never have received the original.
     Changed(Changed),
     /// An open message has grown.
     Appended(Appended),
-    /// A user has become a member of a room, or is one no longer. Rooms of more than 100 members report only the client's
-    /// own user, who also gets this event when its rights change. What happens during a break is not reported: ask for the
-    /// list again after [`Event::Connected`].
+    /// A user has become a member of a room, or is one no longer. Rooms of more than 100 members report
+    /// only the client's own user, who also gets this event when its rights change. Changes while the
+    /// client is disconnected are not reported: ask for the list again after [`Event::Connected`].
     Member {
         room: String,
         user: String,
@@ -52,7 +52,7 @@ pub enum Event {
     /// not confirmed the right in time (`unreachable`).
     NotRejoined {
         room: String,
-        /// The reason. With `retry` the client tries again from its position; without, it has left the room.
+        /// The reason. If its `retry` is true, the client tries again from its position. Otherwise the client has left the room.
         failure: Failure,
     },
     /// A node has welcomed the client.
@@ -91,17 +91,17 @@ pub enum Event {
 
 impl Event {
     /// Returns the stream of a message or a change, and its position there.
-    pub(super) fn place(&self) -> Option<(&str, Option<&Position>)> {
+    pub(super) fn stream_and_position(&self) -> Option<(&str, Option<&Position>)> {
         match self {
-            Self::Message(it) => Some((&it.stream, it.position.as_ref())),
-            Self::Changed(it) => Some((&it.stream, Some(&it.position))),
-            Self::Appended(it) => Some((&it.stream, Some(&it.position))),
+            Self::Message(message) => Some((&message.stream, message.position.as_ref())),
+            Self::Changed(changed) => Some((&changed.stream, Some(&changed.position))),
+            Self::Appended(appended) => Some((&appended.stream, Some(&appended.position))),
             _ => None,
         }
     }
 }
 
-/// Returns the room of a stream, if it is that of a room.
+/// Returns the room's name if `stream` has the form `room:NAME`.
 pub(super) fn room_of(stream: &str) -> Option<&str> {
     stream.strip_prefix("room:")
 }
@@ -126,11 +126,11 @@ pub struct Message {
     /// Position in the stream; `None` for transient messages (qos 0).
     #[serde(flatten)]
     pub position: Option<Position>,
-    /// `None` if the message is as it was sent, or has grown to its end.
+    /// `None` for an ordinary message: one that was never changed, or an open message that was completed.
     pub state: Option<MessageState>,
 }
 
-/// What has become of a message.
+/// The state of a message that is open or was changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
@@ -171,11 +171,11 @@ pub struct Changed {
     /// Position of the change.
     #[serde(flatten)]
     pub position: Position,
-    /// The whole message as it is now, with its first position.
+    /// The whole message as it is now, with the position at which it was first stored.
     pub message: Message,
 }
 
-/// More text for an open message. Each comes once and in order, unless an [`Event::Changed`] stands for it.
+/// More text for an open message. Each append comes once and in order, unless an [`Event::Changed`] replaces it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Appended {
@@ -200,7 +200,7 @@ struct RawAppended {
     position: Position,
     from: String,
     target: String,
-    text: Piece,
+    text: TextPiece,
 }
 
 impl From<RawAppended> for Entry {
@@ -216,22 +216,22 @@ impl From<RawAppended> for Entry {
     }
 }
 
-/// What a stream consists of.
+/// One entry of a stream: a message or a change of a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Entry {
     Message(Message),
     Changed(Changed),
-    /// Its text lacks the halves of characters at its ends.
-    Appended(Appended, Ends),
+    /// The text lacks the lone surrogates at its two ends. They are kept beside it, to be joined with those of its neighbours.
+    Appended(Appended, LoneSurrogates),
 }
 
 impl Entry {
     /// Returns the stream, and the position unless this is a transient message.
-    pub fn place(&self) -> (&str, Option<&Position>) {
+    pub fn stream_and_position(&self) -> (&str, Option<&Position>) {
         match self {
-            Self::Message(it) => (&it.stream, it.position.as_ref()),
-            Self::Changed(it) => (&it.stream, Some(&it.position)),
-            Self::Appended(it, _) => (&it.stream, Some(&it.position)),
+            Self::Message(message) => (&message.stream, message.position.as_ref()),
+            Self::Changed(changed) => (&changed.stream, Some(&changed.position)),
+            Self::Appended(appended, _) => (&appended.stream, Some(&appended.position)),
         }
     }
 
@@ -244,7 +244,7 @@ impl Entry {
     }
 }
 
-// Not derived: an enum with a tag cannot keep the text of a body.
+// Not derived: serde buffers the content of a tagged enum, which loses the original text of the body.
 impl<'de> Deserialize<'de> for Entry {
     fn deserialize<D: Deserializer<'de>>(entry: D) -> Result<Self, D::Error> {
         let text = Box::<RawValue>::deserialize(entry)?;
@@ -256,9 +256,9 @@ impl<'de> Deserialize<'de> for Entry {
 impl From<Entry> for Event {
     fn from(entry: Entry) -> Self {
         match entry {
-            Entry::Message(it) => Self::Message(it),
-            Entry::Changed(it) => Self::Changed(it),
-            Entry::Appended(it, _) => Self::Appended(it),
+            Entry::Message(message) => Self::Message(message),
+            Entry::Changed(changed) => Self::Changed(changed),
+            Entry::Appended(appended, _) => Self::Appended(appended),
         }
     }
 }
@@ -281,7 +281,7 @@ impl Message {
     /// Returns the body if it is a string. Unlike [`Self::json`] this accepts half a UTF-16 surrogate pair. At the end of an
     /// open message it is left out, because the next [`Appended`] has the whole character. Elsewhere it becomes U+FFFD.
     pub fn text(&self) -> Option<String> {
-        let Piece { text, ends } = self.json().ok()?;
+        let TextPiece { text, ends } = self.json().ok()?;
         let is_open = self.state == Some(MessageState::Open);
         let mut whole: String = joined(None, ends.low).collect();
         whole.push_str(&text);
@@ -290,6 +290,7 @@ impl Message {
     }
 }
 
+/// Deserializes any JSON value as its original text.
 fn unchanged<'de, D: Deserializer<'de>, T: From<String>>(body: D) -> Result<T, D::Error> {
     Box::<RawValue>::deserialize(body).map(|body| String::from(Box::<str>::from(body)).into())
 }
@@ -329,7 +330,7 @@ pub struct Joined {
 }
 
 impl Joined {
-    /// Returns where the join has begun. That is unknown if it named no position, and its room was unavailable.
+    /// Returns the position at which the subscription began. `None` if the join named no position and the room was unavailable.
     pub fn beginning(&self) -> Option<Position> {
         let is_known = self.recovered.is_some() || &*self.position.epoch != "0";
         is_known.then(|| self.position.clone())
@@ -354,7 +355,7 @@ pub struct History {
     pub messages: Vec<Message>,
     /// True if there are older ones.
     pub more: bool,
-    /// The page shows all changes up to here, so an [`Appended`] up to here is in it already.
+    /// The page shows all changes up to this position. So it already contains the text of any [`Appended`] up to here.
     pub top: Position,
 }
 
@@ -374,20 +375,20 @@ impl Position {
         Self { epoch, offset }
     }
 
-    /// Returns true if `other` is certainly not after this position. Those of different epochs cannot be compared.
+    /// Returns true if `other` is at or before this position. Returns false for different epochs, which cannot be compared.
     pub fn covers(&self, other: &Self) -> bool {
         self.epoch == other.epoch && self.offset >= other.offset
     }
 
-    /// Moves `place` to this position, unless `place` is already behind it in the same epoch.
-    pub(super) fn advance(self, place: &mut Option<Self>) {
-        if !place.as_ref().is_some_and(|at| at.covers(&self)) {
-            *place = Some(self);
+    /// Moves `cursor` to this position, unless it is already at or after it in the same epoch.
+    pub(super) fn advance(self, cursor: &mut Option<Self>) {
+        if !cursor.as_ref().is_some_and(|at| at.covers(&self)) {
+            *cursor = Some(self);
         }
     }
 }
 
-/// A good receipt.
+/// The receipt of a request that succeeded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Receipt {
     /// Number of nodes that store the message. 0 with qos 0: the message was passed to at least one session.
@@ -411,7 +412,7 @@ pub struct Stats {
     pub repeats_dropped: u64,
 }
 
-/// A message of a node.
+/// A text message that a node sends to the client.
 #[derive(Debug, Deserialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
 pub enum ServerMessage {
@@ -536,12 +537,12 @@ impl Reply {
         })
     }
 
-    /// Parses the reply as a page of a list. `None` if it is something else.
+    /// Parses the reply as a page of a list. `None` if the reply has another shape.
     pub fn page<T: DeserializeOwned>(&self) -> Option<T> {
         serde_json::from_str(&self.json).ok()
     }
 
-    /// Returns the receipt, if this is the good receipt of a message.
+    /// Returns the receipt, if this reply says that a message was accepted or sent.
     pub fn receipt(self) -> Option<Receipt> {
         matches!(&*self.status, "accepted" | "sent").then_some(Receipt {
             copies: self.copies,
@@ -551,12 +552,13 @@ impl Reply {
     }
 }
 
+/// Returns the `type` of a node's message.
 fn type_of(text: &str) -> serde_json::Result<String> {
     #[derive(Deserialize)]
     struct Typed {
         r#type: String,
     }
-    // Nodes write the type first, so most texts are parsed only once.
+    // Nodes write the type first. This shortcut saves parsing most texts twice.
     let first = text.strip_prefix(r#"{"type":""#);
     match first.and_then(|rest| rest.split_once('"')) {
         Some((first, _)) => Ok(first.to_owned()),
@@ -574,7 +576,7 @@ pub(super) fn parse(text: &str) -> serde_json::Result<ServerMessage> {
         r#type @ ("message" | "changed" | "appended") => {
             Entry::parse(r#type, text).map(ServerMessage::Entry)
         }
-        // The one who has asked parses the rest, with `Reply::page`.
+        // Only the id is parsed here. The caller knows the type of the page, and parses it with `Reply::page`.
         "rooms" | "members" => Ok(ServerMessage::Reply(Box::new(Reply {
             id: serde_json::from_str::<List>(text)?.id,
             json: text.into(),
@@ -695,7 +697,7 @@ mod tests {
         let all = r#"{"type":"receipt","id":"j","status":"joined","rooms":[{"room":"a","epoch":"e","offset":4},
             {"room":"b","error":{"code":"unreachable","message":"x","retry":true}},{"room":"c"}]}"#;
         let rooms = reply(all).rooms;
-        let names: Vec<_> = rooms.iter().map(|it| it.room.as_str()).collect();
+        let names: Vec<_> = rooms.iter().map(|entry| entry.room.as_str()).collect();
         assert_eq!(names, ["a", "b", "c"]);
         assert_eq!((&rooms[0].joined, &rooms[1].joined), (&joined(None), &None));
         assert!(rooms[1].error.as_ref().is_some_and(|error| error.retry));

@@ -16,7 +16,8 @@ use crate::util::hidden::Hidden;
 pub struct Options {
     /// User id, sent as `?user=`. `None` if a token names the user.
     pub user: Option<String>,
-    /// Sent as `Authorization: Bearer`, only to the nodes named here. After a redirect, the ticket in its URL counts.
+    /// Sent as `Authorization: Bearer`, only to the nodes named here. After a redirect,
+    /// the ticket in its URL authenticates the client.
     pub token: Option<Token>,
     /// Connects without a user and a token: by [`Self::login_headers`], or anonymously.
     pub tokenless: bool,
@@ -37,9 +38,9 @@ pub struct Options {
     pub keep_trying: bool,
     /// Acknowledge the messages that the program has taken, with one ack per 100 ms or 64 messages.
     pub auto_ack: bool,
-    /// After a reconnect, fetch what the client has missed in the rooms of which the user is a member. It costs one request
-    /// for each connection and each new membership, and at least one for each room that has gone on. Meanwhile the client
-    /// holds up to 1,024 live messages and changes.
+    /// After a reconnect, fetch what the client has missed in the rooms of which the user is a
+    /// member. It costs one request for each connection and each new membership, and at least one for
+    /// each room with new messages. Meanwhile the client holds up to 1,024 live messages and changes.
     pub catch_up: bool,
     /// When a node refuses a request for overload, hold back all requests for the time that it names, with jitter, and then
     /// repeat the refused ones in their order. Calls and messages with qos 0 fail. If off, the program gets every refusal,
@@ -51,9 +52,9 @@ pub struct Options {
     /// Number of events that may wait for the program, at least 1. Then the client stops reading; it holds one more
     /// message or page of [`Self::catch_up`], and what is in its read buffer (see `message_bytes_max`).
     pub events_ahead: usize,
-    /// Number of messages that are remembered at least, to drop repeats, for the inbox and for each room. The default is
-    /// a guess: more than can be repeated after a break. With 0 the program gets all repeats. A room that is not
-    /// joined remembers at most 256.
+    /// The client remembers at least this many messages of the inbox and of each room, to drop
+    /// repeats. The default is an estimate that exceeds what a node repeats after a reconnect. With
+    /// 0 the program gets all repeats. For a room that is not joined the limit is at most 256.
     pub seen_max: usize,
     /// Maximum time from the start of a connection to its welcome.
     pub connect_timeout: Duration,
@@ -150,10 +151,10 @@ impl<T: Into<String>> From<T> for Token {
     }
 }
 
-/// The promise for a message.
+/// The delivery guarantee of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Qos {
-    /// `"qos":0`: only the present sessions get the message.
+    /// `"qos":0`: only the sessions that are connected now get the message.
     AtMostOnce,
     /// `"qos":1`: the message is stored until the recipient has it, and repeats of the sender are recognised.
     AtLeastOnce,

@@ -1,20 +1,20 @@
-//! Decodes the text of a message that grows. A sender may cut it between the two halves of a UTF-16 surrogate pair, which
-//! JSON can express and a [`String`] cannot.
+//! Decodes the text of an open message, which grows by appends. A sender may cut the text between the two
+//! halves of a UTF-16 surrogate pair. JSON can express such a lone surrogate, and a [`String`] cannot.
 
 use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, Visitor};
 
-/// A part of a text, with the halves of characters at its ends. Other lone surrogates have become U+FFFD.
+/// A part of a text. Lone surrogates at its two ends are kept in `ends`; those in the middle have become U+FFFD.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Piece {
+pub(super) struct TextPiece {
     pub text: String,
-    pub ends: Ends,
+    pub ends: LoneSurrogates,
 }
 
-/// The lone surrogates at the ends of a [`Piece`].
+/// The lone surrogates at the ends of a [`TextPiece`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ends {
+pub struct LoneSurrogates {
     /// The second half of a character, before the text.
     pub low: Option<u16>,
     /// The first half of a character, after the text.
@@ -32,46 +32,46 @@ fn surrogate(bytes: &[u8]) -> Option<u16> {
 /// Returns the character of a surrogate pair, or U+FFFD for each half that is alone.
 pub(super) fn joined(high: Option<u16>, low: Option<u16>) -> impl Iterator<Item = char> {
     char::decode_utf16(high.into_iter().chain(low))
-        .map(|it| it.unwrap_or(char::REPLACEMENT_CHARACTER))
+        .map(|decoded| decoded.unwrap_or(char::REPLACEMENT_CHARACTER))
 }
 
-impl Piece {
+impl TextPiece {
     fn from_wtf8(mut bytes: &[u8]) -> Self {
-        let low = (bytes.get(..3).and_then(surrogate)).filter(|it| *it >= 0xDC00);
+        let low = (bytes.get(..3).and_then(surrogate)).filter(|unit| *unit >= 0xDC00);
         if low.is_some() {
             bytes = &bytes[3..];
         }
         let last = bytes.len().saturating_sub(3);
-        let high = surrogate(&bytes[last..]).filter(|it| *it < 0xDC00);
+        let high = surrogate(&bytes[last..]).filter(|unit| *unit < 0xDC00);
         if high.is_some() {
             bytes = &bytes[..last];
         }
         let mut text = String::with_capacity(bytes.len());
         for chunk in bytes.utf8_chunks() {
             text.push_str(chunk.valid());
-            // Each byte of a surrogate is invalid by itself.
+            // The three bytes of a surrogate come as three invalid chunks. Only the first one becomes U+FFFD.
             if chunk.invalid() == [0xED] {
                 text.push(char::REPLACEMENT_CHARACTER);
             }
         }
-        let ends = Ends { low, high };
+        let ends = LoneSurrogates { low, high };
         Self { text, ends }
     }
 }
 
-impl<'de> Deserialize<'de> for Piece {
+impl<'de> Deserialize<'de> for TextPiece {
     fn deserialize<D: Deserializer<'de>>(text: D) -> Result<Self, D::Error> {
         struct Wtf8;
 
         impl Visitor<'_> for Wtf8 {
-            type Value = Piece;
+            type Value = TextPiece;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a string")
             }
 
-            fn visit_bytes<E>(self, bytes: &[u8]) -> Result<Piece, E> {
-                Ok(Piece::from_wtf8(bytes))
+            fn visit_bytes<E>(self, bytes: &[u8]) -> Result<TextPiece, E> {
+                Ok(TextPiece::from_wtf8(bytes))
             }
         }
 
@@ -97,10 +97,10 @@ mod tests {
             (r#""\ud83d\ud83d""#, None, "\u{FFFD}", high),
             (r#""\\ud83d""#, None, r"\ud83d", None),
         ] {
-            let piece: Piece = serde_json::from_str(json).unwrap();
-            let expected = (text, Ends { low, high });
+            let piece: TextPiece = serde_json::from_str(json).unwrap();
+            let expected = (text, LoneSurrogates { low, high });
             assert_eq!((&*piece.text, piece.ends), expected, "{json}");
         }
-        assert!(serde_json::from_str::<Piece>("1").is_err());
+        assert!(serde_json::from_str::<TextPiece>("1").is_err());
     }
 }

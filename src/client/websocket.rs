@@ -1,4 +1,4 @@
-//! The two halves of a client's WebSocket, on fastwebsockets.
+//! The reader and the writer of a client's WebSocket, built on fastwebsockets.
 //!
 //! The library parses, checks, masks and writes frames. Fragments are joined here, because its collector has no limit for
 //! the size of a message. Neither half is cancel-safe: after a call was dropped, the start of the next frame is lost.
@@ -18,13 +18,14 @@ use crate::error::{CloseCode, close_code_is_valid};
 
 /// Maximum number of frames in a message.
 const FRAGMENTS_MAX: usize = 4096;
-/// Longest payload of a control frame (RFC 6455, 5.5). It passes whatever the limit of messages is.
+/// Longest payload of a control frame (RFC 6455, 5.5). Such a frame is accepted even if the limit for messages is lower.
 const CONTROL_BYTES_MAX: usize = 125;
-/// Longest frame, whatever the limit of messages is: fastwebsockets reserves the memory when it has read the header.
+/// Longest frame, even if the limit for messages is higher: fastwebsockets reserves the memory as soon as it has read the header.
 const FRAME_BYTES_MAX: usize = 1 << 30;
 
-/// Returns the halves of a WebSocket whose handshake is done. A received message may have `message_bytes_max` bytes.
-pub(super) fn halves<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
+/// Returns the reader and the writer of a WebSocket whose handshake is done. A
+/// received message may have `message_bytes_max` bytes.
+pub(super) fn reader_and_writer<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
     read: R,
     write: W,
     message_bytes_max: usize,
@@ -54,7 +55,7 @@ pub(super) enum Received {
     },
 }
 
-/// Nothing more can be read from a connection.
+/// Why nothing more can be read from a connection.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReadError {
     #[error("it ended without a Close")]
@@ -74,7 +75,7 @@ pub(super) enum ReadError {
 }
 
 impl ReadError {
-    /// Returns the code of the Close that tells the node about its fault, if it is one.
+    /// Returns the close code to send if the node has broken the protocol.
     pub fn close_code(&self) -> Option<CloseCode> {
         match self {
             Self::Ended | Self::Io(_) => None,
@@ -103,7 +104,7 @@ impl From<WebSocketError> for ReadError {
 pub(super) struct Reader<R> {
     frames: WebSocketRead<R>,
     message_bytes_max: usize,
-    /// The message between two of its fragments. Control frames may come there.
+    /// The fragments of the message that is being received. Control frames may arrive between them.
     unfinished: Option<Fragments>,
 }
 
@@ -119,7 +120,10 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         // Never called: only the writer may write, so the caller answers pings and the Close.
         let mut no_answer = |_| ready(Ok::<(), Infallible>(()));
         loop {
-            let so_far = self.unfinished.as_ref().map_or(0, |it| it.bytes.len());
+            let so_far = self
+                .unfinished
+                .as_ref()
+                .map_or(0, |message| message.bytes.len());
             let bytes_max =
                 (self.message_bytes_max - so_far).clamp(CONTROL_BYTES_MAX, FRAME_BYTES_MAX);
             // The library refuses a frame of exactly this size, too.
@@ -189,7 +193,7 @@ fn close(payload: &[u8]) -> Result<Received, WebSocketError> {
     Ok(Received::Close { code, reason })
 }
 
-/// Writes frames. Those that wait together share a system call.
+/// Writes frames. Frames that are queued at the same time share one system call.
 pub(super) struct Writer<W>(WebSocketWrite<BufWriter<W>>);
 
 impl<W: AsyncWrite + Unpin> Writer<W> {
@@ -207,7 +211,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
             };
             let Some(first) = first else { return Ok(self) };
             self.0.write_frame(first).await?;
-            // Only those that wait now, so that a steady stream of texts does not hold up a pong.
+            // Write only the texts that are queued now, so that a steady stream of texts does not hold up a pong.
             for _ in 0..texts.len() {
                 let Ok(text) = texts.try_recv() else { break };
                 self.0.write_frame(text_frame(text)).await?;
@@ -239,7 +243,7 @@ mod tests {
 
     /// Reads until the first error, with a limit of 4 bytes. Returns the close code of that error, too.
     async fn read(bytes: &[u8]) -> (Vec<Received>, Option<CloseCode>) {
-        let (mut reader, _) = halves(bytes, sink(), 4);
+        let (mut reader, _) = reader_and_writer(bytes, sink(), 4);
         let mut all = Vec::new();
         loop {
             match reader.next().await {
@@ -277,7 +281,7 @@ mod tests {
     async fn a_control_frame_over_125_bytes_breaks_the_protocol() {
         for first in [0x88, 0x89, 0x8a] {
             let bytes = [&[first, 126, 0, 126, 0x03, 0xe8][..], &[b'a'; 124]].concat();
-            let (mut reader, _) = halves(&bytes[..], sink(), 1000);
+            let (mut reader, _) = reader_and_writer(&bytes[..], sink(), 1000);
             let error = reader.next().await.unwrap_err();
             assert_eq!(error.close_code(), Some(CloseCode::Protocol), "{first}");
         }
@@ -308,7 +312,7 @@ mod tests {
     #[tokio::test]
     async fn texts_that_wait_are_written_with_a_mask_before_the_close() {
         let mut written = Vec::new();
-        let (_, writer) = halves(&b""[..], &mut written, 4);
+        let (_, writer) = reader_and_writer(&b""[..], &mut written, 4);
         let ((queue, mut texts), (_pings, pinged)) =
             (unbounded_channel(), watch::channel(Bytes::new()));
         for text in ["a", "bc"] {

@@ -1,15 +1,17 @@
 //! Catches up on the user's conversations after a reconnect.
 //!
-//! A member gets the entries of its rooms without a `join`, but a node replays nothing when it connects. So each
-//! connection lists the rooms. The first list gives the positions. After a later one the client reads the history of each
-//! room that has gone on, from its position. It does not `join` for this, because others would see that.
+//! A member gets the entries of its rooms without a `join`, but a node replays nothing when the member
+//! connects. So each connection asks for the list of the user's rooms. The first list gives the client
+//! a position in each room. After a later list, the client reads the history of each room that has new
+//! entries, from that position. It does not `join` for this, because the other users would see a join.
 //!
-//! While a room is behind, its live entries are skipped: the history has them, too. The room is live again after a page that
-//! has reached the end and covers all that was skipped. The newest skipped entries are held, in case the history is refused.
+//! While a room is behind, its live entries are skipped, because the history contains them too. The
+//! room is live again after a page that has reached the end and covers all skipped entries. The
+//! newest skipped entries are kept, so that the program still gets them if the history is refused.
 //!
-//! A reply can overtake live entries, and the user may read them elsewhere. So neither a room's `top` nor its read position
-//! says what has arrived. Until an entry arrives the position is the `start` that the node names, in the list or in the event
-//! `member`: the session gets everything after it.
+//! The list can overtake live entries, and the user may read on another device. So neither a room's `top` nor its
+//! read position tells what this client has received. Until the first entry arrives, the client's position is the
+//! `start` that the node names in the list or in the event `member`: the session gets everything after it.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -23,7 +25,7 @@ use crate::client::messages::{Entry, Position, room_of};
 use crate::client::requests::{Request, id_from};
 use crate::util::backoff::Backoff;
 
-/// At most this many requests for history in [`PACE`], so that most of the node's 200 a second are left to the program.
+/// At most this many requests for history in [`PACE`]. A node allows 200 requests a second, and most are left to the program.
 const REQUESTS_MAX: usize = 8;
 const PACE: Duration = Duration::from_millis(100);
 /// Maximum delay before a refused request is repeated.
@@ -32,10 +34,11 @@ const RETRY_MAX: Duration = Duration::from_secs(5);
 const PAGE_ROOMS: u32 = 1000;
 /// Entries in a page of history. The queue of events may exceed its limit by one page.
 const PAGE_ENTRIES: u32 = 256;
-/// Messages that a room remembers at least, to drop repeats. Few, because a user may have thousands of rooms, and
-/// positions find the usual repeats.
+/// A room remembers at least this many messages, to drop repeats. The number is small because
+/// a user may have thousands of rooms, and positions already catch the usual repeats.
 const SEEN_MAX: usize = 256;
-/// Maximum number of held entries of all rooms. Beyond it the oldest goes; it is part of the gap if the history is refused.
+/// Maximum number of skipped entries that are kept, for all rooms. Beyond it the
+/// oldest is dropped; if the history is then refused, that entry is part of the gap.
 const HELD_MAX: usize = 1024;
 
 /// The rooms whose entries come without a `join`, and the requests that keep them complete.
@@ -43,7 +46,7 @@ const HELD_MAX: usize = 1024;
 pub(super) struct CatchUp {
     /// The user's rooms, joined or not, and whether the current connection has confirmed them. Nodes limit their number.
     memberships: HashMap<String, bool>,
-    /// Rooms that are not joined. One that two complete lists have lacked is forgotten.
+    /// The rooms that are followed without a join. A room that is missing from two complete lists in a row is forgotten.
     rooms: BTreeMap<String, Followed>,
     /// Skipped entries of the rooms that are behind, the oldest first.
     held: VecDeque<Entry>,
@@ -53,6 +56,7 @@ pub(super) struct CatchUp {
     resumes: bool,
     seen_max: usize,
     retry: Backoff,
+    /// The earliest time for the next requests.
     not_before: Instant,
     /// Time at which to call [`Self::requests`].
     pub due: Option<Instant>,
@@ -64,27 +68,29 @@ struct Listing {
     after: Option<String>,
     /// The id of the request that has no reply yet.
     asked: Option<String>,
-    /// An earlier page has named unavailable rooms, or had one without a `start`.
+    /// An earlier page was incomplete: it named unavailable rooms, or a room without a `start`. The list must be fetched again.
     is_partial: bool,
 }
 
+/// A room whose entries arrive without a join.
 #[derive(Debug)]
 struct Followed {
     stream: Stream,
-    /// Stands for the position until an entry has arrived.
+    /// Serves as the position until the first entry has arrived.
     start: Option<Position>,
     state: State,
-    /// Live entries were skipped since the room was last live, so the program is waiting for it.
+    /// Live entries were skipped since the room was last live. Such a room is fetched
+    /// first, because new messages wait behind its history.
     has_skipped: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 enum State {
-    /// Live entries go to the program, except those up to `shown`, which it has.
+    /// Live entries go to the program. Those up to `shown` are dropped, because the program already has them.
     Live { shown: Option<Position> },
     /// The list will tell whether the client has missed something.
     Unlisted,
-    /// An entry or an event has named an unknown room. The list will tell where the user has stopped reading.
+    /// A live entry or an event has named a room that the client did not know. The list will tell the user's read position.
     Discovered,
     /// A page of history is needed.
     Behind,
@@ -114,11 +120,11 @@ impl Followed {
         !matches!(self.state, State::Live { .. })
     }
 
-    /// Lets the room start at a position, or at one that it has if that is earlier: the user may have read on another device
-    /// what this client lacks. Offsets go on rising when the epoch changes, so they decide.
+    /// Sets `start` to `latest`, unless it is already earlier. The earlier position wins, because the user may have
+    /// read on another device what this client lacks. Offsets keep rising across epochs, so they can be compared alone.
     fn start_by(&mut self, latest: Position) {
         let known = self.start.take().into_iter();
-        self.start = known.chain([latest]).min_by_key(|it| it.offset);
+        self.start = known.chain([latest]).min_by_key(|position| position.offset);
     }
 
     /// Handles the room's entry in the list. The session gets the entries after `start`.
@@ -130,12 +136,15 @@ impl Followed {
         match (&self.state, self.position().cloned()) {
             (State::Live { .. }, None) => self.start = Some(start),
             (State::Unlisted, shown) => {
-                // In a room without a position the client has missed what the user has not read.
+                // The client has no position in this room. So it fetches what the user has not read.
                 if shown.is_none() {
                     self.start_by(start);
                     self.start_by(read);
                 }
-                self.state = if self.position().is_some_and(|it| it.covers(&top)) {
+                self.state = if self
+                    .position()
+                    .is_some_and(|position| position.covers(&top))
+                {
                     State::Live { shown }
                 } else {
                     State::Behind
@@ -152,11 +161,11 @@ impl Followed {
 
 /// Returns whether an entry belongs to a room.
 fn is_of(entry: &Entry, room: &str) -> bool {
-    room_of(entry.place().0) == Some(room)
+    room_of(entry.stream_and_position().0) == Some(room)
 }
 
 impl CatchUp {
-    /// Knows no rooms, and asks nothing before [`Self::welcomed`].
+    /// Creates the state without any rooms. It makes no request before [`Self::welcomed`].
     pub fn new(now: Instant, seen_max: usize) -> Self {
         Self {
             memberships: HashMap::new(),
@@ -205,7 +214,7 @@ impl CatchUp {
         match room.state {
             State::Live { .. } => room.stream.arrived.as_ref(),
             State::Unlisted | State::Behind | State::Asked { .. } => room.position(),
-            // Unread messages may precede its start.
+            // The start is not final yet: the list may show unread messages before it.
             State::Discovered => None,
         }
     }
@@ -225,7 +234,7 @@ impl CatchUp {
         self.rooms.entry(room.to_owned()).or_insert_with(new)
     }
 
-    /// The state of a room that the client first hears of by the list or by an entry.
+    /// Returns the initial state for a room that the client learns of from the list or from a live entry.
     fn state_of_unknown(&self) -> State {
         let may_be_behind = self.resumes && self.listing.is_some();
         if may_be_behind { State::Unlisted } else { LIVE }
@@ -242,7 +251,8 @@ impl CatchUp {
         match &mut room.state {
             State::Live { shown } => match shown {
                 Some(shown) if shown.covers(at) => return false,
-                // Nothing tells whether the program has this entry.
+                // Positions of different epochs cannot be compared, so only the history can tell
+                // whether the program has this entry.
                 Some(shown) if shown.epoch != at.epoch => room.state = State::Behind,
                 _ => {
                     *shown = None;
@@ -269,7 +279,7 @@ impl CatchUp {
 
     /// Takes a live entry that was not admitted, and holds it if its room is behind.
     pub fn hold(&mut self, entry: Entry) {
-        let (stream, position) = entry.place();
+        let (stream, position) = entry.stream_and_position();
         let room = room_of(stream).and_then(|room| self.rooms.get_mut(room));
         if let Some(room) = room.filter(|room| room.is_behind() && position.is_some()) {
             room.has_skipped = true;
@@ -287,7 +297,7 @@ impl CatchUp {
             (room.state, room.has_skipped) = (LIVE, false);
         }
         let released;
-        (released, self.held) = self.held.drain(..).partition(|it| is_of(it, name));
+        (released, self.held) = self.held.drain(..).partition(|entry| is_of(entry, name));
         released
     }
 
@@ -303,7 +313,8 @@ impl CatchUp {
             if room.position().is_none() {
                 room.start = Some(start);
                 if room.state == State::Unlisted {
-                    // The membership may be from the break, and only its rights new.
+                    // The user may have become a member while the client was disconnected, and this
+                    // event may only change its rights. Then there are older entries to fetch.
                     room.state = State::Discovered;
                 }
             }
@@ -317,21 +328,23 @@ impl CatchUp {
         self.take(room);
     }
 
-    /// Records that the entries of a room that is not joined begin here, unless the session has had the room before.
+    /// Starts to follow a room from now on. If the client already follows the room, it keeps its position.
     pub fn subscribed(&mut self, room: &str) {
-        let is_stale = |it: &Followed| it.is_behind() && !it.has_skipped;
+        // An old position in a room that is not the user's is left over from an earlier
+        // subscription. There is nothing to fetch from it.
+        let is_stale = |followed: &Followed| followed.is_behind() && !followed.has_skipped;
         if !self.is_member(room) && self.rooms.get(room).is_some_and(is_stale) {
             self.take(room);
         }
         self.follow(room, LIVE);
     }
 
-    /// Ends the following of a room, and returns its progress.
+    /// Stops following a room, and returns its progress.
     pub fn take(&mut self, name: &str) -> Option<Stream> {
         let room = self.rooms.remove(name)?;
-        self.held.retain(|it| !is_of(it, name));
+        self.held.retain(|entry| !is_of(entry, name));
         if room.asked().is_some() {
-            // Another room may use its place.
+            // The room's request no longer counts against `REQUESTS_MAX`, so another room can be fetched.
             self.ask_soon();
         }
         Some(room.stream)
@@ -357,7 +370,11 @@ impl CatchUp {
     pub fn requests(&mut self, now: Instant, random: &mut StdRng) -> Vec<Vec<u8>> {
         self.due = None;
         let mut texts = Vec::new();
-        if let Some(listing) = self.listing.as_mut().filter(|it| it.asked.is_none()) {
+        if let Some(listing) = self
+            .listing
+            .as_mut()
+            .filter(|listing| listing.asked.is_none())
+        {
             let request = Request::Rooms {
                 id: listing.asked.insert(id_from(random.random())),
                 after: listing.after.as_deref(),
@@ -389,12 +406,15 @@ impl CatchUp {
     /// Returns whether this is the id of the request for the list.
     pub fn awaits_list(&self, id: &str) -> bool {
         let listing = self.listing.as_ref();
-        listing.is_some_and(|it| it.asked.as_deref() == Some(id))
+        listing.is_some_and(|listing| listing.asked.as_deref() == Some(id))
     }
 
     /// Returns the room whose history was requested under this id.
     pub fn awaits_page(&self, reply: &str) -> Option<String> {
-        let found = self.rooms.iter().find(|(_, it)| it.asked() == Some(reply));
+        let found = self
+            .rooms
+            .iter()
+            .find(|(_, room)| room.asked() == Some(reply));
         found.map(|(name, _)| name.clone())
     }
 
@@ -408,7 +428,7 @@ impl CatchUp {
         self.ask_later(now, random);
     }
 
-    /// Handles a page of the list. `None` stands for a node that will give none.
+    /// Handles a page of the list. `None` means that the node has refused the list for good.
     pub fn listed(
         &mut self,
         now: Instant,
@@ -417,7 +437,10 @@ impl CatchUp {
         random: &mut StdRng,
     ) {
         let mut next = Listing {
-            is_partial: self.listing.as_ref().is_some_and(|it| it.is_partial),
+            is_partial: self
+                .listing
+                .as_ref()
+                .is_some_and(|listing| listing.is_partial),
             ..Listing::default()
         };
         if let Some(page) = page {
@@ -448,7 +471,8 @@ impl CatchUp {
             return self.ask_later(now, random);
         }
         self.listing = None;
-        // A list lacks a room that moves to an earlier page meanwhile. So its position stays until the next list.
+        // Paging misses a room that moves to an earlier page meanwhile. So a missing room
+        // loses its membership now, but keeps its position until the next list.
         let memberships = &mut self.memberships;
         (self.rooms)
             .retain(|name, room| room.state != State::Unlisted || memberships.contains_key(name));
@@ -463,12 +487,14 @@ impl CatchUp {
             return;
         };
         room.stream.reach(end.clone());
-        // Entries that were skipped before the request are older than the page.
+        // Entries that were skipped before the request was sent are covered by the history. Only a later one can be missing.
         let lacks_some =
             matches!(&room.state, State::Asked { skipped: Some(at), .. } if !end.covers(at));
         let is_behind = more || lacks_some;
         let is_later = |at: &Position| is_behind && at.epoch == end.epoch && at.offset > end.offset;
-        (self.held).retain(|it| !is_of(it, name) || it.place().1.is_some_and(is_later));
+        (self.held).retain(|entry| {
+            !is_of(entry, name) || entry.stream_and_position().1.is_some_and(is_later)
+        });
         room.has_skipped &= is_behind;
         room.state = if is_behind {
             State::Behind

@@ -1,7 +1,8 @@
 //! Remembers the appends that have failed, so that no later one leaves a hole in the text.
 //!
-//! A node refuses the appends behind a failed one, but only within a session. So on a later connection the client refuses
-//! them itself, by the same rule: until the failed ones are repeated with their ids and in their order.
+//! A node refuses all appends after a failed one, but it remembers the failure only within
+//! a session. So on a later connection the client refuses them itself, by the same rule:
+//! later appends fail until the failed ones are repeated with their ids and in their order.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -9,11 +10,11 @@ use std::time::{Duration, Instant};
 use crate::client::error::Failure;
 use crate::client::messages::Recipient;
 
-/// Time for which a hole outlasts the last outcome of its appends. The cluster has cancelled the message by then.
-const KEPT: Duration = Duration::from_secs(120);
+/// A hole is forgotten this long after the last result of one of its appends. The cluster has cancelled the message by then.
+const HOLE_LIFETIME: Duration = Duration::from_secs(120);
 /// Maximum number of messages with a hole. Beyond it a failure is not remembered.
 const HOLES_MAX: usize = 1024;
-/// Maximum number of appends in one hole. Further ones are held back by these.
+/// Maximum number of appends that one hole remembers. Later ones are not recorded, but the recorded ones still block them.
 const APPENDS_MAX: usize = 1024;
 
 /// One of the user's open messages.
@@ -35,7 +36,7 @@ pub(super) struct Append<'a> {
 #[derive(Debug)]
 struct Failed {
     id: String,
-    /// The number of its first request. A repeat keeps this place.
+    /// The number of its first request. A repeat keeps this place in the order.
     number: u64,
     failure: Failure,
 }
@@ -44,28 +45,32 @@ struct Failed {
 #[derive(Debug)]
 struct Hole {
     failed: Vec<Failed>,
-    /// The current session has refused all of them, so its node keeps the rule.
+    /// All of these appends failed in the current session. Its node therefore refuses later appends, and the client need not.
     is_known_to_node: bool,
+    /// When the hole is forgotten.
     until: Instant,
 }
 
 impl Hole {
-    fn place_of(&self, id: &str) -> Option<usize> {
-        self.failed.iter().position(|it| it.id == id)
+    fn index_of(&self, id: &str) -> Option<usize> {
+        self.failed.iter().position(|failed| failed.id == id)
     }
 
     /// Returns how many of the failed appends precede this one.
     fn count_before(&self, append: Append<'_>) -> usize {
-        let by_number = || self.failed.partition_point(|it| it.number < append.number);
-        self.place_of(append.id).unwrap_or_else(by_number)
+        let by_number = || {
+            self.failed
+                .partition_point(|failed| failed.number < append.number)
+        };
+        self.index_of(append.id).unwrap_or_else(by_number)
     }
 }
 
 /// The user's messages that lack appends.
 #[derive(Debug, Default)]
-pub(super) struct Holes(HashMap<OpenMessage, Hole>);
+pub(super) struct AppendHoles(HashMap<OpenMessage, Hole>);
 
-impl Holes {
+impl AppendHoles {
     /// Records that a new session has begun.
     pub fn welcomed(&mut self) {
         for hole in self.0.values_mut() {
@@ -81,13 +86,13 @@ impl Holes {
         is_last: bool,
         is_pending: impl Fn(&str) -> bool,
     ) -> Option<Failure> {
-        let hole = (self.0.get(append.target)).filter(|it| !it.is_known_to_node)?;
+        let hole = (self.0.get(append.target)).filter(|hole| !hole.is_known_to_node)?;
         let before = &hole.failed[..hole.count_before(append)];
-        let Failed { id, failure, .. } = before.iter().find(|it| !is_pending(&it.id))?;
+        let Failed { id, failure, .. } = before.iter().find(|failed| !is_pending(&failed.id))?;
         let code = match &*failure.code {
-            // The rest of the text cannot come, so its author may end it as it is.
+            // The text has reached its limit. Its author may still close the message as it is.
             "too_large" if is_last => return None,
-            // Only the earlier append is in doubt.
+            // The earlier append may have been delivered, but this one certainly was not. So it must not get the code `unknown`.
             "unknown" => "unreachable",
             code => code,
         };
@@ -98,8 +103,10 @@ impl Holes {
         })
     }
 
-    /// Records that an append has failed: `at_node`, or without being written to the current connection.
+    /// Records that an append has failed. `at_node` is true if the current node refused
+    /// it, and false if the client never wrote it there.
     pub fn failed(&mut self, now: Instant, append: Append<'_>, failure: &Failure, at_node: bool) {
+        // The message is gone or closed, so no later append can succeed, and there is nothing to protect.
         if ["not_found", "closed"].contains(&&*failure.code) {
             self.0.remove(append.target);
             return;
@@ -113,10 +120,10 @@ impl Holes {
             until: now,
         });
         hole.is_known_to_node &= at_node;
-        hole.until = now + KEPT;
+        hole.until = now + HOLE_LIFETIME;
         let failure = failure.clone();
-        if let Some(place) = hole.place_of(append.id) {
-            hole.failed[place].failure = failure;
+        if let Some(index) = hole.index_of(append.id) {
+            hole.failed[index].failure = failure;
         } else if hole.failed.len() < APPENDS_MAX {
             let failed = Failed {
                 id: append.id.to_owned(),
@@ -127,15 +134,16 @@ impl Holes {
         }
     }
 
-    /// Records that the cluster has an append. Unless it `is_repeat`, those before it are stored or can no longer be.
+    /// Records that the cluster has accepted an append. If this was its first acceptance (`is_repeat`
+    /// is false), the failed appends before it no longer matter: they are stored, or can never be.
     pub fn accepted(&mut self, now: Instant, append: Append<'_>, is_repeat: bool) {
         let Some(hole) = self.0.get_mut(append.target) else {
             return;
         };
-        let place = hole.count_before(append);
-        let end = place + usize::from(hole.place_of(append.id).is_some());
-        hole.failed.drain(if is_repeat { place } else { 0 }..end);
-        hole.until = now + KEPT;
+        let index = hole.count_before(append);
+        let end = index + usize::from(hole.index_of(append.id).is_some());
+        hole.failed.drain(if is_repeat { index } else { 0 }..end);
+        hole.until = now + HOLE_LIFETIME;
         if hole.failed.is_empty() {
             self.0.remove(append.target);
         }

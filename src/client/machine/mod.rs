@@ -1,16 +1,17 @@
 //! The client as a state machine, with no clock and no socket.
 //!
-//! Inputs are the program's requests, news of connections, and the time. The machine asks for connections, writes into
-//! their queues, and closes them by dropping the queues. Events wait until the program takes them.
+//! Its inputs are the program's requests, the [`Input`] of connections, and the time. The machine
+//! asks the driver for a connection with an [`Attempt`], writes into that connection's queue, and
+//! closes it by dropping the queue. Events wait in the machine until the program takes them.
 //!
 //! There are up to three connections: the *current* one; a *trial*, an attempt to make a new one; and, after a move, a
 //! *leaving* one that is only read for receipts. The trial becomes the current connection when its `welcome` arrives.
 
 mod catch_up;
-mod halves;
 mod holes;
 mod pace;
 mod progress;
+mod surrogates;
 #[cfg(test)]
 mod tests;
 
@@ -34,16 +35,16 @@ use crate::error::{CloseCode, close_means_reconnect};
 use crate::id::ANONYMOUS_PREFIX;
 use crate::util::backoff::Backoff;
 use catch_up::CatchUp;
-use halves::Halves;
 pub use holes::OpenMessage;
-use holes::{Append, Holes};
+use holes::{Append, AppendHoles};
 use pace::{Pace, jittered};
 use progress::{Acks, Seen, Stream};
+use surrogates::SplitSurrogates;
 
-/// Maximum number of redirects in a row. One is usual: nodes do not redirect a client that comes with `hop`.
+/// Maximum number of redirects in a row. There is usually one: a node does not redirect a client whose URL has `hop`.
 const REDIRECTS_MAX: u8 = 5;
-/// A new client keeps trying for this long while a load balancer answers 502 to 504, because its nodes restart.
-const BUSY: Duration = Duration::from_secs(5);
+/// A new client keeps trying for this long while a load balancer answers 502 to 504, as it does while its nodes restart.
+const GATEWAY_PATIENCE: Duration = Duration::from_secs(5);
 const REPLACED: u16 = CloseCode::Replaced.number();
 /// After a move, the old connection is read for at least this long, for messages in flight.
 const LINGER_MIN: Duration = Duration::from_millis(500);
@@ -53,7 +54,7 @@ const LINGER_MAX: Duration = Duration::from_secs(5);
 const HEARTBEAT: Duration = Duration::from_secs(25);
 /// Time that a node has to answer a ping. The node's default for clients (`--heartbeat-timeout`) is the same.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
-/// Notices (connected, disconnected, …) that fit into the queue beyond its limit for messages. Further ones are dropped.
+/// Number of notices (connected, disconnected, …) that the queue of events takes beyond its limit. Further notices are dropped.
 const NOTICES_AHEAD: usize = 16;
 /// Maximum delay before the next attempt to rejoin rooms, with full jitter. A guess: a new owner needs about a second.
 const RETRY_MAX: Duration = Duration::from_secs(2);
@@ -66,7 +67,7 @@ fn after(now: Instant, wait: Duration) -> Instant {
     now + wait.min(WAIT_MAX)
 }
 
-/// A connection of this client. Numbers are used once.
+/// Identifies a connection of this client. An id is never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConnectionId(u64);
 
@@ -75,12 +76,14 @@ pub struct ConnectionId(u64);
 pub struct Attempt {
     pub id: ConnectionId,
     pub node: Target,
+    /// Path and query of the handshake.
     pub path: String,
-    /// The program gave this node, so it may see the token.
+    /// True if the program named this node, and no redirect led to it. Only such a node gets the credentials.
     pub given: bool,
     /// Text messages to write, bounded by the requests that may be outstanding. When the queue ends, close the connection.
     pub texts: UnboundedReceiver<Bytes>,
-    /// Completes when the machine drops the queue. A writer that waits for a dead node never comes to its end.
+    /// Completes when the machine drops the queue. The driver needs it because a writer
+    /// that is blocked on a dead node never reaches the end of `texts`.
     pub dropped: oneshot::Receiver<()>,
 }
 
@@ -89,7 +92,7 @@ pub struct Attempt {
 pub enum Input {
     /// Bytes have arrived.
     Heard,
-    /// A text message: its content, and the text. The redirect of a handshake has no text.
+    /// A text message, both parsed and as it arrived. The text is empty for a redirect in the handshake.
     Text(serde_json::Result<ServerMessage>, String),
     /// The connection could not be made, or has ended.
     Ended(Error),
@@ -115,7 +118,7 @@ impl Input {
 /// The reply to a request, or the reason why it has failed.
 pub type Outcome = Result<Box<Reply>, SendError>;
 
-/// Waits for an outcome, and has a permit for one request.
+/// The channel on which the program waits for a result, and the permit that counts its request as outstanding.
 pub type Caller = (oneshot::Sender<Outcome>, OwnedSemaphorePermit);
 
 /// Type of a request, as far as the client's state depends on it.
@@ -123,9 +126,10 @@ pub type Caller = (oneshot::Sender<Outcome>, OwnedSemaphorePermit);
 pub enum Kind {
     /// A message with qos 0: it must not be sent again on another connection.
     AtMostOnce,
-    /// A stored message: it is sent again, unless the client has become another sender.
+    /// A stored message: it is sent again after a reconnect, unless the client then has another user id.
     AtLeastOnce,
-    /// Like [`Self::AtLeastOnce`], but it must not follow a failed append. `is_last`: it ends the message without more text.
+    /// Like [`Self::AtLeastOnce`], but it must not be sent after a failed append to the
+    /// same message. `is_last` is true if it closes the message and adds no text.
     Append {
         target: Box<OpenMessage>,
         is_last: bool,
@@ -139,19 +143,21 @@ pub enum Kind {
     Other,
 }
 
+/// A request of the program that has no reply yet.
 #[derive(Debug)]
 struct Pending {
     /// After a reconnect or an overload, requests are sent again in the order of their numbers.
     number: u64,
     kind: Kind,
     text: Bytes,
-    /// Connection on which the request was last sent, unless that was its only attempt and was refused for overload.
+    /// The connection on which the request was last sent. `None` if it was never sent,
+    /// or if its only attempt was refused for overload.
     written: Option<ConnectionId>,
     /// True if the request was also sent on an earlier connection, where its outcome is unknown.
     repeated: bool,
-    /// Its number among the written requests, for [`Pace`].
+    /// The sequence number that [`Pace`] gave to its last transmission.
     sequence: u64,
-    /// The refusal for overload after which it waits for its repeat.
+    /// The refusal for overload, while the request waits to be repeated. The program gets it if the client ends first.
     refusal: Option<Box<Failure>>,
     caller: Caller,
 }
@@ -171,6 +177,7 @@ impl Pending {
         Some(Append { target, id, number })
     }
 
+    /// Gives the result to the program, and frees the request's permit.
     fn settle(self, outcome: Outcome) {
         let (reply, _permit) = self.caller;
         // The program may have dropped the receiver.
@@ -180,10 +187,11 @@ impl Pending {
 
 /// A connection or an attempt to make one.
 #[derive(Debug)]
-struct Link {
+struct Connection {
     id: ConnectionId,
     node: Target,
-    /// Dropping this closes the connection. Without a receiver it has ended, and [`Input::Ended`] follows.
+    /// Dropping this closes the connection. Errors of `send` can be ignored: the
+    /// connection has then ended, and [`Input::Ended`] follows.
     texts: UnboundedSender<Bytes>,
     /// The other end of [`Attempt::dropped`].
     _held: oneshot::Sender<()>,
@@ -200,18 +208,21 @@ struct Link {
     moving: Option<(Instant, Redirect)>,
 }
 
+/// A room that the program has joined.
 #[derive(Debug)]
 struct Room {
     stream: Stream,
-    stage: Stage,
+    join_state: JoinState,
 }
 
-/// The subscription to a room on the current connection.
+/// The state of a room's subscription on the current connection.
 #[derive(Debug, PartialEq, Eq)]
-enum Stage {
+enum JoinState {
+    /// The room has to be joined again.
     Out,
-    /// The request with this id has no reply yet.
+    /// The join with this id has no reply yet.
     Asked(String),
+    /// The node has confirmed the join.
     In,
 }
 
@@ -221,8 +232,9 @@ pub struct Machine {
     options: Options,
     started: Instant,
     random: StdRng,
-    /// The program has closed the client, which accepts no new requests and ends at this time at the latest.
+    /// Set when the program has closed the client. It then accepts no new requests, and ends at this time at the latest.
     close_by: Option<Instant>,
+    /// Why the client has ended, once it has.
     pub end: Option<Error>,
     user: String,
     pub stats: Stats,
@@ -231,45 +243,50 @@ pub struct Machine {
     nodes: Vec<Target>,
     /// Attempts in this round. A round tries each node once.
     tried: usize,
-    /// Permanent refusals in a row.
+    /// Number of permanent refusals in a row. The client ends when each of `nodes` has refused it.
     refusals: usize,
     backoff: Backoff,
-    /// The nodes that have refused a handshake and named a time, each with the time from which it may be asked again.
+    /// Nodes that refused a handshake with a time to retry, and the earliest time for the next attempt at each.
     busy: HashMap<Authority, Instant>,
     /// Time to try the next node. `None` while there is a trial.
     retry_at: Option<Instant>,
+    /// A connection that the driver has to start. The driver takes it after each call.
     pub attempt: Option<Attempt>,
-    trial: Option<Link>,
-    current: Option<Link>,
-    leaving: Option<Link>,
+    trial: Option<Connection>,
+    current: Option<Connection>,
+    leaving: Option<Connection>,
+    /// True from the first welcome on.
     pub welcomed: bool,
 
     /// Requests without a reply, by id. The caller limits their number.
     requests: HashMap<String, Pending>,
-    /// The ids of the requests that the current connection has yet to get, by their numbers.
+    /// The ids of the requests that are still to be written to the current connection, by [`Pending::number`].
     held: BTreeMap<u64, String>,
     pace: Pace,
-    /// The last number of a request or connection.
+    /// The last number that was given to a request or a connection.
     last_number: u64,
-    holes: Holes,
+    holes: AppendHoles,
 
     /// Events for the program. Connections are not read beyond [`Options::events_ahead`].
     events: VecDeque<Event>,
-    halves: Halves,
+    surrogates: SplitSurrogates,
     inbox: Stream,
-    /// Messages to everyone, and of rooms that are neither joined nor followed by `catch_up`. Its positions mean nothing.
-    elsewhere: Stream,
+    /// Drops repeats among messages to everyone, and of rooms that are neither joined
+    /// nor followed by `catch_up`. It mixes streams, so its positions are not used.
+    other_streams: Stream,
     acks: Acks,
 
     rooms: BTreeMap<String, Room>,
     /// Time of the next attempt to rejoin rooms.
     rejoin_at: Option<Instant>,
     catch_up: CatchUp,
-    /// Messages that the program sent without echo, by [`echo_name`]. The next node does not know them, and sends them back.
-    silent: Seen,
+    /// Messages that the program sent without echo, by [`echo_name`]. After a reconnect
+    /// the new node does not know that, and would deliver them. The client drops them.
+    without_echo: Seen,
 }
 
-/// Names one of the program's own messages. A backend may use the same sender and id in another room.
+/// Returns the key of one of the program's own messages. It includes the room,
+/// because a backend may use the same sender and id in another room.
 fn echo_name(room: &str, id: &str) -> String {
     format!("{}:{room}{id}", room.len())
 }
@@ -305,16 +322,16 @@ impl Machine {
             held: BTreeMap::new(),
             pace: Pace::default(),
             last_number: 0,
-            holes: Holes::default(),
+            holes: AppendHoles::default(),
             events: VecDeque::new(),
-            halves: Halves::default(),
+            surrogates: SplitSurrogates::default(),
             inbox: Stream::new(options.seen_max, options.resume.clone()),
-            elsewhere: Stream::new(options.seen_max, None),
+            other_streams: Stream::new(options.seen_max, None),
             acks: Acks::default(),
             rooms: BTreeMap::new(),
             rejoin_at: None,
             catch_up: CatchUp::new(now, options.seen_max),
-            silent: Seen::new(options.seen_max),
+            without_echo: Seen::new(options.seen_max),
             options,
         }
     }
@@ -350,10 +367,10 @@ impl Machine {
         Ok(())
     }
 
-    /// Gives the next event to the program. From then on its message may be acknowledged.
+    /// Gives the next event to the program. Only from then on may its message be acknowledged.
     pub fn take_event(&mut self, now: Instant) -> Option<Event> {
         let event = self.events.pop_front()?;
-        if let Some((stream, Some(position))) = event.place()
+        if let Some((stream, Some(position))) = event.stream_and_position()
             && let Some(stream) = self.stream_of(stream)
         {
             stream.take(position);
@@ -379,38 +396,48 @@ impl Machine {
         self.close_if_done();
     }
 
-    /// Returns whether a connection may be read. The welcome is read however many events wait.
+    /// Returns whether a connection may be read. A trial is always read, so that a full
+    /// queue of events does not delay the welcome.
     pub fn may_read(&self, connection: ConnectionId) -> bool {
-        self.reads() || self.trial.as_ref().is_some_and(|it| it.id == connection)
+        self.has_room_for_events()
+            || self
+                .trial
+                .as_ref()
+                .is_some_and(|trial| trial.id == connection)
     }
 
-    /// While the client is being closed, no event is kept for the program, so receipts can be read.
-    fn reads(&self) -> bool {
+    /// Returns whether the queue of events has room. A closing client drops new
+    /// messages, so it always reads: it needs the receipts.
+    fn has_room_for_events(&self) -> bool {
         self.close_by.is_some() || self.events.len() < self.options.events_ahead.max(1)
     }
 
-    /// Changes whenever somebody may have waited for it: the program, or a connection that is not read.
-    pub fn news(&self) -> impl PartialEq + use<> {
+    /// Returns a value that changes whenever the program, or a connection whose reading is paused, may be able to go on.
+    pub fn wake_state(&self) -> impl PartialEq + use<> {
         let (closed, ended) = (self.close_by.is_some(), self.end.is_some());
         (self.events.len(), self.welcomed, closed, ended)
     }
 
+    /// Returns all timers. If several are due, the first in this list runs first.
     fn timers(&self) -> [Timer; 10] {
         let paused_until = self.pace.paused_until();
         let unless_paused = |at: Option<Instant>| at.filter(|_| paused_until.is_none());
-        let welcome_by = self.trial.as_ref().and_then(|it| it.answer_by);
-        let moving = self.current.as_ref().and_then(|it| it.moving.as_ref());
+        let welcome_by = self.trial.as_ref().and_then(|trial| trial.answer_by);
+        let moving = self
+            .current
+            .as_ref()
+            .and_then(|current| current.moving.as_ref());
         [
-            (self.close_by, |it, _| it.finish(Error::ByProgram)),
-            (self.leaving_until(), |it, _| it.let_go()),
-            (self.beat_at(), Self::beat),
+            (self.close_by, |machine, _| machine.finish(Error::ByProgram)),
+            (self.leaving_until(), |machine, _| machine.close_leaving()),
+            (self.heartbeat_at(), Self::on_heartbeat),
             (moving.map(|(at, _)| *at), Self::start_move),
             (self.retry_at, Self::try_next),
             (welcome_by, Self::time_out),
             (paused_until, |machine, _| machine.resume()),
-            (unless_paused(self.rejoin_at), |it, _| it.rejoin()),
+            (unless_paused(self.rejoin_at), |machine, _| machine.rejoin()),
             (unless_paused(self.catch_up.due), Self::ask_to_catch_up),
-            (self.acks.due, |it, _| it.write_ack()),
+            (self.acks.due, |machine, _| machine.write_ack()),
         ]
     }
 
@@ -420,7 +447,7 @@ impl Machine {
         deadlines.min().filter(|_| self.end.is_none())
     }
 
-    /// Does one thing that is due. Others wait for the next call. Returns [`Self::next_deadline`].
+    /// Runs one timer that is due, and returns [`Self::next_deadline`]. If more timers are due, that deadline has already passed.
     pub fn tick(&mut self, now: Instant) -> Option<Instant> {
         let is_due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
         let due = self.timers().into_iter().find(|(at, _)| is_due(*at));
@@ -436,30 +463,40 @@ impl Machine {
         self.holes.expire(now);
         if let Some(trial) = self.trial.take_if(|trial| trial.id == connection) {
             self.handle_trial(now, trial, input);
-        } else if let Some(current) = self.current.as_mut().filter(|it| it.id == connection) {
+        } else if let Some(current) = self
+            .current
+            .as_mut()
+            .filter(|current| current.id == connection)
+        {
             (current.heard, current.answer_by) = (now, None);
             match input {
-                Input::Text(Ok(said), text) => {
-                    if let Some(named) = said.failure().and_then(|failure| self.wait_after(failure))
+                Input::Text(Ok(message), text) => {
+                    if let Some(retry_after) = message
+                        .failure()
+                        .and_then(|failure| self.wait_after(failure))
                     {
-                        self.pace.pause(now, named, self.random.random());
+                        self.pace.pause(now, retry_after, self.random.random());
                     }
-                    self.said(now, said, text);
+                    self.handle_message(now, message, text);
                 }
                 Input::Text(Err(error), _) => {
                     let message = format!("cannot parse a message of {}: {error}", current.node);
                     let code = "not_understood".to_owned();
                     self.notice(Event::Error { code, message });
                 }
-                Input::Ended(error) => self.lost(now, error),
+                Input::Ended(error) => self.connection_lost(now, error),
                 Input::Heard => {}
             }
-        } else if self.leaving.as_ref().is_some_and(|it| it.id == connection) {
+        } else if self
+            .leaving
+            .as_ref()
+            .is_some_and(|leaving| leaving.id == connection)
+        {
             match input {
-                Input::Text(Ok(said), text) if self.still_counts(connection, &said) => {
-                    self.said(now, said, text);
+                Input::Text(Ok(message), text) if self.still_counts(connection, &message) => {
+                    self.handle_message(now, message, text);
                 }
-                Input::Ended(_) => self.let_go(),
+                Input::Ended(_) => self.close_leaving(),
                 Input::Heard | Input::Text(..) => {}
             }
         }
@@ -467,19 +504,20 @@ impl Machine {
         self.close_if_done();
     }
 
-    fn handle_trial(&mut self, now: Instant, trial: Link, input: Input) {
+    /// Handles input from a connection that has not been welcomed yet.
+    fn handle_trial(&mut self, now: Instant, trial: Connection, input: Input) {
         let redirects = trial.redirects;
-        let named = match &input {
+        let retry_after = match &input {
             Input::Ended(Error::Refused { retry_after, .. }) => *retry_after,
-            Input::Text(Ok(said), _) => said.failure().and_then(Failure::retry_after),
+            Input::Text(Ok(message), _) => message.failure().and_then(Failure::retry_after),
             Input::Heard | Input::Text(..) | Input::Ended(_) => None,
         };
-        if let Some(named) = named {
-            let until = now + jittered(named, self.random.random());
+        if let Some(retry_after) = retry_after {
+            let until = now + jittered(retry_after, self.random.random());
             self.busy.insert(trial.node.authority.clone(), until);
         }
         match input {
-            // The Close that follows an error repeats its message, and tells whether to retry.
+            // Wait for the Close frame that follows an error: it repeats the message, and its code tells whether to retry.
             Input::Heard | Input::Text(Ok(ServerMessage::Error { .. }), _) => {
                 self.trial = Some(trial);
             }
@@ -499,20 +537,22 @@ impl Machine {
     }
 
     /// Makes the trial the current connection. The previous one becomes the leaving connection.
-    fn welcome(&mut self, now: Instant, mut trial: Link, said: Welcome) {
-        if self.welcomed && said.user.as_ref().is_some_and(|user| *user != self.user) {
+    fn welcome(&mut self, now: Instant, mut trial: Connection, welcome: Welcome) {
+        if self.welcomed && welcome.user.as_ref().is_some_and(|user| *user != self.user) {
             let error = Error::OtherUser {
                 node: trial.node.clone(),
             };
-            // An anonymous client has no inbox, and a new id on each connection.
+            // An anonymous client gets a new id on each connection and has no inbox, so it may go on. Any other client must end.
             if !self.user.starts_with(ANONYMOUS_PREFIX) {
                 return self.finish(error);
             }
-            // Nodes recognise a repeat by its sender.
-            let is_in_doubt = |it: &Pending| {
-                it.written.is_some() && matches!(it.kind, Kind::AtLeastOnce | Kind::Append { .. })
+            // Nodes recognise a repeat by its sender and id. Under the new user id a repeat
+            // could be delivered twice, so these requests fail instead.
+            let is_in_doubt = |request: &Pending| {
+                request.written.is_some()
+                    && matches!(request.kind, Kind::AtLeastOnce | Kind::Append { .. })
             };
-            for (_, request) in self.requests.extract_if(|_, it| is_in_doubt(it)) {
+            for (_, request) in self.requests.extract_if(|_, request| is_in_doubt(request)) {
                 request.settle(Err(SendError::Unknown(error.clone())));
             }
         }
@@ -520,26 +560,27 @@ impl Machine {
         let resumes = std::mem::replace(&mut self.welcomed, true);
         self.tried = 0;
         self.refusals = 0;
-        if let Some(user) = said.user {
+        if let Some(user) = welcome.user {
             self.user = user;
         }
         self.backoff.reset();
-        let heartbeat = (said.heartbeat_ms).map_or(HEARTBEAT, Duration::from_millis);
+        let heartbeat = (welcome.heartbeat_ms).map_or(HEARTBEAT, Duration::from_millis);
         trial.heartbeat = heartbeat.clamp(Duration::from_millis(1), WAIT_MAX);
-        trial.message_bytes_max = said.max_message_bytes.unwrap_or(usize::MAX);
+        trial.message_bytes_max = welcome.max_message_bytes.unwrap_or(usize::MAX);
         (trial.heard, trial.answer_by) = (now, None);
         if let Some(mut previous) = self.current.replace(trial) {
-            self.let_go();
+            // Only one connection can be leaving, so close the one from an earlier move.
+            self.close_leaving();
             previous.heard = now;
             self.leaving = Some(previous);
         }
-        let (node, recovered) = (said.node, said.recovered);
+        let (node, recovered) = (welcome.node, welcome.recovered);
         self.notice(Event::Connected { node, recovered });
-        if let Some(position) = said.position {
+        if let Some(position) = welcome.position {
             self.inbox.reach(position);
         }
         for room in self.rooms.values_mut() {
-            room.stage = Stage::Out;
+            room.join_state = JoinState::Out;
         }
         self.rejoin();
         if self.catches_up() {
@@ -547,6 +588,7 @@ impl Machine {
         }
         self.holes.welcomed();
         self.pace.reset();
+        // Send all pending requests again, except those with qos 0 that were already written.
         self.held = (self.requests.iter())
             .filter(|(_, request)| request.written.is_none() || request.kind != Kind::AtMostOnce)
             .map(|(id, request)| (request.number, id.clone()))
@@ -556,8 +598,9 @@ impl Machine {
         self.write_ack();
     }
 
-    fn said(&mut self, now: Instant, said: ServerMessage, text: String) {
-        match said {
+    /// Handles a message from the current connection, or one from the leaving connection that still counts.
+    fn handle_message(&mut self, now: Instant, message: ServerMessage, text: String) {
+        match message {
             ServerMessage::Entry(entry) => self.live_entry(now, entry),
             ServerMessage::Reply(reply) => self.reply(now, reply),
             ServerMessage::Delivered { id, user } => self.notice(Event::Delivered { id, user }),
@@ -575,7 +618,7 @@ impl Machine {
                         self.catch_up.added(&room, start);
                     } else {
                         if self.catch_up.is_behind(&room) {
-                            self.give_up(&room);
+                            self.give_up_catching_up(&room);
                         }
                         self.catch_up.removed(&room);
                     }
@@ -611,7 +654,7 @@ impl Machine {
                 // The node has removed the client from the room.
                 Some(room) if ["not_allowed", "unreachable"].contains(&&*failure.code) => {
                     if failure.retry {
-                        self.fell_out(now, &room);
+                        self.schedule_rejoin(now, &room);
                     } else {
                         self.unsubscribed(&room);
                     }
@@ -629,22 +672,26 @@ impl Machine {
         }
     }
 
-    fn still_counts(&self, leaving: ConnectionId, said: &ServerMessage) -> bool {
-        let stage = |room: &str| self.rooms.get(room).map(|room| &room.stage);
-        match said {
-            // Stored messages also arrive on the current connection, in order. The program may have left the room there.
+    /// Returns whether a message from the leaving connection must be handled. Most are
+    /// ignored, because the current connection brings them too.
+    fn still_counts(&self, leaving: ConnectionId, message: &ServerMessage) -> bool {
+        let join_state = |room: &str| self.rooms.get(room).map(|room| &room.join_state);
+        match message {
+            // Only transient messages count: stored ones also arrive on the current
+            // connection, in order. And the program may have left the room since the move.
             ServerMessage::Entry(Entry::Message(message)) => {
-                let is_in = |room| stage(room).is_some() || self.catch_up.is_member(room);
+                let is_in = |room| join_state(room).is_some() || self.catch_up.is_member(room);
                 message.position.is_none() && message.room().is_none_or(is_in)
             }
-            // Other requests were made again on the current connection.
+            // A success always counts. Any other reply counts only if the request was not repeated on the current connection.
             ServerMessage::Reply(reply) => {
                 let request = self.requests.get(&reply.id);
                 matches!(&*reply.status, "accepted" | "sent")
                     || request.is_some_and(|request| request.written == Some(leaving))
             }
+            // Presence events count until the current connection has joined the room.
             ServerMessage::Joined { room, .. } | ServerMessage::Left { room, .. } => {
-                stage(room).is_some_and(|stage| *stage != Stage::In)
+                join_state(room).is_some_and(|join_state| *join_state != JoinState::In)
             }
             ServerMessage::Delivered { .. } => true,
             _ => false,
@@ -653,16 +700,16 @@ impl Machine {
 
     /// Records a message to a room that must not come back to the program.
     pub fn sent_without_echo(&mut self, room: &str, id: &str) {
-        self.silent.insert(echo_name(room, id));
+        self.without_echo.insert(echo_name(room, id));
     }
 
-    /// Handles a message or a change that the node has sent by itself.
+    /// Handles a message or a change that the node has pushed, as opposed to one in a page of history.
     fn live_entry(&mut self, now: Instant, entry: Entry) {
         // After `close`, stored messages stay in the inbox.
         if self.close_by.is_some() {
             return;
         }
-        let (stream, position) = entry.place();
+        let (stream, position) = entry.stream_and_position();
         if room_of(stream).is_none_or(|room| self.admits(room, position)) {
             self.queue(entry);
             self.ack_taken(now);
@@ -671,14 +718,14 @@ impl Machine {
         }
     }
 
-    /// Returns whether a live entry of a room is the next one for the program.
+    /// Returns whether a live entry of a room goes to the program now.
     fn admits(&mut self, name: &str, position: Option<&Position>) -> bool {
         if let Some(room) = self.rooms.get(name) {
-            // A member gets live entries before the receipt of its join. They come again, after those that it has missed.
-            // The client need not know that the user is a member.
-            return position.is_none() || room.stage == Stage::In;
+            // A member gets live entries even before the receipt of its join, and the client may not know that the user
+            // is a member. Skip the stored ones: after the join they come again, in order behind those that were missed.
+            return position.is_none() || room.join_state == JoinState::In;
         }
-        // A backend may have put the client into an unknown room: drop its messages only if a leave is pending.
+        // A backend may have subscribed the client to a room that it never joined. Drop such messages only if a leave is pending.
         if !self.catch_up.is_member(name) && self.leaves_after(0, name) {
             return false;
         }
@@ -687,12 +734,12 @@ impl Machine {
 
     /// Queues a message or a change for the program, unless it is a repeat.
     fn queue(&mut self, mut entry: Entry) {
-        let is_new = match (&entry, entry.place()) {
+        let is_new = match (&entry, entry.stream_and_position()) {
             (Entry::Message(message), (stream, _)) => {
-                let wanted = !self.is_silent(message);
+                let wanted = !self.is_without_echo(message);
                 match self.stream_of(stream) {
                     Some(stream) => stream.arrive(message, wanted),
-                    None => self.elsewhere.arrive(message, wanted),
+                    None => self.other_streams.arrive(message, wanted),
                 }
             }
             (_, (stream, position)) => {
@@ -701,16 +748,17 @@ impl Machine {
             }
         };
         if is_new {
-            self.halves.complete(&mut entry);
+            self.surrogates.complete(&mut entry);
             self.events.push_back(entry.into());
         } else {
             self.stats.repeats_dropped += 1;
         }
     }
 
-    fn is_silent(&self, message: &Message) -> bool {
-        let is_silent = |room| self.silent.contains(&echo_name(room, &message.id));
-        message.from == self.user && message.room().is_some_and(is_silent)
+    /// Returns whether this is one of the program's own messages that it sent without echo.
+    fn is_without_echo(&self, message: &Message) -> bool {
+        let is_without_echo = |room| self.without_echo.contains(&echo_name(room, &message.id));
+        message.from == self.user && message.room().is_some_and(is_without_echo)
     }
 
     /// Returns the progress in a stream, if the client keeps its position.
@@ -723,11 +771,15 @@ impl Machine {
         joined.or_else(|| self.catch_up.stream(name))
     }
 
-    /// Queues a notice. A program that takes no events loses notices, never messages.
+    /// Queues a notice, which is an event that belongs to no stream. If the program
+    /// takes no events, notices are dropped. Messages never are.
     fn notice(&mut self, event: Event) {
         let ahead = self.options.events_ahead.max(1);
-        // A page of history may have filled the queue beyond its limit.
-        let notices = self.events.iter().filter(|it| it.place().is_none());
+        // A page of history may have filled the queue beyond its limit. There is then still room for a few notices.
+        let notices = self
+            .events
+            .iter()
+            .filter(|event| event.stream_and_position().is_none());
         if self.events.len() < ahead.saturating_add(NOTICES_AHEAD)
             || notices.count() < NOTICES_AHEAD
         {
@@ -735,6 +787,7 @@ impl Machine {
         }
     }
 
+    /// Schedules an ack of what the program has taken from the inbox, if acks are automatic.
     fn ack_taken(&mut self, now: Instant) {
         let is_wanted = std::mem::take(&mut self.inbox.to_ack) && self.options.auto_ack;
         if let (true, Some(position)) = (is_wanted, &self.inbox.taken) {
@@ -778,7 +831,7 @@ impl Machine {
         (failure.retry_after()).filter(|_| self.options.wait_out_overload)
     }
 
-    /// Ends the pause after an overload. As on a new connection, the rooms go ahead of the program's requests.
+    /// Ends the pause after an overload. As on a new connection, rooms are rejoined before the program's requests are written.
     fn resume(&mut self) {
         self.pace.resume();
         self.rejoin();
@@ -828,7 +881,7 @@ impl Machine {
             _ => request.text.clone(),
         };
         let (bytes, bytes_max) = (text.len(), current.message_bytes_max);
-        // An earlier node may have accepted it.
+        // If the request was written before, an earlier node may have accepted it.
         let definite = request.written.is_none();
         let (error, failure) = if bytes > bytes_max {
             let error = SendError::TooLarge {
@@ -864,13 +917,15 @@ impl Machine {
     /// Returns the failure for a request, if it is an append that would leave a hole in its text.
     fn hole_before(&self, id: &str, request: &Pending) -> Option<Failure> {
         let is_last = matches!(request.kind, Kind::Append { is_last: true, .. });
-        // A repeat precedes the request on the connection, so the node takes over from here.
+        // A failed append that is being repeated ahead of this request is no obstacle: the
+        // node sees both, and enforces the order itself.
         let is_pending =
-            |id: &str| (self.requests.get(id)).is_some_and(|it| it.number < request.number);
+            |id: &str| (self.requests.get(id)).is_some_and(|other| other.number < request.number);
         self.holes.refusal(request.append(id)?, is_last, is_pending)
     }
 
-    /// Completes a request. A reply to no pending request may be that of a request of the client itself.
+    /// Completes a request of the program. Any other reply may answer a request of the
+    /// client itself: a rejoin, or one for catching up.
     fn reply(&mut self, now: Instant, mut reply: Box<Reply>) {
         let Some(request) = self.requests.remove(&reply.id) else {
             if self.catch_up.awaits_list(&reply.id) {
@@ -892,7 +947,7 @@ impl Machine {
                 return self.hold(reply.id, request, failure);
             }
             if let (true, Kind::Join { room, .. }) = (failure.retry, &request.kind) {
-                self.fell_out(now, room);
+                self.schedule_rejoin(now, room);
             }
             if let Some(append) = request.append(&reply.id) {
                 self.holes.failed(now, append, &failure, true);
@@ -906,9 +961,9 @@ impl Machine {
             && !self.leaves_after(request.number, room)
         {
             match joined.recovered {
-                // A join without a position skips what a member has not caught up on.
-                None if self.catch_up.is_behind(room) => self.give_up(room),
-                // The position was the client's own, so the program does not look at `recovered`.
+                // A join without a position starts at the end of the room, so the entries that were still to be fetched are lost.
+                None if self.catch_up.is_behind(room) => self.give_up_catching_up(room),
+                // The client chose the position, so the program does not expect to check `recovered`. Report the gap as an event.
                 Some(false) if !rewinds => {
                     self.events.push_back(Event::RoomGap { room: room.clone() });
                 }
@@ -919,9 +974,9 @@ impl Machine {
         request.settle(Ok(reply));
     }
 
-    /// Fails the requests that only this connection could answer; without a connection, all.
+    /// Fails the requests that only `connection` could answer. With `None`, fails all requests.
     fn fail(&mut self, error: &Error, connection: Option<ConnectionId>) {
-        let is_lost = |request: &Pending| connection.is_none_or(|it| request.depends_on(it));
+        let is_lost = |request: &Pending| connection.is_none_or(|id| request.depends_on(id));
         for (_, mut request) in (self.requests).extract_if(|_, request| is_lost(request)) {
             let failed = match (request.refusal.take(), request.written) {
                 (Some(refusal), _) => SendError::Failed(refusal),
@@ -933,35 +988,40 @@ impl Machine {
     }
 
     /// Time at which the current connection needs a ping, or is dead.
-    fn beat_at(&self) -> Option<Instant> {
+    fn heartbeat_at(&self) -> Option<Instant> {
         let current = self.current.as_ref()?;
         Some(match current.answer_by {
-            // The node may have sent a ping that the client has not read. Any frame answers it.
-            _ if !self.reads() => current.heard + current.heartbeat.min(PING_TIMEOUT / 2),
+            // While reading is paused, the node's pings stay unread. Any frame counts as an
+            // answer, so ping often enough for the node to keep the connection.
+            _ if !self.has_room_for_events() => {
+                current.heard + current.heartbeat.min(PING_TIMEOUT / 2)
+            }
             Some(answer_by) => answer_by,
             None => current.heard + current.heartbeat.mul_f64(1.5),
         })
     }
 
-    fn beat(&mut self, now: Instant) {
-        let reads = self.reads();
+    /// Sends a ping, or gives up on the connection if the previous ping has no answer.
+    fn on_heartbeat(&mut self, now: Instant) {
+        let has_room_for_events = self.has_room_for_events();
         let Some(current) = &mut self.current else {
             return;
         };
-        if reads && current.answer_by.is_some() {
+        if has_room_for_events && current.answer_by.is_some() {
             let error = Error::broken(&current.node, "it did not answer a ping");
-            // An attempt at a silent node would wait for its whole timeout.
+            // Try the other nodes first: an attempt at the silent one would wait for the whole connect timeout.
             if self.nodes[0].authority == current.node.authority {
                 self.nodes.rotate_left(1);
             }
-            return self.lost(now, error);
+            return self.connection_lost(now, error);
         }
-        // The node's silence means nothing while the client does not read.
+        // Expect no answer while reading is paused: the client would not see it.
         current.heard = now;
-        current.answer_by = reads.then_some(now + PING_TIMEOUT);
+        current.answer_by = has_room_for_events.then_some(now + PING_TIMEOUT);
         self.write(Request::Ping.encode());
     }
 
+    /// Starts a trial at the next of the program's nodes that has not asked the client to wait.
     fn try_next(&mut self, now: Instant) {
         self.busy.retain(|_, until| *until > now);
         let is_free = |node: &Target| !self.busy.contains_key(&node.authority);
@@ -979,8 +1039,9 @@ impl Machine {
         self.connect(now, self.nodes[0].clone(), path, 0);
     }
 
+    /// Asks the driver for a connection, and makes it the trial.
     fn connect(&mut self, now: Instant, node: Target, mut path: String, redirects: u8) {
-        // A redirect before the welcome has the position in its URL.
+        // Add the position to resume from, unless the URL is from a redirect before the welcome, which already has it.
         if let Some(Position { epoch, offset }) = &self.inbox.arrived
             && !path.contains("epoch=")
         {
@@ -1001,7 +1062,7 @@ impl Machine {
             dropped,
         });
         self.retry_at = None;
-        self.trial = Some(Link {
+        self.trial = Some(Connection {
             id,
             node,
             texts: sender,
@@ -1015,11 +1076,11 @@ impl Machine {
         });
     }
 
-    /// Connects to the node to which the current one sends the client.
+    /// Follows the redirect that the current connection has received, if there is one.
     fn start_move(&mut self, now: Instant) {
         if let Some(current) = &mut self.current
             && let Some((_, redirect)) = current.moving.take()
-            // The node of a trial redirects the client if necessary.
+            // A trial that is under way makes the move unnecessary: its node redirects the client if it has to.
             && self.trial.is_none()
         {
             let from = current.node.clone();
@@ -1029,7 +1090,7 @@ impl Machine {
         }
     }
 
-    /// Follows a redirect. Before it there were `redirects` in a row.
+    /// Follows a redirect. `redirects` is the number of redirects in a row that came before this one.
     fn follow(&mut self, now: Instant, from: &Target, redirects: u8, redirect: &Redirect) {
         let may_be = |node: &Target| !self.options.loopback_only || node.is_loopback();
         let resolved = from.resolve(&redirect.url);
@@ -1037,7 +1098,8 @@ impl Machine {
             Error::strange(from, format!("redirected more than {redirects} times"))
         } else if let Some((node, path)) = resolved.filter(|(node, _)| may_be(node)) {
             if let Some(until) = self.busy.get(&node.authority).filter(|until| **until > now) {
-                // The ticket in the URL may expire meanwhile, so the client starts again from a given node.
+                // The target has asked the client to wait. The ticket in the URL may expire
+                // meanwhile, so start again from one of the program's nodes.
                 self.retry_at = Some(*until);
                 return;
             }
@@ -1060,17 +1122,20 @@ impl Machine {
         }
     }
 
+    /// Schedules the next attempt after a failed one, or ends the client if there is no hope.
     fn trial_failed(&mut self, now: Instant, redirects: u8, error: Error) {
-        // A failure behind a redirect says nothing about the given nodes: the ticket may be used up, or the view was old.
+        // A failure after a redirect says nothing about the program's nodes: the ticket
+        // may be used up, or the redirect was out of date.
         let is_given = redirects == 0;
         let is_refused = is_given && is_final(&error);
         self.refusals = if is_refused { self.refusals + 1 } else { 0 };
         let is_busy = is_given
             && matches!(&error, Error::Refused { status, .. } if (502..=504).contains(status))
-            && now.saturating_duration_since(self.started) < BUSY;
+            && now.saturating_duration_since(self.started) < GATEWAY_PATIENCE;
         let nodes = self.nodes.len();
         let gives_up = !self.welcomed && !self.options.keep_trying && !is_busy;
         let hopeless = self.refusals >= nodes || gives_up && self.tried >= nodes;
+        // After a failed move the client keeps its current connection, so it never ends here.
         if self.current.is_none() && hopeless {
             return self.finish(error);
         }
@@ -1079,18 +1144,20 @@ impl Machine {
         self.retry_at = Some(if has_more { now } else { self.next_round(now) });
     }
 
+    /// Starts a new round over all nodes, and returns the time of its first attempt.
     fn next_round(&mut self, now: Instant) -> Instant {
         self.tried = 0;
         now + self.backoff.next(self.random.random())
     }
 
-    fn lost(&mut self, now: Instant, error: Error) {
-        // The newer session may be our own new connection.
+    /// Handles the end of the current connection.
+    fn connection_lost(&mut self, now: Instant, error: Error) {
+        // "Replaced" is final, unless a trial is under way: the newer session may then be our own.
         let is_replaced = matches!(error, Error::Closed { code: REPLACED, .. });
         if is_final(&error) && !(is_replaced && self.trial.is_some()) {
             return self.finish(error);
         }
-        // The node may have sent the client to another one.
+        // If a redirect is waiting for its time, follow it now.
         self.start_move(now);
         if let Some(current) = self.current.take() {
             self.fail(&error, Some(current.id));
@@ -1103,19 +1170,19 @@ impl Machine {
         self.notice(Event::Disconnected { error, retry_in });
     }
 
-    /// Time at which the leaving connection is closed. It stays for receipts that come on no other one, and for qos 0
-    /// messages of rooms that the current connection has not joined yet.
+    /// Returns the time at which to close the leaving connection. It stays longer while a receipt can come
+    /// only there, or while rooms are being rejoined, because their qos 0 messages still arrive there.
     fn leaving_until(&self) -> Option<Instant> {
         let leaving = self.leaving.as_ref()?;
         let mut requests = self.requests.values();
         let is_needed = requests.any(|request| request.depends_on(leaving.id))
-            || (self.rooms.values()).any(|room| matches!(room.stage, Stage::Asked(_)));
+            || (self.rooms.values()).any(|room| matches!(room.join_state, JoinState::Asked(_)));
         let linger = if is_needed { LINGER_MAX } else { LINGER_MIN };
         Some(leaving.heard + linger)
     }
 
     /// Closes the leaving connection.
-    fn let_go(&mut self) {
+    fn close_leaving(&mut self) {
         if let Some(leaving) = self.leaving.take() {
             let error = Error::broken(&leaving.node, "the client moved to another node");
             self.fail(&error, Some(leaving.id));
@@ -1128,6 +1195,7 @@ impl Machine {
         }
     }
 
+    /// Ends the client for good: closes all connections, and fails all pending requests.
     fn finish(&mut self, error: Error) {
         if self.acks.due.is_some() {
             self.write_ack();
@@ -1141,7 +1209,7 @@ impl Machine {
     }
 }
 
-// A subscription ends with the connection, so each new connection rejoins all rooms, each from its last position.
+// Rooms. A subscription ends with its connection, so each new connection rejoins all rooms, each from its last position.
 impl Machine {
     /// Joins a room. Without `since`, a room that the program already gets continues at its position.
     pub fn join(
@@ -1182,26 +1250,30 @@ impl Machine {
 
     /// Returns true if a request after `number` leaves this room.
     fn leaves_after(&self, number: u64, left: &str) -> bool {
-        let mut later = self.requests.values().filter(|it| it.number > number);
+        let mut later = self
+            .requests
+            .values()
+            .filter(|request| request.number > number);
         later.any(|request| matches!(&request.kind, Kind::Leave(room) if room == left))
     }
 
     /// Removes a room with its queued messages and changes.
     fn forget(&mut self, left: &str) {
         if self.rooms.remove(left).is_some() || self.catch_up.take(left).is_some() {
-            self.events.retain(|it| {
-                it.place()
+            self.events.retain(|event| {
+                event
+                    .stream_and_position()
                     .is_none_or(|(stream, _)| room_of(stream) != Some(left))
             });
         }
     }
 
-    /// Ends the subscription to a room. A member goes on from its position.
+    /// Ends the subscription to a room. If the user is a member, [`CatchUp`] continues the room from the same position.
     fn unsubscribed(&mut self, name: &str) {
         let joined = self.rooms.remove(name);
         if !self.catch_up.is_member(name) {
             if self.catch_up.is_behind(name) {
-                self.give_up(name);
+                self.give_up_catching_up(name);
             }
             self.catch_up.take(name);
         } else if let Some(room) = joined {
@@ -1214,11 +1286,11 @@ impl Machine {
         if rewinds {
             self.forget(name);
         }
-        // The room was unavailable at its join, so there was no position from which to resume.
+        // This is a rejoin without a position, because the room was unavailable at the first join. Messages in between are lost.
         let was_out = self
             .rooms
             .get(name)
-            .is_some_and(|room| room.stage != Stage::In);
+            .is_some_and(|room| room.join_state != JoinState::In);
         if was_out && self.position_in(name).is_none() {
             let room = name.to_owned();
             self.events.push_back(Event::RoomGap { room });
@@ -1228,19 +1300,19 @@ impl Machine {
             stream.remember(self.options.seen_max);
             Room {
                 stream,
-                stage: Stage::In,
+                join_state: JoinState::In,
             }
         });
-        room.stage = Stage::In;
+        room.join_state = JoinState::In;
         if let Some(position) = position {
             room.stream.reach(position);
         }
     }
 
-    /// Handles the refusal of a join. The node may have removed the client from a room that it was in before.
-    fn fell_out(&mut self, now: Instant, room: &str) {
+    /// Schedules a rejoin after a temporary refusal. The node may have removed the client from a room that it had joined before.
+    fn schedule_rejoin(&mut self, now: Instant, room: &str) {
         if let Some(room) = self.rooms.get_mut(room) {
-            room.stage = Stage::Out;
+            room.join_state = JoinState::Out;
             let wait = RETRY_MAX.mul_f64(self.random.random());
             self.rejoin_at.get_or_insert(now + wait);
         }
@@ -1257,17 +1329,18 @@ impl Machine {
             let id = id_from(self.random.random());
             let (mut list, mut bytes) = (Vec::new(), LIST_BYTES);
             let rooms = self.rooms.iter_mut();
-            for (name, room) in rooms.filter(|(_, room)| room.stage == Stage::Out) {
+            for (name, room) in rooms.filter(|(_, room)| room.join_state == JoinState::Out) {
                 let item = RoomToJoin {
                     room: name,
                     since: room.stream.arrived.as_ref(),
                 };
                 bytes += item.size();
+                // The first room is always taken, so that each round of the loop makes progress.
                 if bytes > bytes_max && !list.is_empty() {
                     break;
                 }
                 list.push(item);
-                room.stage = Stage::Asked(id.clone());
+                room.join_state = JoinState::Asked(id.clone());
             }
             if list.is_empty() {
                 return;
@@ -1283,11 +1356,18 @@ impl Machine {
 
     /// Handles the reply to [`Self::rejoin`].
     fn rejoined(&mut self, now: Instant, reply: &Reply) {
-        let outcomes: HashMap<_, _> = reply.rooms.iter().map(|it| (&*it.room, it)).collect();
-        let asked = Stage::Asked(reply.id.clone());
-        let rooms = self.rooms.iter().filter(|(_, room)| room.stage == asked);
+        let outcomes: HashMap<_, _> = reply
+            .rooms
+            .iter()
+            .map(|outcome| (&*outcome.room, outcome))
+            .collect();
+        let asked = JoinState::Asked(reply.id.clone());
+        let rooms = self
+            .rooms
+            .iter()
+            .filter(|(_, room)| room.join_state == asked);
         for room in rooms.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
-            // The refusal of a whole request names no rooms.
+            // If the whole request was refused, the reply lists no rooms, and its error applies to each.
             let outcome = outcomes.get(&*room).copied().unwrap_or(reply);
             if let Some(joined) = &outcome.joined {
                 self.joined(&room, joined.beginning(), false);
@@ -1298,11 +1378,11 @@ impl Machine {
             }
             let failure = Failure::new(outcome.error.clone(), &reply.json);
             if failure.retry {
-                self.fell_out(now, &room);
+                self.schedule_rejoin(now, &room);
             } else {
                 self.unsubscribed(&room);
             }
-            // An overloaded node has done nothing, and the client only has to wait.
+            // Overload is not reported to the program: the client only has to wait and try again.
             if !failure.retry || self.wait_after(&failure).is_none() {
                 self.events.push_back(Event::NotRejoined { room, failure });
             }
@@ -1310,14 +1390,15 @@ impl Machine {
     }
 }
 
-// A member gets its rooms without a join, and fetches what it has missed.
+// Conversations. A member gets the entries of its rooms without a join. After a reconnect it fetches those that it has missed.
 impl Machine {
-    /// Anonymous users cannot be members.
+    /// Returns whether the client catches up on conversations. Anonymous users cannot be members, so they never do.
     fn catches_up(&self) -> bool {
         self.options.catch_up && !self.user.starts_with(ANONYMOUS_PREFIX)
     }
 
-    /// Writes the requests that are due. Without a connection they are lost, and the next welcome starts over.
+    /// Writes the catch-up requests that are due. Without a connection they are lost,
+    /// which is harmless: the next welcome starts over.
     fn ask_to_catch_up(&mut self, now: Instant) {
         let texts = self.catch_up.requests(now, &mut self.random);
         if self.close_by.is_none() {
@@ -1327,14 +1408,17 @@ impl Machine {
         }
     }
 
-    /// Goes on without what the client has missed in a room: reports the gap, and queues the live entries that were held.
-    fn give_up(&mut self, room: &str) {
+    /// Stops catching up on a room: reports the gap to the program, and queues the live entries that were held back.
+    fn give_up_catching_up(&mut self, room: &str) {
         let gap = Event::RoomGap {
             room: room.to_owned(),
         };
         self.events.push_back(gap);
         for entry in self.catch_up.release(room) {
-            let positions = self.catch_up.position(room).zip(entry.place().1);
+            let positions = self
+                .catch_up
+                .position(room)
+                .zip(entry.stream_and_position().1);
             if !positions.is_some_and(|(arrived, at)| arrived.covers(at)) {
                 self.queue(entry);
             }
@@ -1360,7 +1444,7 @@ impl Machine {
             return self.catch_up.repeat(now, Some(room), &mut self.random);
         }
         let (Some(entries), Some(end)) = (reply.messages, reply.joined) else {
-            return self.give_up(room);
+            return self.give_up_catching_up(room);
         };
         if end.recovered == Some(false) {
             let room = room.to_owned();

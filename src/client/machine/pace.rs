@@ -1,20 +1,20 @@
 //! Decides when requests may be written to a node that has said that it is overloaded.
 //!
-//! A refusal with `retry_after_ms` begins a pause. After it the client sends one request, and one more at a time for each
-//! reply, so that its backlog does not overload the node again.
+//! A refusal with `retry_after_ms` begins a pause. After the pause the client has a window of one request,
+//! which grows by one with each reply, as in TCP's slow start. So its backlog does not overload the node again.
 //!
-//! A node refuses requests as it reads them. So a reply shows that no earlier request of the connection will be refused for
-//! overload any more, and only the later ones count against the window.
+//! A node decides about overload when it reads a request. So a reply shows that no earlier request of
+//! the connection will still be refused for overload, and only later requests count against the window.
 
 use std::time::{Duration, Instant};
 
-/// Bounds of the time that a node may name. Without the lower one a client could repeat as fast as it is refused.
+/// Bounds for the wait that a node asks for. Without the lower bound a client could repeat as fast as it is refused.
 const WAIT_MIN: Duration = Duration::from_millis(10);
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// Returns a wait of at least the time that a node has named, and up to half as long again. `random` is from 0 to 1.
-pub(super) fn jittered(named: Duration, random: f64) -> Duration {
-    let least = named.clamp(WAIT_MIN, WAIT_MAX);
+pub(super) fn jittered(retry_after: Duration, random: f64) -> Duration {
+    let least = retry_after.clamp(WAIT_MIN, WAIT_MAX);
     least + least.mul_f64(random / 2.0)
 }
 
@@ -53,8 +53,8 @@ impl Pace {
     /// Counts the reply to the request with this sequence number.
     pub fn answered(&mut self, sequence: u64) {
         self.answered = self.answered.max(sequence);
-        // Replies to earlier requests say nothing about the node's load after the pause. And with a window of one, the first
-        // repeat waits for all requests that may yet be refused.
+        // Only a reply to a request from after the pause widens the window: earlier ones say nothing about the node's
+        // load now. The window of one also makes the first repeat wait for all requests that may still be refused.
         if let Some(window) = self
             .window
             .as_mut()
@@ -65,12 +65,13 @@ impl Pace {
     }
 
     /// Begins or extends the pause. `random` is from 0 to 1.
-    pub fn pause(&mut self, now: Instant, named: Duration, random: f64) {
+    pub fn pause(&mut self, now: Instant, retry_after: Duration, random: f64) {
         (self.window, self.before_pause) = (Some(1), self.written);
-        // The latest of many random times would be nearly the same for all clients.
-        let earliest = now + jittered(named, 0.0);
+        // Draw a new time only if the pause is too short. The maximum of many draws would
+        // be nearly the same for all clients, which defeats the jitter.
+        let earliest = now + jittered(retry_after, 0.0);
         if self.paused_until.is_none_or(|until| until < earliest) {
-            self.paused_until = Some(now + jittered(named, random));
+            self.paused_until = Some(now + jittered(retry_after, random));
         }
     }
 

@@ -15,13 +15,14 @@ const ACK_MESSAGES: u32 = 64;
 #[derive(Debug, Default)]
 pub(in crate::client) struct Stream {
     seen: Seen,
-    /// Everything up to here has arrived. A new connection resumes here: queued messages are not needed again.
+    /// Everything up to here has arrived. A new connection resumes here, because
+    /// messages in the queue of events need not be fetched again.
     pub arrived: Option<Position>,
     /// The program has taken everything up to here.
     pub taken: Option<Position>,
-    /// Set when a message has advanced `taken`.
+    /// Set when a message has advanced `taken`, so that an ack is needed.
     pub to_ack: bool,
-    /// Number of queued messages with a position.
+    /// Number of stored messages and changes of this stream in the queue of events.
     waiting: usize,
 }
 
@@ -44,7 +45,7 @@ impl Stream {
         }
     }
 
-    /// Records a message. Returns true if it is `wanted` and no repeat. Its position counts either way.
+    /// Records a message. Returns true if it is `wanted` and not a repeat. Its position is recorded in both cases.
     pub fn arrive(&mut self, message: &Message, wanted: bool) -> bool {
         let (stream, from, id) = (&message.stream, &message.from, &message.id);
         // The lengths distinguish ("a", "bc") from ("ab", "c").
@@ -56,7 +57,8 @@ impl Stream {
         new
     }
 
-    /// Records a change. Returns true if it is no repeat. Changes come without their ids, so their positions decide.
+    /// Records a change. Returns true if it is not a repeat. Changes come without their
+    /// ids, so repeats are recognised by position.
     pub fn arrive_change(&mut self, position: &Position) -> bool {
         let new = !self.arrived.as_ref().is_some_and(|at| at.covers(position));
         self.count(position, new);
@@ -66,6 +68,7 @@ impl Stream {
     fn count(&mut self, position: &Position, is_queued: bool) {
         self.waiting += usize::from(is_queued);
         self.reach(position.clone());
+        // A dropped entry is never taken by the program. If nothing waits before it, it can be acknowledged now.
         self.to_ack |= self.waiting == 0;
     }
 

@@ -84,7 +84,7 @@ impl Member {
     fn request(&mut self, kind: &str) -> Value {
         let mut requests = self.requests();
         assert!(
-            matches!(&requests[..], [it] if it["type"] == kind),
+            matches!(&requests[..], [request] if request["type"] == kind),
             "{requests:?}"
         );
         requests.remove(0)
@@ -125,9 +125,9 @@ impl Member {
     /// Takes the events. Returns the messages, changes and gaps among them, in short.
     fn entries(&mut self) -> String {
         let short = |event| match event {
-            Event::Message(it) => Some(format!("m{}", it.id)),
-            Event::Changed(it) => Some(format!("c{}", it.position.offset)),
-            Event::Appended(it) => Some(format!("a{}", it.position.offset)),
+            Event::Message(message) => Some(format!("m{}", message.id)),
+            Event::Changed(changed) => Some(format!("c{}", changed.position.offset)),
+            Event::Appended(appended) => Some(format!("a{}", appended.position.offset)),
             Event::RoomGap { .. } => Some("gap".to_owned()),
             Event::Error { message, .. } => panic!("{message}"),
             _ => None,
@@ -230,7 +230,9 @@ fn history_that_is_gone_or_refused_is_a_gap() {
 fn many_rooms_catch_up_a_few_at_a_time() {
     let mut member = Member::new();
     member.reconnect();
-    let rooms: Vec<_> = (0..20).map(|it| listed(&it.to_string(), 0, 1)).collect();
+    let rooms: Vec<_> = (0..20)
+        .map(|number| listed(&number.to_string(), 0, 1))
+        .collect();
     member.list(json!({"rooms": rooms}));
     for expected in [8, 8, 4, 0] {
         let requests = member.requests();
@@ -430,7 +432,9 @@ fn a_join_from_the_position_of_the_client_reports_a_gap() {
 fn rooms_with_live_entries_catch_up_before_quiet_ones() {
     let mut member = Member::new();
     member.reconnect();
-    let mut rooms: Vec<_> = (0..20).map(|it| listed(&it.to_string(), 0, 1)).collect();
+    let mut rooms: Vec<_> = (0..20)
+        .map(|number| listed(&number.to_string(), 0, 1))
+        .collect();
     rooms.push(listed("r", 0, 5));
     member.list(json!({"rooms": rooms}));
     member.gets(&message("r", 6));
@@ -448,7 +452,10 @@ fn a_change_of_rights_costs_no_request_and_loses_nothing() {
     }
     member.list(json!({"rooms": [listed("new", 2, 9), listed("r", 0, 9)]}));
     let requests = member.requests();
-    let since: Vec<_> = requests.iter().map(|it| it["since"].clone()).collect();
+    let since: Vec<_> = requests
+        .iter()
+        .map(|request| request["since"].clone())
+        .collect();
     assert_eq!(since, [at(2), at(4)]);
 }
 
@@ -494,7 +501,7 @@ fn changes_in_the_inbox_come_once_and_are_acknowledged() {
     }
     script.pass(SECOND);
     assert_eq!(script.writes(), [], "the change was not taken");
-    assert!(matches!(&script.events()[..], [Event::Appended(it)] if it.text == "x"));
+    assert!(matches!(&script.events()[..], [Event::Appended(appended)] if appended.text == "x"));
     script.pass(SECOND);
     let ack = r#"{"type":"ack","stream":"inbox","epoch":"e","offset":3}"#;
     assert_eq!(script.writes(), [(first, ack.to_owned())]);

@@ -351,16 +351,16 @@ fn a_program_that_takes_no_events_stops_reads_but_not_pings() {
     let (mut script, first) = Script::welcomed(|options| options.events_ahead = 2);
     script.event();
     script.message(first, "1", None);
-    assert!(script.machine.reads());
+    assert!(script.machine.has_room_for_events());
     script.message(first, "2", None);
-    assert!(!script.machine.reads());
+    assert!(!script.machine.has_room_for_events());
     script.outputs();
     for _ in 0..5 {
         script.pass(5 * SECOND);
         assert_eq!(script.writes(), [(first, r#"{"type":"ping"}"#.to_owned())]);
     }
     script.event();
-    assert!(script.machine.reads());
+    assert!(script.machine.has_room_for_events());
     script.pass(20 * SECOND);
     assert_eq!(script.outputs(), []);
 }

@@ -204,7 +204,7 @@ impl World {
 
     fn deliver(&mut self) {
         if let Some(connection) = self.any(true)
-            && self.script.machine.reads()
+            && self.script.machine.has_room_for_events()
             && let Some(peer) = self.peers.get_mut(&connection)
             && peer.cursor < self.stored
         {
@@ -218,7 +218,7 @@ impl World {
 
     fn deliver_in_room(&mut self) {
         if let Some(connection) = self.any(true)
-            && self.script.machine.reads()
+            && self.script.machine.has_room_for_events()
             && let Some(peer) = self.peers.get_mut(&connection)
             && let Some(cursor) = &mut peer.in_room
             && *cursor < self.said
@@ -232,8 +232,11 @@ impl World {
     }
 
     fn take(&mut self) {
-        let is_of_chat =
-            |event: &Event| event.place().is_some_and(|it| room_of(it.0) == Some(CHAT));
+        let is_of_chat = |event: &Event| {
+            event
+                .stream_and_position()
+                .is_some_and(|found| room_of(found.0) == Some(CHAT))
+        };
         match self.script.event() {
             Some(event) if is_of_chat(&event) => self.chat.apply(event),
             Some(Event::Message(message)) => {
@@ -260,7 +263,7 @@ impl World {
             return false;
         };
         let current = self.script.machine.current.as_ref();
-        if entry["type"] == "message" && current.is_some_and(|it| it.id == connection) {
+        if entry["type"] == "message" && current.is_some_and(|current| current.id == connection) {
             self.chat.received.insert(entry["offset"].as_u64().unwrap());
         }
         self.script.text(connection, &entry.to_string());
@@ -268,7 +271,10 @@ impl World {
     }
 
     fn deliver_in_any_chat(&mut self) {
-        if let Some(connection) = self.any(true).filter(|_| self.script.machine.reads()) {
+        if let Some(connection) = self
+            .any(true)
+            .filter(|_| self.script.machine.has_room_for_events())
+        {
             self.deliver_in_chat(connection);
         }
     }
@@ -339,7 +345,7 @@ impl World {
                 let current = self.script.machine.current.as_ref();
                 let is_first = self.script.machine.stats.reconnects == 0;
                 self.chat.reads_elsewhere |=
-                    is_first && current.is_some_and(|it| it.id == connection);
+                    is_first && current.is_some_and(|current| current.id == connection);
                 self.chat.list(id, top, &self.peers[&connection].in_chat)
             }
             "history" if self.setting == Setting::NoHistory => {
@@ -362,7 +368,10 @@ impl World {
     }
 
     fn read(&mut self) {
-        let Some(connection) = self.any(true).filter(|_| self.script.machine.reads()) else {
+        let Some(connection) = self
+            .any(true)
+            .filter(|_| self.script.machine.has_room_for_events())
+        else {
             return;
         };
         let peer = self.peers.get_mut(&connection).unwrap();

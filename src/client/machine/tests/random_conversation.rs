@@ -98,13 +98,15 @@ impl Conversation {
     }
 
     fn text(&self, id: u64, through: u64) -> String {
-        let words = self.changes(id, through).map(|it| it.to_string() + " ");
+        let words = self
+            .changes(id, through)
+            .map(|offset| offset.to_string() + " ");
         words.collect()
     }
 
     /// Returns the `message` or `changed` for an offset in the state at `through`, unless a later change stands for it.
     fn entry(&self, offset: u64, through: u64) -> Option<Value> {
-        let (_, id) = self.entries().find(|(it, _)| *it == offset)?;
+        let (_, id) = self.entries().find(|(at, _)| *at == offset)?;
         let stream = format!("room:{ROOM}");
         let message = json!({"type": "message", "stream": stream, "epoch": "e", "offset": id, "id": id.to_string(),
             "from": "bob", "to": {"room": ROOM}, "body": self.text(id, through), "state": "open"});
@@ -145,7 +147,7 @@ impl Conversation {
         };
         let last = self
             .entries()
-            .filter(|(it, id)| it == id && *it <= top)
+            .filter(|(at, id)| at == id && *at <= top)
             .last();
         let last = last.and_then(|(offset, _)| self.entry(offset, top));
         let room = json!({"room": ROOM, "rights": "rw", "unread": 0, "read": at(read), "top": at(top),
@@ -159,14 +161,18 @@ impl Conversation {
         let entries: Vec<_> = all.by_ref().take(limit).collect();
         let more = all.next().is_some();
         let last = entries.last().filter(|_| more);
-        let end = last.map_or(top.into(), |it| it["offset"].clone());
+        let end = last.map_or(top.into(), |entry| entry["offset"].clone());
         json!({"type": "history", "id": id, "epoch": "e", "offset": end, "messages": entries, "more": more,
             "recovered": true, "top": at(top)})
     }
 
     /// Applies an event of the room as a program does.
     pub fn apply(&mut self, event: Event) {
-        let offset = event.place().and_then(|(_, at)| at).unwrap().offset;
+        let offset = event
+            .stream_and_position()
+            .and_then(|(_, at)| at)
+            .unwrap()
+            .offset;
         assert!(offset > self.last, "{event:?} after {}", self.last);
         self.last = offset;
         let id = match event {

@@ -120,7 +120,7 @@ fn a_joined_room_delivers_each_message_once() {
     let outputs = script.outputs();
     assert!(
         matches!(&outputs[..], [Output::Settle(n, Ok(reply))] if *n == number
-            && reply.joined.as_ref().is_some_and(|it| it.position == Position::new("e", 4))),
+            && reply.joined.as_ref().is_some_and(|joined| joined.position == Position::new("e", 4))),
         "{outputs:?}"
     );
     script.in_room(first, "r", "5", Some(5));
@@ -156,7 +156,10 @@ fn a_message_sent_without_echo_does_not_come_back_after_a_reconnect() {
     script.machine.sent_without_echo("r", "mine");
     let second = script.reconnect(first);
     let writes = script.writes().into_iter();
-    let (_, asked) = writes.rev().find(|(_, it)| it.contains("join")).unwrap();
+    let (_, asked) = writes
+        .rev()
+        .find(|(_, text)| text.contains("join"))
+        .unwrap();
     script.rejoined(second, &asked, r#"{"room":"r","epoch":"e","offset":4}"#);
     script.events();
     for (offset, from) in [(8, "alice"), (9, "bob")] {
@@ -306,7 +309,7 @@ fn only_the_new_connection_settles_a_join_during_a_move() {
     let outputs = script.outputs();
     assert!(
         matches!(&outputs[..], [Output::Settle(n, Ok(reply))] if *n == number
-            && reply.joined.as_ref().is_some_and(|it| it.position.offset == 5)),
+            && reply.joined.as_ref().is_some_and(|joined| joined.position.offset == 5)),
         "{outputs:?}"
     );
 }
@@ -340,7 +343,7 @@ fn a_room_whose_right_was_not_confirmed_in_time_is_rejoined() {
     let is_reported = matches!(&events[..], [Event::NotRejoined { failure, .. }] if failure.retry);
     assert!(is_reported, "{events:?}");
     assert!(script.machine.rejoin_at.is_some());
-    assert_eq!(script.machine.rooms["r"].stage, Stage::Out);
+    assert_eq!(script.machine.rooms["r"].join_state, JoinState::Out);
 }
 
 #[test]

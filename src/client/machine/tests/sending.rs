@@ -244,9 +244,14 @@ fn a_client_repeats_no_message_as_another_user() {
         let second = script.connects_again();
         script.text(second, r#"{"type":"welcome","node":"n","user":"b"}"#);
         let outputs = script.outputs();
-        let is_unknown = |it: &Output| matches!(it, Output::Settle(_, Err(SendError::Unknown(_))));
+        let is_unknown =
+            |output: &Output| matches!(output, Output::Settle(_, Err(SendError::Unknown(_))));
         assert!(outputs.iter().any(is_unknown), "{outputs:?}");
-        assert!(!outputs.iter().any(|it| matches!(it, Output::Write(..))));
+        assert!(
+            !outputs
+                .iter()
+                .any(|output| matches!(output, Output::Write(..)))
+        );
         // Only an anonymous client goes on.
         assert_eq!(script.end().is_none(), user == "~anon-a");
     }
@@ -281,7 +286,7 @@ fn appends_behind_a_failed_one_fail_on_a_later_connection() {
     let second = script.next_connection(first);
     let new = script.append("a3", "m");
     let failure = |(number, outcome)| match outcome {
-        Err(SendError::Failed(it)) => (number, it.code, it.retry, it.definite),
+        Err(SendError::Failed(failure)) => (number, failure.code, failure.retry, failure.definite),
         other => panic!("{other:?}"),
     };
     let failures: Vec<_> = script.outcomes().into_iter().map(failure).collect();

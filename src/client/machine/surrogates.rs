@@ -1,12 +1,12 @@
-//! Joins the characters that senders have cut in two, so that the program gets whole ones.
+//! Joins the UTF-16 surrogate pairs that a sender has split across two appends, so that the program gets whole characters.
 
 use indexmap::IndexMap;
 
 use crate::client::messages::{Entry, Message, MessageState};
-use crate::client::text::{Piece, joined};
+use crate::client::text::{TextPiece, joined};
 
 /// Maximum number of messages that wait for the rest of a character. Beyond it the oldest gets U+FFFD for that character.
-const HALVES_MAX: usize = 1024;
+const MESSAGES_MAX: usize = 1024;
 
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct MessageName {
@@ -24,10 +24,11 @@ impl MessageName {
 
 /// The open messages whose text ends with the first half of a surrogate pair, each with that half.
 #[derive(Debug, Default)]
-pub(super) struct Halves(IndexMap<MessageName, u16>);
+pub(super) struct SplitSurrogates(IndexMap<MessageName, u16>);
 
-impl Halves {
-    /// Takes each entry that goes to the program, in order. An append gets the character that it completes.
+impl SplitSurrogates {
+    /// Must be called for each entry that goes to the program, in order. If an append
+    /// completes a character, its text gets that character at the front.
     pub fn complete(&mut self, entry: &mut Entry) {
         match entry {
             Entry::Message(message) if message.state.is_none() => {}
@@ -45,9 +46,10 @@ impl Halves {
         }
     }
 
+    /// Handles a message that came with its whole text, which replaces what earlier appends have left.
     fn replaced(&mut self, message: &Message) {
         let is_open = message.state == Some(MessageState::Open);
-        let piece = is_open.then(|| message.json::<Piece>().ok()).flatten();
+        let piece = is_open.then(|| message.json::<TextPiece>().ok()).flatten();
         let high = piece.and_then(|piece| piece.ends.high);
         if high.is_some() || !self.0.is_empty() {
             let name = MessageName::new(&message.stream, &message.from, &message.id);
@@ -55,11 +57,11 @@ impl Halves {
         }
     }
 
-    /// Replaces the half with which a message ends, and returns the previous one.
+    /// Records the high surrogate with which a message now ends, if any, and returns the previous one.
     fn set(&mut self, name: MessageName, high: Option<u16>) -> Option<u16> {
         let previous = self.0.shift_remove(&name);
         if let Some(high) = high {
-            if self.0.len() == HALVES_MAX {
+            if self.0.len() == MESSAGES_MAX {
                 self.0.shift_remove_index(0);
             }
             self.0.insert(name, high);
