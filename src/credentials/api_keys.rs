@@ -6,7 +6,7 @@ use super::files::{SecretsError, secrets};
 
 const KEY_CHARS_MIN: usize = 16;
 
-/// What a key allows. Each includes those before it.
+/// What a key allows. Each variant includes the rights of those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum KeyRights {
     /// Only `/metrics`.
@@ -52,11 +52,14 @@ impl ApiKeys {
         (self.rights_of(key)).filter(|_| scheme.eq_ignore_ascii_case("bearer"))
     }
 
-    /// Returns the rights of a key; the least, if it is listed twice. All hashes are compared, so that the time reveals
-    /// nothing about a key.
+    /// Returns the rights of a key. If the key is listed twice, the lesser rights count.
+    /// All hashes are compared, so that the time taken reveals nothing about a key.
     pub fn rights_of(&self, key: &str) -> Option<KeyRights> {
         let hash = digest::digest(&SHA256, key.trim().as_bytes());
-        let known = self.0.iter().filter(|(it, _)| it.as_ref() == hash.as_ref());
+        let known = self
+            .0
+            .iter()
+            .filter(|(known, _)| known.as_ref() == hash.as_ref());
         known.map(|(_, rights)| *rights).min()
     }
 }

@@ -1,6 +1,6 @@
 //! Finds certificates of this node that can be loaded, but that no client or peer would accept.
 //!
-//! They do not prevent a start: the node reads a renewed certificate while it runs.
+//! Such a certificate does not prevent a start, because the node can load a renewed one while it runs.
 
 use std::path::Path;
 

@@ -1,6 +1,7 @@
 //! Values from files that are read again when they change.
 //!
-//! The contents are compared: a watch misses replaced links (Kubernetes secrets) and changes on network file systems.
+//! The files are polled and their contents compared. A file system watch would miss
+//! replaced links (Kubernetes secrets) and changes on network file systems.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use crate::runtime::supervisor::propagate_panic;
 /// The setting with the rules for clients. When they change, the rights of all sessions are checked again.
 pub(super) const RULES: &str = "access";
 
-/// A value that follows its files. Load it for a single decision only.
+/// A value that is replaced when its files change. Load it anew for each decision, and do not keep it.
 pub(crate) type Reloaded<T> = ArcSwap<T>;
 /// The result of [`Files::load`].
 pub(super) type Loaded<T> = Result<Arc<Reloaded<T>>, ConfigError>;
@@ -40,7 +41,7 @@ impl LoadedFile {
         Self { key, path, content }
     }
 
-    /// Makes a value of the content. The error of `parse` must quote nothing of it.
+    /// Parses the content. The error of `parse` must not quote it, because it may be secret.
     pub fn parse<'a, T, E: ToString>(
         &'a self,
         parse: impl FnOnce(&'a [u8]) -> Result<T, E>,
@@ -80,11 +81,11 @@ impl Files {
     ) -> Loaded<T> {
         let seen: Vec<_> = paths.into_iter().map(LoadedFile::read).collect();
         let value = Arc::new(ArcSwap::from_pointee(parse(&seen)?));
-        let place = Arc::clone(&value);
+        let current = Arc::clone(&value);
         self.0.push(Followed {
             seen,
             renew: Box::new(move |files| {
-                place.store(Arc::new(parse(files)?));
+                current.store(Arc::new(parse(files)?));
                 Ok(())
             }),
             is_stale: false,
@@ -92,8 +93,8 @@ impl Files {
         Ok(value)
     }
 
-    /// Reads the files again whenever they change. A file that cannot be read for long delays no others.
-    /// A change of `reloads` makes it look at once. `on_new_rules` runs each time that new access rules are in use.
+    /// Reads the files again whenever they change. A read that blocks for long delays no other files. A change
+    /// of `reloads` triggers a check at once. `on_new_rules` runs each time that new access rules are in use.
     pub async fn follow<F: Future<Output = ()>>(
         self,
         counters: &Arc<Counters>,
@@ -138,14 +139,14 @@ impl Followed {
         }
     }
 
-    /// Makes a new value if the files have changed. Returns whether it is in use. If a file is unreadable or invalid, the
-    /// error is logged and counted, the old value stays, and counts as stale until the files are valid again.
-    /// If an operator has requested the check, an error is logged again.
+    /// Reloads the value if its files have changed, and returns whether a new value is in use. If a file
+    /// is unreadable or invalid, the error is logged and counted once, and the old value stays in use as
+    /// *stale*. If an operator has asked for the check (`is_requested`), the error is logged again.
     fn check(&mut self, counters: &Counters, gauges: &Gauges, is_requested: bool) -> bool {
         let read = self
             .seen
             .iter()
-            .map(|it| LoadedFile::read((it.key, &it.path)));
+            .map(|file| LoadedFile::read((file.key, &file.path)));
         let read: Vec<_> = read.collect();
         if read == self.seen && !(is_requested && self.is_stale) {
             return false;

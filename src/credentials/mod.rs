@@ -48,7 +48,7 @@ pub(crate) struct Trust {
     /// `None` without `--postgres-url-file`.
     #[cfg(feature = "postgres")]
     pub postgres: Option<Arc<Reloaded<PostgresLogin>>>,
-    /// The files behind these values, which change only while [`Files::follow`] runs.
+    /// The files behind these values. The values are reloaded only while [`Files::follow`] runs.
     pub files: Files,
 }
 
@@ -123,7 +123,7 @@ fn backend_secret(config: &Config, files: &mut Files) -> Loaded<Vec<u8>> {
 /// Reads the root certificates for `https://` URLs, or the system's if they are needed.
 fn roots(config: &Config, files: &mut Files) -> Loaded<RootCertificates> {
     if config.https_ca.is_none() && config.calls_https() {
-        // Otherwise every call would fail later, and only the log would tell.
+        // Fail at the start. Otherwise every call would fail later, and only the log would tell.
         RootCertificates::system().config().map_err(|error| {
             let reason = format!("{error}; install them (ca-certificates), or give a file");
             ConfigError::new("https-ca", "", reason)

@@ -60,9 +60,12 @@ impl Names {
         let common_names = (certificate.subject().iter_common_name()).filter(|name| {
             [Tag::Utf8String, Tag::PrintableString].contains(&name.attr_value().tag())
         });
-        let mut names: Vec<_> = common_names.filter_map(|it| it.as_str().ok()).collect();
+        let mut names: Vec<_> = common_names.filter_map(|name| name.as_str().ok()).collect();
         let alternatives = certificate.subject_alternative_name()?;
-        for name in alternatives.iter().flat_map(|it| &it.value.general_names) {
+        for name in alternatives
+            .iter()
+            .flat_map(|extension| &extension.value.general_names)
+        {
             if let GeneralName::DNSName(name) = *name
                 && DnsName::try_from(name).is_ok()
             {
@@ -292,8 +295,8 @@ pub(crate) struct Admitted {
 /// The credentials for connections between nodes. Each handshake uses the newest.
 pub(crate) type PeerTls = Reloaded<Credentials>;
 
-/// Reads the configured files. When a CA or secret is removed, all connections end, since it may have verified them.
-/// Nodes connect again at once.
+/// Loads the credentials from the configured files. When a CA or secret is later removed, all connections
+/// to peers end, because any of them may have been verified by it. The nodes connect again at once.
 pub(super) fn load(config: &Config, files: &mut Files) -> Loaded<Credentials> {
     let PeerTrust { ca, cert, key, .. } = &config.peers;
     let paths = [("peer-ca", ca), ("peer-cert", cert), ("peer-key", key)].into_iter();

@@ -1,7 +1,7 @@
-//! Trusts a database server that shows exactly one of the given certificates, and others by their chain.
+//! Verifies a database server: it must present either exactly one of the given certificates, or a chain that leads to one.
 //!
-//! `openssl req -x509`, with which PostgreSQL's manual makes a certificate, marks it as a CA, and names the host only in the
-//! subject. webpki refuses both in a server's certificate, and libpq accepts them.
+//! The first case exists for the self-signed certificate from PostgreSQL's manual. Its `openssl req -x509` marks the
+//! certificate as a CA, and names the host only in the subject. libpq accepts such a server certificate, but webpki refuses it.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use crate::net::tls::certificates;
 #[derive(Debug)]
 pub(super) struct PinningVerifier {
     pinned: Vec<CertificateDer<'static>>,
-    /// A pinned certificate has to name the host. One with a chain always has to.
+    /// Whether a pinned certificate has to name the host. A certificate that is verified by its chain always has to.
     checks_name: bool,
     by_chain: Arc<WebPkiServerVerifier>,
 }

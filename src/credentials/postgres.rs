@@ -21,7 +21,7 @@ pub(crate) struct PostgresLogin {
 /// The content of `--postgres-url-file`.
 struct Url {
     config: tokio_postgres::Config,
-    /// It says `verify-full`, so even a certificate of `--postgres-ca` itself has to name the host.
+    /// The URL says `verify-full`, so even a certificate that is itself in `--postgres-ca` has to name the host.
     checks_name: bool,
 }
 
@@ -86,7 +86,7 @@ fn tls(roots: &RootCertificates) -> Result<ClientConfig, ConfigError> {
 fn parse_url(file: &[u8]) -> Result<Url, UrlError> {
     let url = std::str::from_utf8(file).map_err(|_| UrlError::Malformed)?;
     let checks_name = url.contains("sslmode=verify-full");
-    // The driver lacks these names, and leaves the verification to us.
+    // The driver does not know these two modes. It gets `require`, and our TLS configuration does the verification.
     let url = url.trim().replace("sslmode=verify-full", "sslmode=require");
     let url = url.replace("sslmode=verify-ca", "sslmode=require");
     let config = url.parse::<tokio_postgres::Config>().map_err(|error| {

@@ -65,7 +65,9 @@ impl ServerTls {
     pub async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
         let acceptor = TlsAcceptor::from(self.0.load_full());
         // Limits the encrypted data that is not written yet. The outbox of a session has a limit of its own.
-        let accepting = acceptor.accept_with(stream, |it| it.set_buffer_limit(Some(32 * 1024)));
+        let accepting = acceptor.accept_with(stream, |connection| {
+            connection.set_buffer_limit(Some(32 * 1024));
+        });
         accepting.await
     }
 }

@@ -1,6 +1,6 @@
 //! The keys that verify users' tokens: those in files, and those that identity providers publish at URLs.
 //!
-//! `backend/keys.rs` fetches the latter. Here a token with an unknown key waits for that.
+//! `backend/keys.rs` fetches the published keys. This module lets a token with an unknown key wait for such a fetch.
 
 use std::sync::{Arc, Mutex};
 
@@ -28,11 +28,11 @@ pub(crate) struct TokenKeys {
     waiting: Semaphore,
 }
 
-/// The keys from one URL, and the meeting point of the task that fetches them and the tokens that wait.
+/// The keys from one URL, and the state that the task which fetches them shares with the tokens that wait.
 pub(crate) struct Provider {
-    /// The query may have a secret.
+    /// The URL of the keys. Its query may contain a secret, so it must not be logged whole.
     pub url: String,
-    /// Empty until there are any. Never empty afterwards.
+    /// Empty until the first keys are loaded, and never empty afterwards.
     keys: ArcSwap<KeySet>,
     schedule: Mutex<Schedule>,
     /// The start of the schedule's clock.
@@ -48,7 +48,7 @@ struct Fetched {
     has_succeeded: bool,
 }
 
-/// Holds the last keys of each URL over a restart. Its functions block, and log their own errors.
+/// Saves the last keys of each URL across a restart. Its functions block, and log their own errors.
 pub(crate) trait KeyStore: Send + Sync {
     /// Returns what was last saved for this URL.
     fn load(&self, url: &str) -> Option<Vec<u8>>;
@@ -89,8 +89,9 @@ impl TokenKeys {
         keyring
     }
 
-    /// Has keys fetched until the signature is right, or it is sure that no provider has the key. Returns at once if none
-    /// might have it. Fails if that cannot be found out now, or if no key could make the token valid.
+    /// Asks the providers to fetch their keys, until the token's signature is valid or it is certain
+    /// that no provider has its key. `attempt` then has the result. Returns at once if no provider might
+    /// have the key. Fails if that cannot be decided now, or if no key could make the token valid.
     async fn fetch_key(
         &self,
         attempt: &mut Attempt<'_>,
@@ -106,14 +107,17 @@ impl TokenKeys {
         let candidates: Vec<_> = self
             .providers
             .iter()
-            .filter(|it| it.may_gain(&key))
+            .filter(|provider| provider.may_gain(&key))
             .collect();
         if attempt.repeat_with(self.keys()) || candidates.is_empty() {
             return Ok(());
         }
         Keyring::check_unverified(token, wanted, now)?;
-        let _place = (self.waiting.try_acquire()).map_err(|_| TokenError::KeysUnavailable)?;
-        let mut asked: FuturesUnordered<_> = candidates.into_iter().map(|it| ask(it)).collect();
+        let _permit = (self.waiting.try_acquire()).map_err(|_| TokenError::KeysUnavailable)?;
+        let mut asked: FuturesUnordered<_> = candidates
+            .into_iter()
+            .map(|provider| ask(provider))
+            .collect();
         let (deadline, mut have_all_answered) = (Instant::now() + WAIT_MAX, true);
         while let Ok(Some((provider, is_conclusive))) = timeout_at(deadline, asked.next()).await {
             if attempt.repeat_with(self.keys()) {
@@ -122,6 +126,7 @@ impl TokenKeys {
             match is_conclusive {
                 _ if !provider.may_gain(&key) => {}
                 Some(true) => {}
+                // That fetch began before the token arrived, so it may have missed a new key. Ask again.
                 Some(false) => asked.push(ask(provider)),
                 None => have_all_answered = false,
             }
@@ -158,7 +163,7 @@ impl<'a> Attempt<'a> {
         Self { token, keys, check }
     }
 
-    /// Checks the signature again, but only if these are other keys. Returns whether it is right.
+    /// Checks the signature again if `keys` differ from those of the last check. Returns whether it is valid.
     fn repeat_with(&mut self, keys: Keyring) -> bool {
         if !keys.is_same_as(&self.keys) {
             let before = self.check.busy;
@@ -190,7 +195,7 @@ impl Provider {
         self.keys.load().may_gain(key)
     }
 
-    /// Waits for a fetch. Returns whether it has begun after this call, or `None` if none succeeds in time.
+    /// Asks for a fetch and waits for it. Returns whether that fetch began after this call, or `None` if none succeeds in time.
     async fn fetch(&self) -> Option<bool> {
         let wait = locked(&self.schedule).request(self.started.elapsed())?;
         self.requested.notify_one();
@@ -310,9 +315,17 @@ mod tests {
         let (keys, wanted) = (token_keys(), UserTrust::default());
         let (known, unknown) = (token_of(1), token_of(2));
         let check = |token| keys.check_signature(token, &wanted, 0);
-        let error_at_once = |token| check(token).now_or_never().map(|it| it.claims.err());
+        let error_at_once = |token| {
+            check(token)
+                .now_or_never()
+                .map(|checked| checked.claims.err())
+        };
         let mut waiting: Vec<_> = (0..WAITING_MAX).map(|_| check(&unknown)).collect();
-        assert!(waiting.iter_mut().all(|it| it.now_or_never().is_none()));
+        assert!(
+            waiting
+                .iter_mut()
+                .all(|future| future.now_or_never().is_none())
+        );
         assert_eq!(
             error_at_once(&unknown),
             Some(Some(TokenError::KeysUnavailable))

@@ -10,27 +10,27 @@ use crate::config::Config;
 use crate::util::map::Map;
 use crate::util::networks::is_in;
 
-/// Maximum number of connections beyond a limit that are accepted only to answer them with an error. A guess.
-const OVER_MAX: usize = 1_000;
-/// Maximum number of these for one address, so that it cannot take the answers of all others.
-const OVER_PER_ADDRESS_MAX: usize = 250;
-/// Unused addresses are removed when there are at least this many addresses, and twice as many as the last time.
+/// Maximum number of connections beyond a limit that are accepted only to answer them with an error. An estimate.
+const REJECTING_MAX: usize = 1_000;
+/// Maximum number of such connections from one address, so that one address cannot use up all of them.
+const REJECTING_PER_ADDRESS_MAX: usize = 250;
+/// Unused addresses are removed when the table has at least this many entries, and twice as many as after the last sweep.
 const SWEEP_MIN: usize = 1024;
 
-/// The state of all connections and addresses. All times have the same, arbitrary start.
+/// Counts the connections of the node and of each address. Times count from an arbitrary, common origin.
 #[derive(Debug)]
 pub struct Admission {
     connections_max: usize,
     per_address_max: usize,
     handshakes: Rate,
-    /// New connections of one address. Beyond this rate a connection is closed without an answer if the answer would
-    /// cost a TLS handshake. Otherwise it gets one, since a proxy takes a node that does not answer for dead.
+    /// The rate of new connections from one address. Beyond it a TLS connection is closed without an answer, which would
+    /// cost a TLS handshake. A plain connection still gets an answer, because a proxy takes a silent node for dead.
     connects: Rate,
     /// Networks whose addresses have no limits of their own.
     exempt: Vec<IpNet>,
     connections: usize,
     /// Connections beyond a limit that wait for their answer.
-    over: usize,
+    rejecting: usize,
     addresses: Map<IpAddr, Address>,
     sweep_at: usize,
 }
@@ -40,7 +40,7 @@ struct Address {
     /// Connections that were admitted and have not ended.
     connections: usize,
     /// Connections beyond a limit that wait for their answer.
-    over: usize,
+    rejecting: usize,
     handshakes: Used,
     connects: Used,
 }
@@ -77,10 +77,10 @@ impl Admission {
             per_address_max: limits.connections_per_address_max,
             handshakes: Rate::new(rate, burst),
             connects: Rate::new(rate.saturating_mul(2), burst.saturating_mul(2)),
-            // Connections of a proxy count for its clients, once the proxy has named them.
+            // A trusted proxy is exempt itself. Its connections count against the addresses of the clients that it names.
             exempt: [&limits.exempt_networks[..], &config.trusted_proxies].concat(),
             connections: 0,
-            over: 0,
+            rejecting: 0,
             addresses: Map::default(),
             sweep_at: SWEEP_MIN,
         }
@@ -91,7 +91,7 @@ impl Admission {
         let (connects, per_address_max) = (self.connects, self.per_address_max);
         let is_limited = !is_in(&self.exempt, from);
         let is_full = self.connections >= self.connections_max;
-        let over = self.over;
+        let rejecting = self.rejecting;
         let address = self.address(from, now);
         let limit = if is_limited && !connects.take(&mut address.connects, now) {
             Limit::Rate
@@ -104,12 +104,12 @@ impl Admission {
             self.connections += 1;
             return Verdict::Admitted;
         };
-        let is_greedy = is_limited && address.over >= OVER_PER_ADDRESS_MAX;
-        if limit == Limit::Rate && tls || is_greedy || over >= OVER_MAX {
+        let is_greedy = is_limited && address.rejecting >= REJECTING_PER_ADDRESS_MAX;
+        if limit == Limit::Rate && tls || is_greedy || rejecting >= REJECTING_MAX {
             return Verdict::Dropped(limit);
         }
-        address.over += 1;
-        self.over += 1;
+        address.rejecting += 1;
+        self.rejecting += 1;
         Verdict::Over(limit)
     }
 
@@ -118,8 +118,8 @@ impl Admission {
         match verdict {
             Verdict::Dropped(_) => {}
             Verdict::Over(_) => {
-                self.over -= 1;
-                self.address(from, now).over -= 1;
+                self.rejecting -= 1;
+                self.address(from, now).rejecting -= 1;
             }
             Verdict::Admitted => {
                 self.connections -= 1;
@@ -139,11 +139,12 @@ impl Admission {
         (!is_in(&self.exempt, from)).then(|| customer(from))
     }
 
+    /// Returns the state of an address, and creates it if needed. Now and then removes idle addresses whose buckets are full.
     fn address(&mut self, from: IpAddr, now: Duration) -> &mut Address {
         if self.addresses.len() >= self.sweep_at {
             self.addresses.retain(|_, address| {
                 let is_full = address.connects.is_full(now) && address.handshakes.is_full(now);
-                address.connections + address.over > 0 || !is_full
+                address.connections + address.rejecting > 0 || !is_full
             });
             self.sweep_at = SWEEP_MIN.max(2 * self.addresses.len());
             self.addresses.shrink_to(self.sweep_at);
@@ -152,7 +153,8 @@ impl Admission {
     }
 }
 
-/// Returns the address that stands for one customer: of an IPv6 address only the network of /64.
+/// Returns the key under which an address is limited. For IPv6 that is its /64
+/// network, because one customer usually has a whole one.
 pub fn customer(ip: IpAddr) -> IpAddr {
     match ip.to_canonical() {
         IpAddr::V6(six) => Ipv6Addr::from_bits(six.to_bits() & (!0 << 64)).into(),

@@ -1,8 +1,8 @@
 //! The ids of anonymous clients, and the limits for their sessions and subscriptions on one node.
 //!
-//! Each connection has a new id, so limits for each user would not bind them. The clients of one address therefore share an
-//! *account*, which is the first part of their ids, and which counts as one user; see [`crate::id::account_of`]. Addresses
-//! are cheap, too, so all accounts together get only a part of the node.
+//! An anonymous client gets a new id with each connection, so limits for each user would not restrict it. The clients of one
+//! address therefore share an *account*, which is the first part of their ids and counts as one user; see
+//! [`crate::id::account_of`]. An attacker can have many addresses, so all accounts together also get only a part of the node.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
@@ -10,10 +10,10 @@ use std::net::IpAddr;
 use crate::id::{SessionId, UserId, account_of};
 use crate::util::map::Map;
 
-/// Subscriptions of each session that do not count for all accounts together, so that a few greedy clients cannot lock out
-/// an audience. The limit of sessions bounds them.
+/// The first subscriptions of each session do not count towards the limit for all accounts together, so
+/// that a few greedy clients cannot lock out everybody else. The limit of sessions bounds their total.
 const FREE_SUBSCRIPTIONS: usize = 8;
-/// All accounts together may have as many further subscriptions as this number of users.
+/// Beyond the free ones, all accounts together may have as many subscriptions as this number of users.
 const USERS: usize = 4;
 
 /// Makes the ids of anonymous clients. The account is a hash with a random key, so an id does not reveal the address.
@@ -46,7 +46,8 @@ pub enum AnonymousLimit {
 pub struct AnonymousSessions {
     of_address_max: usize,
     of_node_max: usize,
-    /// The most rooms and presence subscriptions that each session has had at a time. Its memory does not shrink either.
+    /// For each session, the highest number of rooms and presence subscriptions that it has had at
+    /// a time. The peak counts, because a session's memory does not shrink when it leaves a room.
     peaks: Map<SessionId, usize>,
     accounts: Map<Box<str>, Account>,
     /// The sum of all peaks, without [`FREE_SUBSCRIPTIONS`] of each.
@@ -61,7 +62,8 @@ struct Account {
 }
 
 impl AnonymousSessions {
-    /// An address may have the sessions of one user, and all together half of the node's connections.
+    /// Creates the counters. One address may have as many sessions as one user, and all
+    /// addresses together half of the node's connections.
     pub fn new(sessions_per_user_max: usize, connections_max: usize) -> Self {
         Self {
             of_address_max: sessions_per_user_max,
@@ -80,7 +82,8 @@ impl AnonymousSessions {
     /// Counts a new session until [`Self::close`].
     pub fn open(&mut self, user: &UserId, session: SessionId) -> Result<(), AnonymousLimit> {
         let account = account_of(user.as_str());
-        if (self.accounts.get(account)).is_some_and(|it| it.sessions >= self.of_address_max) {
+        if (self.accounts.get(account)).is_some_and(|counts| counts.sessions >= self.of_address_max)
+        {
             return Err(AnonymousLimit::SessionsOfAddress);
         }
         if self.peaks.len() >= self.of_node_max {

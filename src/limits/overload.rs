@@ -1,9 +1,9 @@
 //! Decides which messages a node refuses because it, or the owner of their stream, has more work than it can do.
 //!
-//! A [`MessageBacklog`] counts the messages that wait in one place. As in `CoDel` (RFC 8289), it is too long if even the quickest
-//! message of an interval has waited for longer than a target. So neither a burst nor the messages of a partition that fails over
-//! count as overload. The backlog then gets a limit: as many messages as it finishes within the target (Little's law). Senders
-//! meet that limit in the order of their [`RecentWork`], so a quiet user still finds room.
+//! A [`MessageBacklog`] counts the messages that wait at one stage of their way. As in `CoDel` (RFC 8289), it is too long if
+//! even the quickest message of an interval has waited for longer than a target. So neither a burst nor the messages of a
+//! partition that fails over count as overload. A backlog that is too long gets a limit: as many messages as it finishes
+//! within the target (Little's law). The senders with most [`RecentWork`] are refused first, so a quiet user still finds room.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -14,16 +14,16 @@ use crate::util::lock::locked;
 
 /// How long a refused client should wait. A full backlog is worked off in less than that.
 pub const RETRY_AFTER: Duration = Duration::from_millis(500);
-/// Time between two adjustments of a limit. It is the period of a container's CPU quota, so that an interval does not lie
-/// within one of its pauses.
+/// Time between two adjustments of a limit. It equals the period of a container's
+/// CPU quota, so that no interval lies wholly within a pause for throttling.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// Number of recent intervals that decide how many messages a place finishes in a second.
+/// The rate at which a backlog finishes messages is averaged over about this many intervals.
 const RATE_INTERVALS: f64 = 8.0;
 /// A limit ends when it was not needed for this time.
 const CALM_TIME: Duration = Duration::from_secs(2);
 /// Time in which a sender's past work loses 63 % of its weight.
-const MEMORY: Duration = Duration::from_secs(4);
-/// Number of recent requests that decide what a typical sender is.
+const DECAY_TIME: Duration = Duration::from_secs(4);
+/// The work of the typical sender is averaged over about this many requests.
 const TYPICAL_REQUESTS: f64 = 64.0;
 
 /// Returns the refusal of a request that was not begun because of overload.
@@ -37,11 +37,12 @@ pub fn refusal() -> Refusal {
 pub struct Tolerance {
     /// The longest wait that is no overload.
     pub target: Duration,
-    /// No limit is lower. Fewer messages wait for a slow disk or network, and not for each other.
+    /// Lower bound of the limit. If fewer messages than this are late, they are waiting
+    /// for a slow disk or network, not for each other.
     pub limit_min: usize,
 }
 
-/// The messages that were admitted for one place and are not finished yet. Only [`Self::adjust`] takes a lock.
+/// The messages that were admitted to one stage and are not finished yet. Only [`Self::adjust`] takes a lock.
 #[derive(Debug)]
 pub struct MessageBacklog {
     len: AtomicUsize,
@@ -101,7 +102,8 @@ impl MessageBacklog {
         self.record(self.len.swap(0, Relaxed), waited);
     }
 
-    /// Records that messages were finished after this time. Those that fail do not show how fast the place works.
+    /// Records that messages were finished after this wait. Do not record failed ones:
+    /// they say nothing about the speed of the stage.
     pub fn record(&self, messages: usize, waited: Duration) {
         let waited_us = u64::try_from(waited.as_micros()).unwrap_or(u64::MAX);
         self.finished.fetch_add(messages, Relaxed);
@@ -133,7 +135,8 @@ impl MessageBacklog {
             self.limit.load(Relaxed),
         );
         let is_in_use = len >= limit / 2;
-        // While the refused senders wait, the place could do more than it does.
+        // If a limit is set and little used, the refused senders are backing off, and the measured
+        // rate understates the capacity. Such an interval may raise the estimate, but not lower it.
         if is_in_use || !self.is_limited() || rate > previous.rate {
             previous.rate += (rate - previous.rate) / RATE_INTERVALS;
         }
@@ -141,26 +144,28 @@ impl MessageBacklog {
         // After a burst or a failover all messages are late, too, but their backlog shrinks by itself.
         let is_overload =
             is_late && previous.was_late && len >= previous.len.max(tolerance.limit_min);
-        // A limit that only the messages of a failing partition fill is of no use, and would keep out those of others.
+        // Keep the limit only while it is in use and even the quickest message has to wait. If it is filled
+        // only by the stuck messages of a failing partition, it just keeps out those of other partitions.
         if is_overload || is_in_use && finished > 0 && shortest >= tolerance.target / 4 {
             previous.needed_at = now;
         }
         let limit = if is_overload || self.is_limited() && now < previous.needed_at + CALM_TIME {
-            // If the messages are quicker than the target, this is more than waits now. So the limit also grows by itself.
+            // If messages finish faster than the target, this exceeds the present backlog. So
+            // the limit grows again when the load allows.
             let within_target = (previous.rate * tolerance.target.as_secs_f64()) as usize;
             within_target.max(tolerance.limit_min)
         } else {
             usize::MAX
         };
         self.limit.store(limit, Relaxed);
-        // Under overload, receipts come in lumps. An interval without any does not show that the messages are quick again.
+        // Under overload, receipts come in bursts. An interval without any says nothing, so it does not reset `was_late`.
         if finished > 0 || len < tolerance.limit_min {
             (previous.was_late, previous.len) = (is_late, len);
         }
     }
 }
 
-/// One message in a [`MessageBacklog`].
+/// A guard that counts one message in a [`MessageBacklog`] until it is dropped.
 #[derive(Debug)]
 pub struct InBacklog(Arc<MessageBacklog>);
 
@@ -184,17 +189,17 @@ pub struct RecentWork {
 }
 
 impl RecentWork {
-    /// Adds work, and returns the amount.
+    /// Adds work, and returns the total. Earlier work decays exponentially; see [`DECAY_TIME`].
     pub fn add(&mut self, cost: u32, now: Duration) -> f64 {
-        let age = now.saturating_sub(self.at).div_duration_f64(MEMORY);
+        let age = now.saturating_sub(self.at).div_duration_f64(DECAY_TIME);
         self.amount = self.amount * (-age).exp() + f64::from(cost);
         self.at = self.at.max(now);
         self.amount
     }
 }
 
-/// The geometric mean of the [`RecentWork`] behind the last requests. Those who send most have most of the requests, so it is
-/// near to theirs.
+/// The geometric mean of the [`RecentWork`] of the senders of the last requests.
+/// Heavy senders make most of the requests, so the mean is close to their work.
 #[derive(Debug, Default)]
 pub struct TypicalSender {
     log2_of_work: Option<f64>,

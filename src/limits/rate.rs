@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Longest pause. After a longer silence a client may give up the connection.
+/// Longest pause for which a source is held back. After a longer silence a client may give up the connection.
 pub const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// A rate limit for each of many sources, by the generic cell rate algorithm (ITU-T I.371).
@@ -12,7 +12,7 @@ pub struct Rate {
     burst_ns: u64,
 }
 
-/// The state of a source: when its bucket is full again, in nanoseconds.
+/// The token bucket of one source, stored as the time at which it is full again, in nanoseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Used(u64);
 
@@ -31,7 +31,7 @@ impl Rate {
         }
     }
 
-    /// Returns whether one more event may pass now. All times have the same, arbitrary start.
+    /// Returns whether one more event may pass now, and counts it if so. Times count from an arbitrary, common origin.
     pub fn take(&self, used: &mut Used, now: Duration) -> bool {
         let now = nanoseconds(now);
         let full_at = used.0.max(now) + self.interval_ns;
@@ -53,8 +53,9 @@ impl Rate {
         Duration::from_nanos(used.0.saturating_sub(within))
     }
 
-    /// Books events for later. Returns the time until those before them are within the burst, and books nothing if that is
-    /// more than `wait_max`. Unlike [`Self::charge`] it drops no debt, so each caller gets a later time than the one before.
+    /// Books events that will happen later. Returns how long the caller has to wait until the earlier
+    /// events are within the burst. If that is more than `wait_max`, books nothing and returns `None`.
+    /// Unlike [`Self::charge`] it drops no debt, so each caller gets a later time than the one before.
     pub fn book(
         &self,
         used: &mut Used,
@@ -71,7 +72,8 @@ impl Rate {
         })
     }
 
-    /// Charges an estimate. Returns the events that may be refunded: those that [`Self::charge`] has not dropped.
+    /// Charges an estimate. Returns the number of events that may be refunded, which
+    /// excludes the debt that [`Self::charge`] has dropped.
     pub fn reserve(&self, used: &mut Used, events: u32, now: Duration) -> u32 {
         let before = used.0.max(nanoseconds(now));
         self.charge(used, events, now);

@@ -1,13 +1,13 @@
-//! A budget for what connections hold before they are authenticated.
+//! A budget for the memory that connections hold before they are authenticated.
 //!
-//! When it is exceeded, the oldest holders are evicted. An honest client needs its part only for a moment. If the newest
-//! were refused instead, a few requests that never end would keep all others out.
+//! When it is exceeded, the oldest holders are evicted, because an honest client needs its share only for
+//! a moment. If the newest were refused instead, a few requests that never end would keep all others out.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
 
-/// The holders, the oldest first. Evicting one drops its `T`. Each operation scans them, so callers keep them to a few
-/// thousand.
+/// The holders of memory, the oldest first. Evicting a holder drops its `T`. Each
+/// operation scans all holders, so callers must keep them to a few thousand.
 #[derive(Debug)]
 pub struct StrangerBudget<T> {
     total_max: usize,
@@ -36,7 +36,7 @@ impl<T> StrangerBudget<T> {
         }
     }
 
-    /// Adds a holder of no bytes, and returns its id.
+    /// Adds a holder with a size of 0 bytes, and returns its id.
     pub fn add(&mut self, address: Option<IpAddr>, handle: T) -> u64 {
         self.next_id += 1;
         self.holders.push_back(Holder {
@@ -50,27 +50,27 @@ impl<T> StrangerBudget<T> {
 
     /// Sets the bytes of a holder, and evicts others until the limits hold: first of its own address, then of any.
     pub fn resize(&mut self, id: u64, bytes: usize) {
-        let Some(holder) = self.holders.iter_mut().find(|it| it.id == id) else {
+        let Some(holder) = self.holders.iter_mut().find(|holder| holder.id == id) else {
             return;
         };
         holder.bytes = bytes;
         if let address @ Some(_) = holder.address {
-            self.evict(id, self.per_address_max, |it| it.address == address);
+            self.evict(id, self.per_address_max, |holder| holder.address == address);
         }
         self.evict(id, self.total_max, |_| true);
     }
 
     /// Evicts the oldest holders of a group, except `spared`, until the group has at most `bytes_max`.
     fn evict(&mut self, spared: u64, bytes_max: usize, is_in_group: impl Fn(&Holder<T>) -> bool) {
-        let group = self.holders.iter().filter(|it| is_in_group(it));
+        let group = self.holders.iter().filter(|holder| is_in_group(holder));
         let mut excess = group
-            .map(|it| it.bytes)
+            .map(|holder| holder.bytes)
             .sum::<usize>()
             .saturating_sub(bytes_max);
-        self.holders.retain(|it| {
-            let is_evicted = excess > 0 && it.id != spared && is_in_group(it);
+        self.holders.retain(|holder| {
+            let is_evicted = excess > 0 && holder.id != spared && is_in_group(holder);
             if is_evicted {
-                excess = excess.saturating_sub(it.bytes);
+                excess = excess.saturating_sub(holder.bytes);
             }
             !is_evicted
         });
@@ -83,8 +83,11 @@ impl<T> StrangerBudget<T> {
 
     /// Removes a holder, and returns its `T` unless it was evicted.
     pub fn remove(&mut self, id: u64) -> Option<T> {
-        let place = self.holders.binary_search_by_key(&id, |it| it.id).ok()?;
-        self.holders.remove(place).map(|it| it.handle)
+        let index = self
+            .holders
+            .binary_search_by_key(&id, |holder| holder.id)
+            .ok()?;
+        self.holders.remove(index).map(|holder| holder.handle)
     }
 }
 
@@ -98,7 +101,11 @@ mod tests {
         let mut hold = |address: Option<u8>, bytes| {
             let id = budget.add(address.map(|last| IpAddr::from([10, 0, 0, last])), ());
             budget.resize(id, bytes);
-            budget.holders.iter().map(|it| it.id).collect::<Vec<_>>()
+            budget
+                .holders
+                .iter()
+                .map(|holder| holder.id)
+                .collect::<Vec<_>>()
         };
         hold(Some(1), 30);
         hold(Some(2), 20);

@@ -1,10 +1,10 @@
 //! The limit for the work that all sessions of one user cause on a node. [`super::work`] has the costs.
 //!
-//! A user's debt outlasts the sessions, so a reconnect gains nothing. Each session that adds to a debt waits until all of
-//! it is paid. So the sessions of a busy user take turns.
+//! A user's debt outlasts the user's sessions, so a reconnect gains nothing. A session that adds
+//! to the debt waits until the whole debt is paid. So the sessions of a busy user take turns.
 //!
-//! That lets each session do one thing before it pays, which is too much if that is about all of the user's conversations: a
-//! hundred sessions could begin at once. Such work is [booked](UserBudget::book) before it is done.
+//! A session pays after it has done the work. That is too late for work that covers all of the user's conversations:
+//! a hundred sessions could begin it at once. Such work is [booked](UserBudget::book) before it is done.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -20,11 +20,11 @@ use crate::util::map::{Map, Set};
 const SESSIONS: u32 = 4;
 /// All anonymous clients together may cause as much work as this number of users: about half of a core.
 const ANONYMOUS_USERS: u32 = 16;
-/// An anonymous account is modest while it causes at most a user's rate of work divided by this, and a user's burst
-/// divided by [`MODEST_BURST_DIVISOR`]. With the defaults that is 40 messages a second, after a join of 1,000 rooms.
+/// An anonymous account is *modest* while it stays within a user's rate divided by this, and a user's burst divided
+/// by [`MODEST_BURST_DIVISOR`]. With the defaults that is 40 messages a second, after a join of 1,000 rooms.
 const MODEST_RATE_DIVISOR: u32 = 64;
 const MODEST_BURST_DIVISOR: u32 = 4;
-/// A `--message-rate` below its default does not lower the limit: joins would time out.
+/// A `--message-rate` below this, its default, does not lower the limit for work, because joins would then time out.
 const MESSAGE_RATE_MIN: u32 = 200;
 
 /// Returns the limit for each user, from the limits of a session: its rate and burst of messages, and its rooms.
@@ -43,8 +43,8 @@ fn limit(message_rate: u32, message_burst: u32, rooms: usize) -> (u32, u32) {
 
 /// The work that all anonymous clients of a node have caused, and its limit: that of [`ANONYMOUS_USERS`] users.
 ///
-/// A few addresses can use it up, so modest accounts do not wait for it. Modesty has a rate of its own: an account that
-/// just keeps to a user's rate never uses its burst, and any number of those would escape this limit.
+/// A few addresses can use up this budget, so modest accounts do not have to wait for it. Modest accounts have a lower rate
+/// of their own. If the user's rate were the measure, any number of accounts could run at that rate and escape this limit.
 #[derive(Debug, Clone)]
 pub struct AnonymousBudget {
     rate: Rate,
@@ -69,7 +69,8 @@ impl AnonymousBudget {
         }
     }
 
-    /// Charges the work of an account. Returns the time until all are within the limit again, or the account is modest.
+    /// Charges the work of an account. Returns the time until either all accounts
+    /// together are within their limit, or this account is modest again.
     pub fn charge(&self, account: &UserBudget, cost: u32, now: Duration) -> Duration {
         let of_all = self.rate.charge(&mut locked(&self.used), cost, now);
         let modest = &mut locked(&account.0).of_modest_rate;
@@ -77,7 +78,8 @@ impl AnonymousBudget {
     }
 }
 
-/// The work that one user has caused, and the listeners that it has as a member. The user's sessions share it.
+/// The work that one user has caused, and the number of rooms in which its sessions
+/// listen as members. The user's sessions share it.
 #[derive(Debug, Clone, Default)]
 pub struct UserBudget(Arc<Mutex<Spent>>);
 
@@ -105,8 +107,9 @@ impl UserBudget {
         locked(&self.0).recent.add(0, now)
     }
 
-    /// Books large work. Returns the time until its turn, which is after the user's debt and all that was booked before. The
-    /// caller charges the work when it does it. Returns `None`, and books nothing, if that time is more than `wait_max`.
+    /// Books large work before it is done. Returns the time until its turn, which comes after
+    /// the user's debt and all earlier bookings. The caller still charges the work when it
+    /// does it. Returns `None`, and books nothing, if the wait would exceed `wait_max`.
     pub fn book(
         &self,
         rate: &Rate,
@@ -119,7 +122,7 @@ impl UserBudget {
         rate.book(&mut spent.booked, cost, wait_max, now)
     }
 
-    /// Returns the number of rooms in which the user's sessions listen as those of a member, once for each session.
+    /// Returns the number of pairs of a session and a room in which that session listens because the user is a member.
     pub fn member_listeners(&self) -> usize {
         locked(&self.0).member_listeners
     }
@@ -178,7 +181,7 @@ impl UserBudgets {
     pub fn expire(&mut self, now: Duration) {
         self.gone.retain(|user| {
             let budget = self.by_user.get(user);
-            let is_paid = budget.is_none_or(|(it, _)| it.is_paid(now));
+            let is_paid = budget.is_none_or(|(budget, _)| budget.is_paid(now));
             if is_paid {
                 self.by_user.swap_remove(user);
             }

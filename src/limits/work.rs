@@ -1,9 +1,11 @@
 //! Limits for the work that one session causes, in one turn and in one second.
 //!
-//! The message rate counts requests. But a `join` of 1,000 rooms takes as long as 1,000 requests, and fragments and
-//! pings are no requests. So everything has a cost, in units of about 0.1 µs of one core. A session over its limit is
-//! read later; nothing is refused. All of it also counts for the session's user ([`super::user_work`]), and so do
-//! messages and the contents of pages.
+//! The message rate counts requests. But a `join` of 1,000 rooms takes as long as 1,000 requests, and
+//! fragments and pings are not requests. So everything has a cost, in units of about 0.1 µs of one core.
+//! When a session exceeds its limit, the node pauses reading from it; nothing is refused. All these costs
+//! also count for the session's user ([`super::user_work`]), and so do messages and the contents of pages.
+//!
+//! A *turn* is the work that a session does before its task yields to other sessions.
 
 use std::time::Duration;
 
@@ -19,13 +21,13 @@ pub const PING: u32 = 8;
 pub const ROOM: u32 = 32;
 /// A message that the message rate counts.
 pub const MESSAGE: u32 = 64;
-/// Finding the target of a change among the messages of a stream, and making it anew.
+/// Finding the target of a change among the messages of a stream, and rebuilding that message.
 const SEARCH: u32 = 256;
 /// Looking up a user.
 const USER: u32 = 8;
 /// Listing a page of the members of a room, or checking the signature of a token.
 pub const PAGE: u32 = 512;
-/// The least cost of a page that may have needed the archive, whose sessions all users share.
+/// The minimum cost of a page that may have needed the archive, whose database connections all users share.
 pub const ARCHIVE: u32 = 4 * PAGE;
 /// A message in a page: it is copied, sent between nodes and encoded.
 const PAGE_MESSAGE: u32 = 10;
@@ -33,6 +35,7 @@ const PAGE_MESSAGE: u32 = 10;
 pub const READ: u32 = 32;
 /// Opening and closing a session.
 pub const SESSION: u32 = 512;
+/// Handling 1 KiB of a message.
 const KIB: u32 = 16;
 /// Parsing 128 bytes of short fields.
 const FIELDS: u32 = 12;
@@ -75,8 +78,8 @@ pub fn of_request(request: &Request<'_>) -> u32 {
     }
 }
 
-/// What a request costs its user in addition if there is an archive. The target of an edit or a delete may have to be looked up
-/// there, and only the owner of its stream knows whether it has to.
+/// The extra cost of a request to its user if the node has an archive. The target of an edit or a delete may
+/// have to be looked up there. Only the stream's owner knows whether it has to, so the cost is always charged.
 pub fn of_lookup(request: &Request<'_>) -> u32 {
     let may_look_up = matches!(request, Request::Send(send)
         if matches!(send.meta.kind, SendKind::Edit { .. } | SendKind::Delete { .. }));
@@ -92,8 +95,8 @@ pub fn of_signature(request: &Request<'_>) -> u32 {
     if has_token { PAGE } else { 0 }
 }
 
-/// The cost of a check of a signature that has taken this time, in addition to [`of_signature`]. One key of P-521 takes
-/// twenty times as long as that allows for, and a token without a `kid` is tried with all keys.
+/// The cost of a signature check that took this long, in addition to [`of_signature`]. One P-521 key
+/// takes twenty times as long as that estimate, and a token without a `kid` is tried with all keys.
 pub fn of_slow_signature(time: Duration) -> u32 {
     of_time(time).saturating_sub(PAGE)
 }
@@ -103,12 +106,13 @@ pub fn of_message(bytes: usize) -> u32 {
     times(bytes / 1024, KIB).saturating_add(MESSAGE)
 }
 
-/// The cost of parsing so many bytes of a request that are not its body. A `ping` may be as large as a message.
+/// The cost of parsing this many bytes of a request outside its body. It is needed
+/// because even a `ping` may be as large as a message.
 pub fn of_fields(bytes: usize) -> u32 {
     times(bytes / 128, FIELDS)
 }
 
-/// The cost of an append that may have to name so many failed parts to the owner. The keys of about 48 take 1 KiB.
+/// The cost of an append that may have to list this many failed appends for the owner. The keys of about 48 take 1 KiB.
 pub fn of_failed_parts(parts: u32) -> u32 {
     (parts / 48).saturating_mul(KIB)
 }
@@ -134,7 +138,7 @@ pub fn of_roster(users: usize) -> u32 {
     times(users, USER / 2)
 }
 
-/// The cost of a list of conversations, for which the owners of so many rooms are asked, whatever the size of the page.
+/// The cost of a list of conversations. The owners of all `rooms` are asked, whatever the size of the page.
 pub fn of_conversations(rooms: usize) -> u32 {
     times(rooms, 2 * USER)
 }
@@ -193,12 +197,12 @@ impl Work {
         self.owe_as_user(cost);
     }
 
-    /// Counts work only towards the user's rate. For the session, the message rate limits it.
+    /// Counts work only towards the user's rate. Use it for work that the session's message rate already limits.
     pub fn owe_as_user(&mut self, cost: u32) {
         self.owed_by_user = self.owed_by_user.saturating_add(cost);
     }
 
-    /// Returns whether so much is owed that it must be charged before the next request. That is so after each page.
+    /// Returns whether so much work is owed that it must be charged before the next request, as it is after each page.
     pub fn is_due(&self) -> bool {
         self.owed >= PAGE || self.owed_by_user >= TURN
     }
@@ -208,7 +212,7 @@ impl Work {
         std::mem::take(&mut self.owed_by_user)
     }
 
-    /// Counts work towards both.
+    /// Counts work towards both the turn and the rate.
     pub fn add(&mut self, cost: u32) {
         self.step(cost);
         self.owe(cost);

@@ -12,12 +12,12 @@ use crate::id::{RoomName, StreamKey};
 const ASK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The backend is asked again a quarter of `for_ms` before the end, but at most this long before.
 const LEAD_MAX: Duration = Duration::from_secs(10);
-/// Minimum time that the backend gets for a renewal. It extends leases of less than 8 s.
+/// Minimum time that the backend gets to answer a renewal. A lease of less than 8 s is extended to leave this much.
 const ANSWER_TIME_MIN: Duration = Duration::from_secs(2);
 /// Time in which the backend has to confirm a right after a change of the token or the rules.
 const CONFIRM_TIME: Duration = Duration::from_secs(5);
 
-/// Something that a session has for as long as it has the right to it.
+/// A subscription that lasts only as long as the session has the right to it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Leased {
     /// The session is in this room.
@@ -34,8 +34,8 @@ pub enum Basis {
     Request,
     /// The client has asked, and may only because its user is a member. The subscription ends with the membership.
     Membership,
-    /// The node has added the session because its user is a member, and its protocol knows only subscriptions. The
-    /// subscription ends with the membership, and counts in no limit of rooms.
+    /// The node has subscribed the session because its user is a member, and the client's protocol has no notion
+    /// of membership. The subscription ends with the membership, and does not count towards any limit of rooms.
     Conversation,
     /// The claim `channels` or `subs` of the connection's token names the room.
     ChannelClaim,
@@ -47,7 +47,7 @@ pub enum Basis {
     Backend,
 }
 
-/// What makes the node check leases again.
+/// A change that makes the node check a session's leases again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
     /// The session has a token with other claims, so earlier answers of the backend do not count.
@@ -64,14 +64,15 @@ pub struct Lease {
     pub ends_at: Option<Instant>,
     /// When the backend is to be asked again.
     pub ask_at: Option<Instant>,
-    /// The backend has allowed it, and the claims are still those of that question.
+    /// The backend has allowed the subscription, and the session's claims have not changed since the question.
     pub is_confirmed: bool,
     /// A question to the backend waits for its turn or its answer. No second one is started meanwhile.
     pub is_asking: bool,
 }
 
 impl Leased {
-    /// Returns the action whose right the session needs. `is_subscriber`: it is in the room whose presence this is.
+    /// Returns the action for which the session needs the right. `is_subscriber`
+    /// matters for a room's presence: it is true if the session has joined that room.
     pub fn action(&self, is_subscriber: bool) -> Action<'_> {
         match self {
             Self::Room(room) => Action::Join(room),
@@ -107,8 +108,8 @@ impl Lease {
         lease.starting(now)
     }
 
-    /// Returns this lease in place of `old`, from `now` on. What the program or a backend has given without an end
-    /// stays; only a backend changes its own terms.
+    /// Returns the lease that holds when this one replaces `old` at `now`. A lease from the program is
+    /// never replaced. A backend's lease without an end is replaced only by another one from a backend.
     #[must_use]
     pub fn replacing(self, old: Self, now: Instant) -> Self {
         let is_endless = old.basis == Basis::Backend && old.ends_at.is_none();
@@ -121,8 +122,8 @@ impl Lease {
         }
     }
 
-    /// Leaves the backend [`ANSWER_TIME_MIN`] for a renewal, even if the answer is old when the lease starts: it may come
-    /// from the cache, or have waited for the rest of a list.
+    /// Extends the lease so that the backend has at least [`ANSWER_TIME_MIN`] for a renewal. That is needed if the answer
+    /// is already old when the lease starts: it may come from the cache, or have waited for the other rooms of a request.
     fn starting(self, now: Instant) -> Self {
         let earliest_end = (self.ask_at).and_then(|at| at.max(now).checked_add(ANSWER_TIME_MIN));
         Self {
@@ -157,7 +158,8 @@ impl Lease {
         self.on(Basis::Membership).allowed()
     }
 
-    /// Returns the lease for a new check of its right, which may be another one than the membership by now.
+    /// Returns the lease to start a new check with. A lease that rests on a membership
+    /// becomes an ordinary request, because by now something else may give the right.
     #[must_use]
     pub fn without_membership(self) -> Self {
         match self.basis {
@@ -181,7 +183,7 @@ impl Lease {
         }
     }
 
-    /// Returns the lease after a question without an answer. Its end stays.
+    /// Returns the lease after the backend has failed to answer. The question is repeated soon, and the end does not move.
     #[must_use]
     pub fn unanswered(self, now: Instant) -> Self {
         Self {

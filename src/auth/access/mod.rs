@@ -3,7 +3,7 @@
 //! The first rule that matches the room or user names the [`Source`] that decides. Without a matching rule the token
 //! decides, so a user without rights in the token can do nothing. Backends and handlers of programs may do everything.
 //!
-//! A membership adds to these rights. Only a rule with `nobody` overrules it.
+//! Membership in a room adds to these rights. Only a rule with `nobody` overrules a membership.
 //!
 //! An anonymous client may do only what a rule gives to `public`, and join a room for which it has a subscription token.
 
@@ -35,7 +35,7 @@ use crate::store::{self, LimitRules, Millis, SendCondition, StreamLimits, WhenFu
 use crate::util::json::Verbatim;
 use crate::util::map::Map;
 
-/// Everything that decides what clients may do: the rules, and the settings that go before them.
+/// Everything that decides what clients may do: the rules, and the settings that take precedence over them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Access {
     /// The rules of `--access`; none without that file.
@@ -57,7 +57,7 @@ pub struct Subject<'a> {
     membership: Option<store::Rights>,
 }
 
-/// Something that a client needs a right for. `is_subscriber`: its session has joined the room.
+/// Something that a client needs a right for. `is_subscriber` is true if the client's session has joined the room.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action<'a> {
     Join(&'a RoomName),
@@ -83,7 +83,7 @@ pub enum Action<'a> {
 pub enum Verdict {
     Allowed,
     Refused,
-    /// Only the backend knows: send it a [`Question`].
+    /// The rules leave the decision to the backend. The caller has to send it a [`Question`].
     AskBackend,
 }
 
@@ -95,22 +95,22 @@ pub struct Decision<'a> {
     pub action: Action<'a>,
     source: Source,
     /// The first matching rule.
-    rule: Option<Matched<'a>>,
-    /// The name of the room has overruled the rule.
+    rule: Option<MatchedRule<'a>>,
+    /// Set if the room's name (`$name` or `name#users`) has overruled a rule that would admit everybody.
     restriction: Option<Restriction>,
     is_anonymous: bool,
     /// The claim that could allow the action has malformed entries.
     is_claim_malformed: bool,
-    /// The room was joined because of the claims `channels` and `subs`, which do not name it any more.
-    is_unnamed: bool,
-    by_membership: ByMembership,
+    /// The session is in the room because of the claim `channels` or `subs`, and the current token no longer names the room.
+    is_no_longer_claimed: bool,
+    membership_effect: MembershipEffect,
 }
 
-/// What a membership has changed about a verdict.
+/// How the user's membership has changed a verdict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ByMembership {
+enum MembershipEffect {
     Nothing,
-    /// Without it the action would be refused, or the backend would be asked.
+    /// Without the membership the action would be refused, or the backend would be asked.
     Allowed,
     /// The member may only read.
     Refused,
@@ -118,8 +118,10 @@ enum ByMembership {
 
 /// What a rule says about an action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Matched<'a> {
+struct MatchedRule<'a> {
+    /// The rule's `name`, a pattern.
     name: &'a str,
+    /// The key of the rule that applies, such as `join` or `send`.
     key: &'static str,
     source: Source,
 }
@@ -132,7 +134,8 @@ struct Grant<'a> {
 }
 
 impl Access {
-    /// Decides by the first rule that matches the room or user, or else by the token; and by the user's membership.
+    /// Decides about a request by the first rule that matches the room or user, or else
+    /// by the token. The user's membership can change the verdict.
     pub fn decide<'a>(&'a self, subject: &Subject<'_>, action: Action<'a>) -> Decision<'a> {
         self.decide_on(Basis::Request, subject, action)
     }
@@ -150,11 +153,12 @@ impl Access {
             room,
             is_subscriber,
         };
-        // Each recipient of an event asks, so no pattern is matched without need.
+        // This runs for each recipient of a presence event. So match the patterns only if some rule could hide users.
         self.rules.room.iter().any(may_hide)
             && self.decide_by_rules(subject, presence).is_for_nobody()
     }
 
+    /// Decides by the settings, the rules and the token, without regard to a membership.
     fn decide_by_rules<'a>(&'a self, subject: &Subject<'_>, action: Action<'a>) -> Decision<'a> {
         let (grant, is_anonymous) = (action.grant(), subject.user.is_anonymous());
         let is_open = self.is_open && !is_anonymous;
@@ -166,7 +170,8 @@ impl Access {
             Some(_) if is_open => Source::Anyone,
             Some(_) => rule.map_or(Source::Token, |rule| rule.source),
         };
-        // A backend that was written for Centrifugo never sees a name that closes its room, and may well allow it.
+        // A private or user-limited name overrules a rule that could admit everybody. That includes `backend`:
+        // Centrifugo never asks its backend about such names, so a backend written for it may well allow them.
         let may_admit_all = match source {
             Source::Public => true,
             Source::Anyone | Source::Backend => !is_anonymous,
@@ -174,8 +179,8 @@ impl Access {
         };
         let room = ruled.filter(|grant| grant.is_room && may_admit_all);
         let restriction = room.and_then(|room| name::restriction(room.name, subject.user));
-        // A session that has got into a restricted room is treated there as in any other.
-        let restriction = restriction.filter(|_| !action.is_of_subscriber());
+        // The restriction guards only the entry. A session that has joined the room is treated as in any other room.
+        let restriction = restriction.filter(|_| !action.is_by_subscriber());
         let source = restriction.map_or(source, |_| Source::Token);
         let rights = (grant.as_ref()).and_then(|grant| subject.rights(grant.is_room));
         let is_given = |(rights, Grant { name, is_write, .. }): (&Rights, Grant<'_>)| {
@@ -190,12 +195,13 @@ impl Access {
             _ if is_anonymous => Verdict::Refused,
             Source::Backend => Verdict::AskBackend,
             Source::Anyone => Verdict::Allowed,
-            Source::Members if action.is_of_subscriber() => Verdict::Allowed,
+            Source::Members if action.is_by_subscriber() => Verdict::Allowed,
             Source::Token if has_right => Verdict::Allowed,
             Source::Members | Source::Token | Source::Nobody => Verdict::Refused,
         };
+        // Unless the rule has a key `history`, the backend is asked about a join.
         let action = match action {
-            Action::History { room, .. } if rule.is_none_or(|it| it.key == "join") => {
+            Action::History { room, .. } if rule.is_none_or(|rule| rule.key == "join") => {
                 Action::Join(room)
             }
             action => action,
@@ -208,12 +214,12 @@ impl Access {
             restriction,
             is_anonymous,
             is_claim_malformed: rights.is_some_and(|rights| rights.is_malformed),
-            is_unnamed: false,
-            by_membership: ByMembership::Nothing,
+            is_no_longer_claimed: false,
+            membership_effect: MembershipEffect::Nothing,
         }
     }
 
-    /// Decides like [`Self::decide`] about a room that the session may get into without a request.
+    /// Decides like [`Self::decide`], for a subscription that may have another origin than the client's request.
     ///
     /// The claims `channels` and `subs` are a right in the token, so they count where the token decides. A subscription
     /// token is the backend's decision about one room, so only a rule with `nobody` overrules it.
@@ -228,37 +234,40 @@ impl Access {
             Basis::Request | Basis::Membership => false,
             Basis::ChannelClaim => {
                 let room = action.grant().map_or("", |grant| grant.name);
-                decision.is_unnamed = !subject.claims.is_some_and(|it| it.names_channel(room));
+                decision.is_no_longer_claimed = !subject
+                    .claims
+                    .is_some_and(|claims| claims.names_channel(room));
                 decision.source == Source::Token && !decision.is_anonymous
             }
             Basis::SubscriptionToken | Basis::Conversation => decision.source != Source::Nobody,
             Basis::Program | Basis::Backend => true,
         };
-        if decision.is_unnamed {
+        if decision.is_no_longer_claimed {
             decision.verdict = Verdict::Refused;
         } else if is_allowed {
             decision.verdict = Verdict::Allowed;
         }
+        // A membership allows reading, and also sending if its rights say so.
         if let Some(rights) = subject.membership
             && let Some(grant) = action.grant().filter(|grant| grant.is_room)
             && decision.source != Source::Nobody
-            && !decision.is_unnamed
+            && !decision.is_no_longer_claimed
         {
             if !grant.is_write || rights == store::Rights::ReadWrite {
                 if decision.verdict != Verdict::Allowed {
                     decision.verdict = Verdict::Allowed;
-                    decision.by_membership = ByMembership::Allowed;
+                    decision.membership_effect = MembershipEffect::Allowed;
                 }
             } else if self.refuses_readers(&decision) {
                 decision.verdict = Verdict::Refused;
-                decision.by_membership = ByMembership::Refused;
+                decision.membership_effect = MembershipEffect::Refused;
             }
         }
         decision
     }
 
-    /// Returns what the right to send depends on, which a decision has given. `is_member` is true if the decision knew of a
-    /// membership.
+    /// Returns the condition that the room's owner has to check for a send that
+    /// `decision` has allowed. `is_member` is true if the decision knew of a membership.
     pub fn send_condition(&self, decision: &Decision<'_>, is_member: bool) -> SendCondition {
         if decision.rests_on_membership() {
             SendCondition::Writer
@@ -269,7 +278,7 @@ impl Access {
         }
     }
 
-    /// Returns whether a member who may only read is refused a send, although it may be allowed to a user who is no member.
+    /// Returns whether a read-only member must be refused a send, although a user who is no member might be allowed it.
     fn refuses_readers(&self, decision: &Decision<'_>) -> bool {
         self.is_open || decision.source == Source::Members
     }
@@ -281,10 +290,10 @@ impl Access {
         else {
             return true;
         };
-        known.iter().any(|it| it == namespace)
+        known.iter().any(|known| known == namespace)
     }
 
-    /// Maximum number of patterns that a check compares.
+    /// Returns the maximum number of patterns that a check compares, which is its cost.
     pub fn patterns(&self, subject: &Subject<'_>) -> usize {
         let of_token = |claims: &SessionClaims| claims.rooms.valid.len() + claims.users.valid.len();
         self.rules.room.len() + self.rules.user.len() + subject.claims.map_or(0, of_token)
@@ -294,7 +303,7 @@ impl Access {
 impl Decision<'_> {
     /// Returns whether the action is allowed only because the user is a member.
     pub fn rests_on_membership(&self) -> bool {
-        self.by_membership == ByMembership::Allowed
+        self.membership_effect == MembershipEffect::Allowed
     }
 
     /// Returns whether a rule has a key for just this action, so that the right to join the room does not imply it.
@@ -332,7 +341,7 @@ impl<'a> Subject<'a> {
         Self { membership, ..self }
     }
 
-    /// The value of `{claim:NAME}`; `None` if no name can match it.
+    /// Returns the value of `{claim:NAME}`. `None` if the claim is missing or unusable; the pattern then matches nothing.
     fn claim(&self, name: &str) -> Option<String> {
         let claims = self.claims?;
         match self.parsed.get_or_init(|| claims.to_map()).get(name)? {
@@ -378,8 +387,9 @@ impl<'a> Action<'a> {
         })
     }
 
-    /// Returns whether the session is in the room that the action is about. That is no reason to stay there.
-    const fn is_of_subscriber(&self) -> bool {
+    /// Returns whether the session has joined the room that the action is about. Always false
+    /// for a join: being in a room must not be the reason why a session may stay in it.
+    const fn is_by_subscriber(&self) -> bool {
         match *self {
             Self::History { is_subscriber, .. }
             | Self::RoomPresence { is_subscriber, .. }
@@ -414,7 +424,7 @@ impl Grant<'_> {
 
 impl fmt::Display for Grant<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Users choose names. As a pattern, the name `*` would match all rooms, so a refusal must not advise it.
+        // Users choose room names. If a refusal advised to put the name `*` into the token, that would grant all rooms.
         let is_pattern = self.name.contains(['*', '{']);
         let name = (!is_pattern).then(|| Value::from(self.name).to_string());
         let name = name.as_deref().unwrap_or("…");
@@ -446,12 +456,14 @@ impl fmt::Display for Decision<'_> {
             Verdict::AskBackend => "the backend decides whether",
         };
         write!(f, "{verdict} to {action}: ")?;
-        match self.by_membership {
-            ByMembership::Nothing => {}
-            ByMembership::Allowed => return f.write_str("the user is a member"),
-            ByMembership::Refused => return f.write_str("the user is a member who may only read"),
+        match self.membership_effect {
+            MembershipEffect::Nothing => {}
+            MembershipEffect::Allowed => return f.write_str("the user is a member"),
+            MembershipEffect::Refused => {
+                return f.write_str("the user is a member who may only read");
+            }
         }
-        if self.is_unnamed {
+        if self.is_no_longer_claimed {
             return f.write_str("the token no longer names it in \"channels\" or \"subs\"");
         }
         if let (Some(restriction), Verdict::Refused) = (self.restriction, self.verdict) {
@@ -479,7 +491,7 @@ impl fmt::Display for Decision<'_> {
             (Source::Members, Verdict::Refused, _) => {
                 f.write_str("only members of the room may do that: join it first")
             }
-            (_, _, Some(Matched { name, key, source })) => {
+            (_, _, Some(MatchedRule { name, key, source })) => {
                 let source = serde_json::to_string(&source).map_err(|_| fmt::Error)?;
                 write!(f, "the rule {name:?} has {key} = {source}")
             }
@@ -521,7 +533,7 @@ pub struct Rules {
     user: Vec<UserRule>,
 }
 
-/// `[[room]]`: access to rooms, and their options. The node's configuration replaces missing options.
+/// `[[room]]`: access to rooms, and their options. For a missing option, the node's setting applies.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RoomRule {
@@ -535,6 +547,7 @@ pub struct RoomRule {
     history: Option<Source>,
     /// Decides about listing the members; `None`: as `join`.
     presence: Option<Source>,
+    /// Maximum number of read messages that the room stores.
     pub messages: Option<usize>,
     /// Maximum size of all unread messages, in bytes.
     pub bytes: Option<usize>,
@@ -546,10 +559,11 @@ pub struct RoomRule {
     #[serde(default)]
     pub push_join_leave: bool,
     check: Option<Check>,
-    /// `Some(false)`: `check` leaves out transient messages.
+    /// `Some(false)` exempts transient messages from `check`.
     check_transient: Option<bool>,
 }
 
+/// `[[user]]`: access to users, and the options of their inboxes.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct UserRule {
@@ -561,7 +575,7 @@ struct UserRule {
     presence: Source,
     when_full: Option<WhenFull>,
     check: Option<Check>,
-    /// `Some(false)`: `check` leaves out transient messages.
+    /// `Some(false)` exempts transient messages from `check`.
     check_transient: Option<bool>,
     /// Clients of Centrifugo's protocol are told when sessions of their user begin and end.
     #[serde(default)]
@@ -601,7 +615,7 @@ impl Rules {
             .namespaces
             .iter()
             .flatten()
-            .find(|it| !name::is_namespace(it))
+            .find(|namespace| !name::is_namespace(namespace))
         {
             return Err(RulesError::Namespace(wrong.clone()));
         }
@@ -641,8 +655,8 @@ impl Rules {
         Ok(rules)
     }
 
-    /// Explains which options have no effect, since an earlier rule matches all their rooms or users. If the node
-    /// `has_anonymous` clients, it also warns if these may do nothing.
+    /// Returns a warning for each rule whose options have no effect, because an earlier rule matches all its rooms or
+    /// users. If the node accepts anonymous clients (`has_anonymous`), also warns if no rule allows them anything.
     pub fn warnings(&self, has_anonymous: bool) -> Vec<String> {
         let rooms = self.room.iter().map(|rule| {
             let has_limits = rule.messages.or(rule.bytes).is_some() || rule.age.is_some();
@@ -696,9 +710,11 @@ impl Rules {
         (self.options_of_user(user)).is_some_and(|rule| rule.push_join_leave)
     }
 
-    /// Returns whether the backend checks the messages that a client sends with this `qos`. The rule with the stream's
-    /// options may say so, or the one with the client's rights: a placeholder in an earlier rule must not turn a check off.
-    /// A message to everyone reaches each user, so any rule for users may say so.
+    /// Returns whether the backend checks the messages that a client sends with this `qos`.
+    ///
+    /// Two rules can ask for that: the first match with placeholders as wildcards, and the first match
+    /// for this client. Both count, so that a placeholder in an earlier rule cannot turn a check off.
+    /// A message to everyone reaches each user, so it is checked if any rule for users asks for that.
     pub fn is_moderated(&self, subject: &Subject<'_>, to: &Recipient, qos: Qos) -> bool {
         let applies = |check: Option<Check>, check_transient: Option<bool>| {
             check.is_some() && (qos == Qos::AtLeastOnce || check_transient != Some(false))
@@ -718,8 +734,8 @@ impl Rules {
 
     /// Returns whether any rule has `check`.
     pub fn has_checks(&self) -> bool {
-        self.room.iter().any(|it| it.check.is_some())
-            || self.user.iter().any(|it| it.check.is_some())
+        self.room.iter().any(|rule| rule.check.is_some())
+            || self.user.iter().any(|rule| rule.check.is_some())
     }
 
     /// Returns what the first matching rule says about an action.
@@ -728,7 +744,7 @@ impl Rules {
         subject: &Subject<'_>,
         action: &Action<'_>,
         grant: &Grant<'_>,
-    ) -> Option<Matched<'_>> {
+    ) -> Option<MatchedRule<'_>> {
         let key = action.kind();
         if !grant.is_room {
             let matches = |rule: &str| pattern::matches(rule, grant.name, Some(subject));
@@ -739,7 +755,7 @@ impl Rules {
                 rule.presence
             };
             let name = &rule.name;
-            return Some(Matched { name, key, source });
+            return Some(MatchedRule { name, key, source });
         }
         let mut rules = self.room.iter();
         let rule = rules.find(|rule| covers_room(&rule.name, grant.name, Some(subject)))?;
@@ -750,7 +766,7 @@ impl Rules {
         };
         let (key, source) = own.map_or(("join", rule.join), |source| (key, source));
         let name = &rule.name;
-        Some(Matched { name, key, source })
+        Some(MatchedRule { name, key, source })
     }
 
     /// Returns whether the backend decides about some action or message.
@@ -758,7 +774,7 @@ impl Rules {
         self.has_checks() || self.sources().any(|source| source == Source::Backend)
     }
 
-    /// Returns all that the rules name for an action.
+    /// Returns every source that any rule names.
     fn sources(&self) -> impl Iterator<Item = Source> {
         let rooms = self.room.iter();
         let rooms = rooms.flat_map(|rule| {
@@ -793,8 +809,8 @@ impl LimitRules for Rules {
     }
 }
 
-/// Returns whether the name of a rule matches a room: its whole name, or a private room's name without the `$`. The
-/// patterns of a token match only the whole name, because they open the room.
+/// Returns whether a rule's pattern matches a room: its whole name, or a private room's name without the
+/// `$`. The patterns of a token must match the whole name, because they grant access to a private room.
 fn covers_room(rule: &str, room: &str, subject: Option<&Subject<'_>>) -> bool {
     let matches = |name| pattern::matches(rule, name, subject);
     matches(room) || name::of_private(room).is_some_and(matches)
@@ -998,7 +1014,7 @@ fn unanswered(action: &dyn fmt::Display) -> Refusal {
     Refusal::new(ErrorCode::Unreachable, message)
 }
 
-/// An answer with the times of its question and its arrival.
+/// An answer of the backend, with the times at which it was asked for and at which it arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Answered {
     pub answer: Answer,
@@ -1026,10 +1042,10 @@ impl Answered {
 #[derive(Debug, Default)]
 pub struct Answers {
     by_digest: Map<[u8; 32], Answered>,
-    /// Answers about these users do not count if their questions were asked by this time. That includes answers that
-    /// are still on their way.
+    /// For each of these users, answers to questions that were asked up to this time are invalid.
+    /// Comparing the time of the question also invalidates answers that are still on their way.
     forgotten: Map<UserId, Instant>,
-    /// The same for all users, since `forgotten` was full.
+    /// The same for all users. It is set when `forgotten` is full and gets cleared.
     all_forgotten: Option<Instant>,
 }
 
@@ -1047,6 +1063,7 @@ impl Answers {
     pub fn keep(&mut self, question: &Question, answered: Answered) {
         let digest = question.digest();
         match self.by_digest.get_mut(&digest) {
+            // Answers can arrive out of order. The one to the later question wins.
             Some(cached) if cached.asked_at <= answered.asked_at => *cached = answered,
             None if !answered.term().is_zero() => {
                 if self.by_digest.len() >= ANSWERS_MAX {
@@ -1058,7 +1075,7 @@ impl Answers {
         }
     }
 
-    /// Drops the answers to all questions about a user that were asked until now.
+    /// Invalidates the answers to all questions about a user that were asked up to now.
     pub fn forget(&mut self, now: Instant, user: &UserId) {
         if self.forgotten.len() >= ANSWERS_MAX {
             *self = Self::default();

@@ -30,13 +30,14 @@ pub enum CheckAnswer {
     },
 }
 
-/// Why a text is no [`CheckAnswer`]. The message is not sent. The error quotes nothing, because it is logged.
+/// Why the backend's response is not a [`CheckAnswer`]. The message is not sent.
+/// The error is logged, so it quotes nothing of the response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AnswerError {
     /// The text is not JSON, or a field is missing or has a wrong type.
     #[error("it needs \"allow\" as true or false")]
     Malformed,
-    /// No message may have the new body.
+    /// The replacement is not a valid message body.
     #[error(transparent)]
     Body(#[from] BodyError),
 }
@@ -50,7 +51,7 @@ struct AnswerJson<'a> {
     reason: Option<&'a RawValue>,
 }
 
-/// Reads `null` as a value. A backend that blanks a message must not let its text through.
+/// Reads `null` as `Some`. If `"body":null` counted as absent, a backend that blanks a message would let the original through.
 fn present<'de, D: Deserializer<'de>>(field: D) -> Result<Option<&'de RawValue>, D::Error> {
     Deserialize::deserialize(field).map(Some)
 }
@@ -66,8 +67,8 @@ impl CheckAnswer {
             (false, _) => Self::Refuse {
                 // A refusal holds even if its reason is no valid string.
                 reason: (answer.reason)
-                    .and_then(|it| serde_json::from_str::<String>(it.get()).ok())
-                    .map(|it| it.chars().take(REASON_CHARS_MAX).collect()),
+                    .and_then(|reason| serde_json::from_str::<String>(reason.get()).ok())
+                    .map(|reason| reason.chars().take(REASON_CHARS_MAX).collect()),
             },
         })
     }

@@ -1,5 +1,5 @@
-//! What the name of a room says by itself, by the conventions of Centrifugo's channels. They hold for all protocols, so that
-//! none is a way around them.
+//! The meaning that a room's name has by the conventions of Centrifugo's channels: private rooms, rooms for listed users,
+//! and namespaces. The restrictions hold for all protocols, so that a client cannot evade them by choosing another protocol.
 
 use crate::id::UserId;
 
@@ -21,7 +21,8 @@ pub enum Restriction {
 
 /// Returns what keeps a user out of a room: `$name` is private, and `name#alice,bob` is for the users behind the last `#`.
 ///
-/// A name such as `#general` says nothing. No channel can be that room, because such a channel is an inbox.
+/// A name that begins with `#`, such as `#general`, is not restricted. In
+/// Centrifugo's protocol such a channel is an inbox, so its conventions do not apply.
 pub fn restriction(room: &str, user: &UserId) -> Option<Restriction> {
     if room.starts_with(PRIVATE) {
         return Some(Restriction::Private);
@@ -29,7 +30,7 @@ pub fn restriction(room: &str, user: &UserId) -> Option<Restriction> {
     let (_, users) = room
         .rsplit_once(USERS)
         .filter(|_| !room.starts_with(USERS))?;
-    let is_named = users.split(',').any(|it| it == user.as_str());
+    let is_named = users.split(',').any(|listed| listed == user.as_str());
     (!is_named).then_some(Restriction::OtherUsers)
 }
 

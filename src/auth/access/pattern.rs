@@ -7,7 +7,7 @@ use std::borrow::Cow;
 
 use super::Subject;
 
-/// Braces with something else than a placeholder. Has the pattern from the opening brace on.
+/// A pattern has braces that contain no known placeholder. The text is the pattern from the opening brace on.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is no placeholder: only {{user}} and {{claim:NAME}} may stand in braces")]
 pub struct UnknownPlaceholder(String);
@@ -31,7 +31,7 @@ pub fn matches(pattern: &str, name: &str, subject: Option<&Subject<'_>>) -> bool
     name.starts_with(start)
         && match subject {
             Some(_) => fits(pattern, name, subject),
-            None => filled(pattern, None).and_then(|pattern| fits(&pattern, name, None)),
+            None => substitute(pattern, None).and_then(|pattern| fits(&pattern, name, None)),
         }
         .is_some()
 }
@@ -40,19 +40,19 @@ pub fn matches(pattern: &str, name: &str, subject: Option<&Subject<'_>>) -> bool
 /// time grows with the sum of both lengths and not with their product.
 fn fits(pattern: &str, name: &str, subject: Option<&Subject<'_>>) -> Option<()> {
     let Some((start, rest)) = pattern.split_once('*') else {
-        return (filled(pattern, subject)? == name).then_some(());
+        return (substitute(pattern, subject)? == name).then_some(());
     };
     let (middle, end) = rest.rsplit_once('*').unwrap_or(("", rest));
-    let name = name.strip_prefix(&*filled(start, subject)?)?;
-    let mut name = name.strip_suffix(&*filled(end, subject)?)?;
+    let name = name.strip_prefix(&*substitute(start, subject)?)?;
+    let mut name = name.strip_suffix(&*substitute(end, subject)?)?;
     for text in middle.split('*') {
-        (_, name) = name.split_once(&*filled(text, subject)?)?;
+        (_, name) = name.split_once(&*substitute(text, subject)?)?;
     }
     Some(())
 }
 
 /// Replaces placeholders by the values of `subject`, or by `*` without it. Returns `None` if the token lacks a claim.
-fn filled<'p>(mut rest: &'p str, subject: Option<&Subject<'p>>) -> Option<Cow<'p, str>> {
+fn substitute<'p>(mut rest: &'p str, subject: Option<&Subject<'p>>) -> Option<Cow<'p, str>> {
     let mut text = Cow::Borrowed("");
     while let Some((before, after)) = rest.split_once('{') {
         text += before;

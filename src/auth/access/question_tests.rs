@@ -26,7 +26,7 @@ fn answered(at: Instant, text: &str) -> Answered {
 }
 
 fn allows(answers: &Answers, now: Instant, question: &Question) -> Option<bool> {
-    answers.get(now, question).map(|it| it.answer.allow)
+    answers.get(now, question).map(|cached| cached.answer.allow)
 }
 
 #[test]

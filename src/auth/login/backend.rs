@@ -1,6 +1,6 @@
 //! The login of a client without a token by the operator's backend (`--login-headers`): the question and its answer.
 //!
-//! Headers are credentials. So no type here has [`std::fmt::Debug`], and answers are never cached.
+//! The headers are credentials. So no type here implements [`std::fmt::Debug`], and answers are never cached.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -25,9 +25,12 @@ impl LoginHeaders {
     pub fn of<'a>(names: impl Iterator<Item = &'a str>, request: &HeaderMap) -> Self {
         let found = names.filter_map(|name| {
             let name = name.to_ascii_lowercase();
-            let lines = request.get_all(&name).iter().filter(|it| !it.is_empty());
+            let lines = request
+                .get_all(&name)
+                .iter()
+                .filter(|line| !line.is_empty());
             let lines: Vec<_> = lines
-                .map(|it| String::from_utf8_lossy(it.as_bytes()))
+                .map(|line| String::from_utf8_lossy(line.as_bytes()))
                 .collect();
             // RFC 9110, 5.3; and RFC 9113, 8.2.3, for a proxy that has split the cookies.
             let value = lines.join(if name == "cookie" { "; " } else { ", " });
@@ -36,11 +39,15 @@ impl LoginHeaders {
         Self(found.collect())
     }
 
-    /// Adds the headers with these names that a client has sent in a message, since pages cannot set those of a
-    /// WebSocket. A header of the request wins.
+    /// Adds the headers with these names that a client has sent inside a message. Browsers need that, because a
+    /// page cannot set the headers of a WebSocket handshake. A real header of the same name takes precedence.
     pub fn emulate(&mut self, names: &[String], sent: &HashMap<String, String>) {
         for (name, value) in sent {
-            if !value.is_empty() && names.iter().any(|it| it.eq_ignore_ascii_case(name)) {
+            if !value.is_empty()
+                && names
+                    .iter()
+                    .any(|allowed| allowed.eq_ignore_ascii_case(name))
+            {
                 self.0
                     .entry(name.to_ascii_lowercase())
                     .or_insert_with(|| value.clone());
@@ -97,7 +104,7 @@ impl Introduction<'_> {
 /// The backend's answer about a client that connects.
 pub struct LoginAnswer {
     pub allow: bool,
-    /// As those of a token. Without `sub` the client is no user.
+    /// Claims like those of a token. Without `sub` the client is anonymous.
     pub claims: Claims,
     /// A JSON value for the client.
     pub data: Option<Box<str>>,

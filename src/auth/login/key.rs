@@ -19,8 +19,8 @@ use x509_parser::x509::SubjectPublicKeyInfo;
 use super::signature::{self, Algorithm};
 use crate::util::json::parse_object;
 
-/// Minimum length of a secret, in bytes: that of HS256 (RFC 7518, section 3.2). The RFC asks for more with HS384 and
-/// HS512. To refuse those would protect nothing, because a forger could attack HS256 with the same secret.
+/// Minimum length of a secret, in bytes: what HS256 requires (RFC 7518, section 3.2). The RFC asks for more with HS384
+/// and HS512. Enforcing that would protect nothing, because a forger could attack the same secret through HS256.
 const SECRET_BYTES_MIN: usize = 32;
 /// The members of a JWK that describe a key for verifying (RFC 7517, section 4, and RFC 7518, section 6).
 const JWK_MEMBERS: [&str; 11] = [
@@ -74,11 +74,11 @@ pub(crate) struct KeySet {
     pub(super) keys: Vec<Key>,
     /// The keys verify only tokens with this `iss`. Some providers have the same keys for all their issuers.
     issuer: Option<String>,
-    /// The source has secrets, which are not among the keys.
+    /// The source contained secrets, which were left out of `keys`.
     pub has_skipped_secret: bool,
 }
 
-/// What a token says about its key, which the node does not have. Nothing of it is verified.
+/// What a token says about a key that the node does not have. None of it is verified.
 pub(crate) struct MissingKey {
     /// The token has a `kid`.
     pub(super) has_id: bool,
@@ -112,7 +112,11 @@ impl KeySet {
     /// one key. Those that cannot be used are ignored, as RFC 7517, section 5, requires.
     pub(super) fn of_json(json: &[u8], issuer: Option<&str>) -> Result<Self, KeyError> {
         let set = parse_object(json).map_err(|_| KeyError::Format)?;
-        let is_pem = |it: &Value| it.as_str().is_some_and(|it| it.starts_with("-----BEGIN "));
+        let is_pem = |value: &Value| {
+            value
+                .as_str()
+                .is_some_and(|text| text.starts_with("-----BEGIN "))
+        };
         let keys: Vec<_> = match set.get("keys") {
             Some(Value::Array(entries)) => entries.iter().filter_map(Key::of_jwk).collect(),
             _ if !set.is_empty() && set.values().all(is_pem) => {
@@ -160,8 +164,8 @@ impl KeySet {
         self.keys.retain(|key| !key.is_secret());
     }
 
-    /// Returns whether a later version of this set might have the key. Other sets do not matter: a `kid` is unique only in
-    /// its own. Nor does it matter whether this set has the `kid`: some providers give each new key the same one.
+    /// Returns whether fetching this set again might bring the key. The `kid` does not decide
+    /// that: it is unique only within one set, and some providers give each new key the same one.
     pub fn may_gain(&self, key: &MissingKey) -> bool {
         // Most likely the token was made with a wrong secret, which a provider of public keys will never have.
         let is_wrong_secret = !key.has_id
@@ -230,7 +234,7 @@ impl Key {
 
     /// Reads an `RSAPublicKey` (RFC 8017, appendix A.1.1).
     fn of_pkcs1(der: &[u8]) -> Option<Self> {
-        let key = whole(RSAPublicKey::from_der(der))?;
+        let key = without_trailing_bytes(RSAPublicKey::from_der(der))?;
         let is_positive = |number: &[u8]| number.first().is_some_and(|first| *first < 0x80);
         Self::of_rsa(key.modulus, key.exponent)
             .filter(|_| is_positive(key.modulus) && is_positive(key.exponent))
@@ -272,12 +276,14 @@ impl Key {
             (AlgorithmParameters::OctetKey(_), DecodingKeyKind::SecretOrDer(secret)) => {
                 Self::of_secret(secret).ok()?
             }
-            (AlgorithmParameters::EllipticCurve(it), DecodingKeyKind::SecretOrDer(point)) => {
-                Self::of_point(&it.curve, point)?
-            }
-            (AlgorithmParameters::OctetKeyPair(it), DecodingKeyKind::SecretOrDer(point)) => {
-                Self::of_point(&it.curve, point)?
-            }
+            (
+                AlgorithmParameters::EllipticCurve(parameters),
+                DecodingKeyKind::SecretOrDer(point),
+            ) => Self::of_point(&parameters.curve, point)?,
+            (
+                AlgorithmParameters::OctetKeyPair(parameters),
+                DecodingKeyKind::SecretOrDer(point),
+            ) => Self::of_point(&parameters.curve, point)?,
             _ => return None,
         };
         let about = jwk.common;
@@ -295,7 +301,7 @@ impl Key {
 }
 
 /// Returns a parsed value, unless bytes follow it.
-fn whole<T, E>(parsed: Result<(&[u8], T), E>) -> Option<T> {
+fn without_trailing_bytes<T, E>(parsed: Result<(&[u8], T), E>) -> Option<T> {
     let (rest, value) = parsed.ok()?;
     rest.is_empty().then_some(value)
 }
@@ -312,14 +318,12 @@ fn all_in_pem(text: &str) -> Result<Vec<Key>, KeyError> {
     let keys = blocks.iter().map(|block| {
         let der = block.contents();
         let key = match block.tag() {
-            "PUBLIC KEY" => {
-                whole(SubjectPublicKeyInfo::from_der(der)).and_then(|it| Key::of_spki(&it))
-            }
+            "PUBLIC KEY" => without_trailing_bytes(SubjectPublicKeyInfo::from_der(der))
+                .and_then(|info| Key::of_spki(&info)),
             "RSA PUBLIC KEY" => Key::of_pkcs1(der),
             // The certificate itself is not checked.
-            "CERTIFICATE" => {
-                whole(X509Certificate::from_der(der)).and_then(|it| Key::of_spki(it.public_key()))
-            }
+            "CERTIFICATE" => without_trailing_bytes(X509Certificate::from_der(der))
+                .and_then(|certificate| Key::of_spki(certificate.public_key())),
             kind if kind.ends_with("PRIVATE KEY") => return Err(KeyError::PrivateKey),
             _ => None,
         };
@@ -328,8 +332,8 @@ fn all_in_pem(text: &str) -> Result<Vec<Key>, KeyError> {
     keys.collect()
 }
 
-/// Reads an entry of a JWKS. The library sees only the members that are used here, so no other one can spoil the key.
-/// It sees no nested object either, which it would read in the way that [`parse_object`] avoids.
+/// Reads an entry of a JWKS. The library gets only the members that we use, so that an odd extra member cannot make it reject
+/// the key. It gets no nested object either, because it would parse that in the unsafe way that [`parse_object`] avoids.
 fn jwk(entry: &Value) -> Option<Jwk> {
     let mut members = entry.as_object()?.clone();
     members.retain(|name, _| JWK_MEMBERS.contains(&name.as_str()));

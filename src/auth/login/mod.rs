@@ -29,12 +29,13 @@ pub use token::{ConnectionToken, Keyring, SignedClaims, SubscriptionToken, user_
 /// The claims of a token, by their names.
 pub type Claims = serde_json::Map<String, Value>;
 
-/// Claims that change with each new token of a user (RFC 7519, 4.1, and Centrifugo's `expire_at`).
-const OF_ONE_TOKEN: [&str; 5] = ["exp", "nbf", "iat", "jti", "expire_at"];
+/// Claims that differ between two tokens with the same rights (RFC 7519, 4.1, and Centrifugo's `expire_at`).
+const PER_TOKEN_CLAIMS: [&str; 5] = ["exp", "nbf", "iat", "jti", "expire_at"];
 
 /// The claims of a token in the memory of a session.
 ///
-/// Many requests need the rights, so they are parsed. The rest stays JSON: typically 0.5 KB, and 2.5 KB as a map.
+/// Many requests need the rights, so they are kept parsed. The rest stays JSON
+/// text, which typically takes 0.5 KB; a map would take 2.5 KB.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionClaims {
     pub json: Box<str>,
@@ -42,9 +43,9 @@ pub struct SessionClaims {
     pub users: Rights,
     /// The names in the claims `channels` and `subs`, sorted, each once.
     pub channels: Box<[Box<str>]>,
-    /// The claim `channels` is no list of strings. That is no fault in a protocol that does not use it.
+    /// The claim `channels` is not a list of strings. The token is still valid, because not every protocol uses this claim.
     pub has_malformed_channels: bool,
-    /// What is wrong with the claim `info`, `b64info` or `subs`. That is no fault either: the claim counts as absent.
+    /// What is wrong with the claim `info`, `b64info` or `subs`. The token is still valid, and the claim counts as absent.
     pub option_error: Option<OptionError>,
     /// See [`Principal::info`].
     pub info: Option<Arc<str>>,
@@ -80,8 +81,9 @@ impl SessionClaims {
             rooms,
             users,
             channels: channels(claims, subs_error.is_none()),
-            has_malformed_channels: options::present(claims, "channels").is_some_and(|it| {
-                it.as_array()
+            has_malformed_channels: options::present(claims, "channels").is_some_and(|claim| {
+                claim
+                    .as_array()
                     .is_none_or(|names| !names.iter().all(Value::is_string))
             }),
             option_error: info.as_ref().err().copied().or(subs_error),
@@ -100,7 +102,7 @@ impl SessionClaims {
     /// Returns whether the claim `channels` or `subs` has this name.
     pub fn names_channel(&self, name: &str) -> bool {
         self.channels
-            .binary_search_by(|it| (**it).cmp(name))
+            .binary_search_by(|channel| (**channel).cmp(name))
             .is_ok()
     }
 
@@ -112,7 +114,8 @@ impl SessionClaims {
             && self.option_error == other.option_error
     }
 
-    /// Parses the claims again. Claims that are nested too deep for that come from no token, and grant nothing.
+    /// Parses the claims again. If they are nested too deep to be parsed, they cannot
+    /// have come from a token, and the result is empty.
     pub fn to_map(&self) -> Claims {
         parse_object(self.json.as_bytes()).unwrap_or_default()
     }
@@ -126,7 +129,7 @@ impl SessionClaims {
     pub fn says_the_same_as(&self, other: &Self) -> bool {
         let lasting = |claims: &Self| {
             let mut claims = claims.to_map();
-            claims.retain(|name, _| !OF_ONE_TOKEN.contains(&name.as_str()));
+            claims.retain(|name, _| !PER_TOKEN_CLAIMS.contains(&name.as_str()));
             claims
         };
         lasting(self) == lasting(other)
@@ -177,7 +180,7 @@ pub struct Principal {
 }
 
 impl Principal {
-    /// A user who needs no token.
+    /// Returns a principal without a token: an anonymous client, or a user of a node that takes no tokens.
     pub fn believed(user: UserId) -> Self {
         Self {
             user,
@@ -221,7 +224,9 @@ mod tests {
             "users": "*",
         }));
         let rights = session_claims.rooms.valid.iter();
-        let rights: Vec<_> = rights.map(|it| (&*it.pattern, it.read, it.write)).collect();
+        let rights: Vec<_> = rights
+            .map(|right| (&*right.pattern, right.read, right.write))
+            .collect();
         assert_eq!(
             rights,
             [("a", true, false), ("b", false, true), ("c", true, true)]

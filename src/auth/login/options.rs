@@ -104,7 +104,7 @@ fn json(
         return Ok(present(claims, plain).map(|value| value.to_string().into()));
     };
     let bytes = text.as_str().and_then(|text| STANDARD.decode(text).ok());
-    // Written again, because a line break would end a message of Centrifugo's protocol.
+    // The value is serialized again, because a line break in it would end a message of Centrifugo's protocol.
     let value = bytes.and_then(|bytes| parse_value(&bytes).ok());
     let value = value.ok_or(OptionError::NotJson(encoded))?;
     Ok(Some(value.to_string().into()))
@@ -114,12 +114,13 @@ fn overrides(claim: &Value) -> Result<Overrides, OptionError> {
     let claim = claim.as_object().ok_or(OptionError::Override)?;
     let flag = |name| match present(claim, name) {
         None => Ok(None),
-        // Go leaves out a value that is false.
+        // Backends in Go omit a `value` that is false.
         Some(Value::Object(flag)) => (present(flag, "value").map_or(Some(false), Value::as_bool))
             .map(Some)
             .ok_or(OptionError::Override),
         Some(_) => Err(OptionError::Override),
     };
+    // These two are only validated: every subscription has recovery and positioning.
     flag("force_recovery")?;
     flag("force_positioning")?;
     Ok(Overrides {
@@ -141,7 +142,8 @@ mod tests {
 
     #[test]
     fn the_encoded_claim_wins_and_must_be_json() {
-        let info = |claims| options(&claims).map(|it| it.info.map(|info| info.to_string()));
+        let info =
+            |claims| options(&claims).map(|options| options.info.map(|info| info.to_string()));
         let encoded = STANDARD.encode("{\n\"a\": 1}");
         assert_eq!(info(json!({"info": [1]})), Ok(Some("[1]".into())));
         assert_eq!(info(json!({"info": null, "b64info": ""})), Ok(None));
@@ -160,7 +162,8 @@ mod tests {
 
     #[test]
     fn an_override_without_a_value_is_false() {
-        let overrides = |claim| options(&json!({"override": claim})).map(|it| it.overrides);
+        let overrides =
+            |claim| options(&json!({"override": claim})).map(|options| options.overrides);
         let expected = Overrides {
             presence: Some(false),
             join_leave: None,

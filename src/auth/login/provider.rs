@@ -1,7 +1,7 @@
 //! The keys that an identity provider publishes at a URL: what its documents say, and when to fetch them.
 //!
-//! *Invariant:* whatever tokens clients show, they cause at most [`ON_DEMAND_BURST`] fetches at once, and then one in
-//! [`ON_DEMAND_INTERVAL`].
+//! *Invariant:* whatever tokens the clients present, they cause a burst of at most
+//! [`ON_DEMAND_BURST`] fetches, and then one fetch in each [`ON_DEMAND_INTERVAL`].
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 /// Average time between two fetches for tokens with unknown keys, and how many may follow each other after a pause.
 const ON_DEMAND_INTERVAL: Duration = Duration::from_secs(5);
 const ON_DEMAND_BURST: u32 = 3;
-/// Time from the start of a fetch for which clients wait. Centrifugo's libraries give up on a command after 5 s.
+/// Clients wait for a fetch until this long after its start. Centrifugo's libraries give up on a command after 5 s.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// What an `OpenID` issuer says about itself.
@@ -34,7 +34,7 @@ pub(crate) struct Issuer {
     pub keys_url: String,
 }
 
-/// Why the answer of a provider is of no use. No error quotes a key.
+/// Why a provider's answer cannot be used. No error quotes a key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum DocumentError {
     #[error("it is no key set (JSON)")]
@@ -86,8 +86,9 @@ pub(crate) fn key_set(
 }
 
 impl Issuer {
-    /// Reads the discovery document from `url`. If any issuers are `accepted`, it must name one of them: a node may reach
-    /// its provider under another name than the users do. Otherwise it must name the one that has this URL (section 4.3).
+    /// Parses the discovery document that was fetched from `url`. If `accepted` lists issuers, the document
+    /// must name one of them, whatever the URL is: a node may reach its provider under another name than
+    /// the users do. Otherwise the document must name the issuer that belongs to `url` (section 4.3).
     pub fn of(body: &[u8], url: &str, accepted: &[String]) -> Result<Self, DocumentError> {
         let document = parse_value(body).unwrap_or_default();
         let (Some(name), Some(keys_url)) =
@@ -100,11 +101,12 @@ impl Issuer {
             if discovery_url(name) != address::without_query(url) {
                 return Err(DocumentError::OtherIssuer(shown()));
             }
-        } else if !accepted.iter().any(|it| it == name) {
+        } else if !accepted.iter().any(|issuer| issuer == name) {
             return Err(DocumentError::IssuerNotAccepted(shown()));
         }
         address::key_url(keys_url)?;
-        // Otherwise another machine could make the node call its own loopback addresses.
+        // Plain HTTP is allowed only for loopback. Without this check a remote provider
+        // could make the node call its own loopback addresses.
         if url.starts_with("https://") && !keys_url.starts_with("https://") {
             return Err(AddressError::NotHttps.into());
         }
@@ -118,7 +120,7 @@ impl Issuer {
 /// Returns the time after which to fetch keys again, by the values of the header `Cache-Control` that came with them.
 pub(crate) fn lifetime<'a>(cache_control: impl Iterator<Item = &'a str>) -> Duration {
     let directives = cache_control.flat_map(|value| value.split(','));
-    let max_age = (directives.filter_map(|it| it.trim().split_once('=')))
+    let max_age = (directives.filter_map(|directive| directive.trim().split_once('=')))
         .find(|(name, _)| name.eq_ignore_ascii_case("max-age"))
         .and_then(|(_, seconds)| seconds.trim_matches('"').parse().ok());
     max_age.map_or(AGE_DEFAULT, |seconds| {
@@ -126,16 +128,17 @@ pub(crate) fn lifetime<'a>(cache_control: impl Iterator<Item = &'a str>) -> Dura
     })
 }
 
-/// When the keys of one provider are fetched. One fetch runs at a time. All times have the same, arbitrary start.
+/// Decides when the keys of one provider are fetched. One fetch runs at a time. Times count from an arbitrary, common origin.
 #[derive(Debug, Default)]
 pub(crate) struct Schedule {
     phase: Phase,
     /// The number of fetches that have ended.
     ended: u64,
-    /// How many of the last ones have failed.
+    /// Number of failed fetches in a row.
     failures: u32,
     /// When the next regular fetch starts. Tokens can ask for one before, but cannot postpone this one.
     due_at: Duration,
+    /// Limits the fetches that tokens cause.
     on_demand: Used,
 }
 
@@ -147,7 +150,7 @@ enum Phase {
     Requested { since: Duration },
     Running {
         since: Duration,
-        /// No regular fetch is due, so this one may skip discovery.
+        /// A token caused this fetch before a regular one was due. Such a fetch may skip discovery.
         is_for_token: bool,
     },
 }
@@ -164,7 +167,8 @@ pub(crate) struct Wait {
 }
 
 impl Schedule {
-    /// Asks for a fetch, or joins the present one. `None`: tokens have caused too many, or the present one takes long.
+    /// Asks for a fetch, or joins the one under way. Returns `None` if tokens have
+    /// caused too many fetches, or if the one under way has already taken [`WAIT_MAX`].
     pub fn request(&mut self, now: Duration) -> Option<Wait> {
         let (since, is_conclusive) = match self.phase {
             Phase::Running { since, .. } => (since, false),

@@ -56,7 +56,8 @@ impl Algorithm {
     }
 }
 
-/// Returns whether `signature` is the signature of `message` by `key`. It never is for an algorithm of another family.
+/// Returns whether `signature` is the signature of `message` by `key`. Always false
+/// if the algorithm is of another family than the key.
 pub(super) fn is_valid(
     key: &DecodingKey,
     algorithm: Algorithm,

@@ -1,10 +1,10 @@
 //! Tickets: proofs for another node that a user has shown a valid token.
 //!
-//! A redirected client gets a ticket in its new URL. It cannot rely on its token, since most libraries drop the
-//! `Authorization` of a request that goes to another host. A ticket is valid once, for a short time, at one node.
+//! A redirected client gets a ticket in its new URL. It cannot rely on its token, because most HTTP libraries drop the
+//! `Authorization` header when a redirect leads to another host. A ticket is valid once, for a short time, at one node.
 //!
-//! Each node makes a new key at every start and sends it to the other nodes. So its memory of spent tickets covers all
-//! tickets that the key could verify. A ticket is a JSON Web Token that is signed with this key by HS256.
+//! Each node makes a new key at every start and sends it to the other nodes. A restart thus invalidates all earlier tickets,
+//! so the list of spent tickets need not be stored. A ticket is a JSON Web Token that is signed with this key by HS256.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -24,7 +24,8 @@ use crate::util::json::parse_object;
 const HEADER: &str = "eyJ0eXAiOiJKV1QiLCJhbGciOiJIUzI1NiJ9.";
 /// Time for which the ticket of a redirect is valid, in milliseconds.
 pub const TICKET_MS: u64 = 30_000;
-/// Maximum time until a ticket expires, in milliseconds: [`TICKET_MS`], the longest drain, and clocks that differ.
+/// A ticket that expires later than this from now is refused, in milliseconds. It
+/// allows for [`TICKET_MS`], the longest drain, and clocks that differ.
 const AHEAD_MS_MAX: u64 = 25 * 60 * 60 * 1000;
 /// Maximum size of the claims in a ticket, in bytes, since the ticket is part of a URL.
 const CLAIMS_BYTES_MAX: usize = 2048;
@@ -45,7 +46,7 @@ struct Ticket {
     ends_at: u64,
     token_ends_at: Option<u64>,
     nonce: u128,
-    /// Stays text, so that a ticket can carry all claims that a token can, however deep.
+    /// Kept as text, so that the extra level of the ticket cannot push deeply nested claims over the parser's depth limit.
     claims: Option<Box<RawValue>>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_of_backend: bool,
@@ -124,6 +125,7 @@ impl TicketKey {
         let user = UserId::new(&ticket.user).map_err(|_| BadTicket::Wrong)?;
         let claims = (ticket.claims).map(|claims| parse_object(claims.get().as_bytes()));
         let claims = claims.transpose().map_err(|_| BadTicket::Wrong)?;
+        // Spend the ticket last, so that only valid tickets take memory.
         spent.spend(ticket.nonce, ticket.ends_at, now)?;
         Ok(Principal {
             user,

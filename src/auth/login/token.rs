@@ -1,7 +1,7 @@
 //! Verifies the tokens of users: JSON Web Tokens (RFC 7519).
 //!
-//! `jsonwebtoken` reads the keys of a JWKS. Its `decode` is not used: it needs a provider for the
-//! whole process, reads the clock, and parses a stranger's JSON in the way that [`parse_object`] avoids.
+//! `jsonwebtoken` reads the keys of a JWKS. Its `decode` is not used: it needs a crypto provider for the
+//! whole process, reads the clock, and parses untrusted JSON in the unsafe way that [`parse_object`] avoids.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use crate::config::{UserTrust, millis};
 use crate::id::{ANONYMOUS_PREFIX, BACKEND_USER, UserId};
 use crate::util::json::parse_object;
 
-/// Maximum length of a token, in bytes. An estimate; without it a message could have a much longer one.
+/// Maximum length of a token, in bytes. The value is an estimate. Without a limit, a token could be as large as a message.
 const TOKEN_BYTES_MAX: usize = 16 * 1024;
 
 /// The header of a token (RFC 7515, section 4.1).
@@ -31,10 +31,11 @@ struct Header {
     crit: Option<IgnoredAny>,
 }
 
-/// The claims that are checked. The derived parser refuses duplicates, which [`Claims`] would accept.
+/// The claims that must not occur twice in a token. Only its parser is used: the
+/// derived one refuses duplicates, which [`Claims`] would accept.
 #[derive(Deserialize)]
 #[expect(dead_code)]
-struct Judged {
+struct UniqueClaims {
     sub: Option<IgnoredAny>,
     exp: Option<IgnoredAny>,
     nbf: Option<IgnoredAny>,
@@ -69,13 +70,13 @@ pub struct SubscriptionToken {
     pub options: SubscriptionOptions,
 }
 
-/// Keys that sign tokens. Without [`std::fmt::Debug`], so that no log can show them.
+/// The keys that verify tokens. It does not implement [`std::fmt::Debug`], so that no log can show them.
 #[derive(Clone, Default)]
 pub struct Keyring {
     sets: Vec<Arc<KeySet>>,
 }
 
-/// The claims of a token whose signature is right. Nothing else of them is checked yet.
+/// The claims of a token whose signature is valid. Their content, such as expiry and audience, is not checked yet.
 pub struct SignedClaims(Claims);
 
 /// The parts of a token. Nothing of it is verified.
@@ -167,16 +168,16 @@ impl Keyring {
         self.sets.push(keys);
     }
 
-    /// Returns whether both keyrings have the very same sets, so that they judge each token alike.
+    /// Returns whether both keyrings share the same key sets, so that they accept the same tokens.
     pub(crate) fn is_same_as(&self, other: &Self) -> bool {
         (self.sets.iter().map(Arc::as_ptr)).eq(other.sets.iter().map(Arc::as_ptr))
     }
 
-    /// Describes the key of a token, if [`Self::check_signature`] has failed with an `error` that another key could mend.
-    /// Checks no signature.
+    /// If [`Self::check_signature`] has failed with an `error` that another key could
+    /// resolve, describes the key that the token needs. This checks no signature.
     pub(crate) fn missing_key(token: &str, error: &TokenError) -> Option<MissingKey> {
         use TokenError::{Issuer, NoKeyFor, Signature, UnknownKey};
-        // `Issuer`: of two issuers with the same keys, the other one was fetched first.
+        // `Issuer` counts too: two issuers may share their keys, and only the other one's set may have been fetched so far.
         matches!(error, Signature | UnknownKey | NoKeyFor(_) | Issuer).then_some(())?;
         let token = Unverified::parse(token).ok()?;
         Some(MissingKey {
@@ -186,33 +187,33 @@ impl Keyring {
         })
     }
 
-    /// Refuses a token that no key could make valid, which saves a fetch. Above all, a client that wakes up with an old
-    /// token of a retired key learns that it has expired, and so gets another one.
+    /// Refuses a token that no key could make valid, which saves a fetch of keys. This matters for a client that wakes
+    /// up with an old token whose key is retired: it learns that the token has expired, and so asks for a new one.
     pub(crate) fn check_unverified(
         token: &str,
-        wanted: &UserTrust,
+        trust: &UserTrust,
         now: u64,
     ) -> Result<(), TokenError> {
         let claims = Unverified::parse(token)?.claims()?;
-        check_parties(&claims, wanted)?;
-        expiry(&claims, wanted, now).map(drop)
+        check_audience_and_issuer(&claims, trust)?;
+        expiry(&claims, trust, now).map(drop)
     }
 
     /// Verifies the token of a connection for these audiences and issuers. `now` is in Unix milliseconds.
     pub fn verify(
         &self,
         token: &str,
-        wanted: &UserTrust,
+        trust: &UserTrust,
         now: u64,
     ) -> Result<ConnectionToken, TokenError> {
-        self.check_signature(token)?.of_connection(wanted, now)
+        self.check_signature(token)?.of_connection(trust, now)
     }
 
     /// Checks that a key for the token's issuer has signed it. Each key is tried at most once, which takes up to 1 ms (P-521).
     pub fn check_signature(&self, token: &str) -> Result<SignedClaims, TokenError> {
         let token = Unverified::parse(token)?;
         let mut signers = self.signers(&token).peekable();
-        signers.peek().ok_or_else(|| self.why_unsigned(&token))?;
+        signers.peek().ok_or_else(|| self.signature_error(&token))?;
         let claims = token.claims()?;
         if !signers.any(|set| set.is_for(issuer_of(&claims))) {
             return Err(TokenError::Issuer);
@@ -228,7 +229,8 @@ impl Keyring {
         (self.sets.iter()).filter(move |set| set.keys.iter().any(has_signed))
     }
 
-    fn why_unsigned(&self, token: &Unverified<'_>) -> TokenError {
+    /// Returns the most precise error for a token whose signature no key verifies.
+    fn signature_error(&self, token: &Unverified<'_>) -> TokenError {
         let keys = || self.sets.iter().flat_map(|set| &set.keys);
         if keys().any(|key| token.may_be_of(key)) {
             TokenError::Signature
@@ -244,12 +246,12 @@ impl SignedClaims {
     /// Checks them as the claims of a connection, for these audiences and issuers. `now` is in Unix milliseconds.
     pub fn of_connection(
         &self,
-        wanted: &UserTrust,
+        trust: &UserTrust,
         now: u64,
     ) -> Result<ConnectionToken, TokenError> {
         let Self(claims) = self;
-        check_parties(claims, wanted)?;
-        let token = ConnectionToken::of(claims, wanted, now)?;
+        check_audience_and_issuer(claims, trust)?;
+        let token = ConnectionToken::of(claims, trust, now)?;
         if present(claims, "channel").is_some_and(|channel| channel != "") {
             return Err(TokenError::Subscription);
         }
@@ -266,13 +268,16 @@ impl SignedClaims {
     pub fn of_subscription(
         &self,
         (user, channel): (Option<&UserId>, &str),
-        wanted: &UserTrust,
+        trust: &UserTrust,
         now: u64,
     ) -> Result<SubscriptionToken, TokenError> {
         let Self(claims) = self;
-        check_parties(claims, wanted)?;
-        let expires_at = expiry(claims, wanted, now)?;
-        if user_of(claims)?.as_ref() != user || claims.get("channel").is_none_or(|it| it != channel)
+        check_audience_and_issuer(claims, trust)?;
+        let expires_at = expiry(claims, trust, now)?;
+        if user_of(claims)?.as_ref() != user
+            || claims
+                .get("channel")
+                .is_none_or(|claimed| claimed != channel)
         {
             return Err(TokenError::Channel);
         }
@@ -309,7 +314,8 @@ impl<'a> Unverified<'a> {
         })
     }
 
-    /// A key without an id is tried for all tokens, and a token without a `kid` with all keys.
+    /// Returns whether `key` should be tried for this token. A key without an id is
+    /// tried for all tokens, and a token without a `kid` with all keys.
     fn may_be_of(&self, key: &Key) -> bool {
         key.serves(self.algorithm) && (key.id.is_none() || self.kid.is_none() || key.id == self.kid)
     }
@@ -318,7 +324,7 @@ impl<'a> Unverified<'a> {
         let json = decode(self.claims)?;
         let claims = parse_object(&json).map_err(|_| TokenError::Malformed)?;
         // The JSON was parsed above, so a duplicate claim is the only possible error.
-        parse::<Judged>(&json).map_err(|_| TokenError::Repeated)?;
+        parse::<UniqueClaims>(&json).map_err(|_| TokenError::Repeated)?;
         Ok(claims)
     }
 }
@@ -328,14 +334,14 @@ fn issuer_of(claims: &Claims) -> Option<&str> {
 }
 
 /// Checks whom a token is for, and whom it is from.
-fn check_parties(claims: &Claims, wanted: &UserTrust) -> Result<(), TokenError> {
+fn check_audience_and_issuer(claims: &Claims, trust: &UserTrust) -> Result<(), TokenError> {
     // The access tokens of Cognito have no `aud`. They name the application in `client_id`.
     let audience = claims.get("aud").or_else(|| claims.get("client_id"));
-    if !is_accepted(audience, &wanted.audiences) {
+    if !is_accepted(audience, &trust.audiences) {
         return Err(TokenError::Audience);
     }
     let issuer = claims.get("iss").filter(|issuer| issuer.is_string());
-    if !is_accepted(issuer, &wanted.issuers) {
+    if !is_accepted(issuer, &trust.issuers) {
         return Err(TokenError::Issuer);
     }
     Ok(())
@@ -343,8 +349,8 @@ fn check_parties(claims: &Claims, wanted: &UserTrust) -> Result<(), TokenError> 
 
 impl ConnectionToken {
     /// Reads claims whose origin is trusted, and checks their times. `now` is in Unix milliseconds.
-    pub fn of(claims: &Claims, wanted: &UserTrust, now: u64) -> Result<Self, TokenError> {
-        let expires_at = expiry(claims, wanted, now)?;
+    pub fn of(claims: &Claims, trust: &UserTrust, now: u64) -> Result<Self, TokenError> {
+        let expires_at = expiry(claims, trust, now)?;
         Ok(Self {
             user: user_of(claims)?,
             expires_at,
@@ -363,12 +369,13 @@ impl ConnectionToken {
     }
 }
 
-/// Checks the times of a token. Returns when that which it opens or renews ends, in Unix milliseconds, if ever.
+/// Checks the times of a token. Returns when the session or subscription that it
+/// authorises expires, in Unix milliseconds, if ever.
 ///
-/// That is `expire_at`, where 0 means never, and `exp` only says how long the token can be shown. Without `expire_at`,
-/// `exp` says both.
-fn expiry(claims: &Claims, wanted: &UserTrust, now: u64) -> Result<Option<u64>, TokenError> {
-    let leeway = millis(wanted.leeway);
+/// If the token has `expire_at`, that is the expiry (0 means never), and `exp` only
+/// limits how long the token can be presented. Without `expire_at`, `exp` means both.
+fn expiry(claims: &Claims, trust: &UserTrust, now: u64) -> Result<Option<u64>, TokenError> {
+    let leeway = millis(trust.leeway);
     // A token that is accepted only by the leeway expires at the end of the leeway, any other at its own time.
     let end = |at: u64| {
         let ends = [at, at.saturating_add(leeway)];
@@ -385,7 +392,8 @@ fn expiry(claims: &Claims, wanted: &UserTrust, now: u64) -> Result<Option<u64>, 
     expire_at.map(end).transpose()
 }
 
-/// Returns the user in `sub`, or `None` if that is absent or empty. Many frameworks put the number of a row there.
+/// Returns the user in `sub`, or `None` if that is absent or empty. Integers are
+/// accepted, because many frameworks put a database id there.
 ///
 /// # Errors
 /// `TokenError::User`.
@@ -394,7 +402,7 @@ pub fn user_of(claims: &Claims) -> Result<Option<UserId>, TokenError> {
         None => return Ok(None),
         Some(Value::String(name)) if name.is_empty() => return Ok(None),
         Some(Value::String(name)) => UserId::new(name),
-        // A larger number has lost digits, and could be that of another user.
+        // A number beyond 64 bits is parsed as a float and loses digits, so it could name another user.
         Some(Value::Number(number)) if !number.is_f64() => UserId::new(&number.to_string()),
         Some(_) => {
             let why = "it must be a string, or a whole number of at most 64 bits";

@@ -31,7 +31,7 @@ fn a_full_node_answers_only_a_bounded_number_of_further_connections() {
     let mut node = node(2, 100);
     let mut open = |n| node.open(number(n), false, SECOND);
     assert_eq!([open(1), open(2)], [Verdict::Admitted; 2]);
-    for n in 0..u32::try_from(OVER_MAX).unwrap() {
+    for n in 0..u32::try_from(REJECTING_MAX).unwrap() {
         assert_eq!(open(n), Verdict::Over(Limit::Node));
     }
     assert_eq!(open(3), Verdict::Dropped(Limit::Node));
@@ -136,19 +136,19 @@ fn unused_addresses_are_removed_when_there_are_many() {
 }
 
 #[derive(Debug, Clone)]
-enum Step {
+enum Operation {
     Open(u32),
     Close(usize),
     Handshake(u32),
     Wait(u64),
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = Operation> {
     prop_oneof![
-        (0_u32..6).prop_map(Step::Open),
-        (0_usize..100).prop_map(Step::Close),
-        (0_u32..6).prop_map(Step::Handshake),
-        (0_u64..3_000).prop_map(Step::Wait),
+        (0_u32..6).prop_map(Operation::Open),
+        (0_usize..100).prop_map(Operation::Close),
+        (0_u32..6).prop_map(Operation::Handshake),
+        (0_u64..3_000).prop_map(Operation::Wait),
     ]
 }
 
@@ -161,7 +161,7 @@ proptest! {
         let (mut now, mut open) = (SECOND, Vec::new());
         for step in steps {
             match step {
-                Step::Open(n) => {
+                Operation::Open(n) => {
                     let mine = |(other, verdict): &&(u32, Verdict)| *other == n && *verdict == Verdict::Admitted;
                     let of_address = open.iter().filter(mine).count();
                     let all = open.iter().filter(|(_, verdict)| *verdict == Verdict::Admitted).count();
@@ -173,15 +173,15 @@ proptest! {
                     prop_assert_eq!(node.open(number(n), false, now), expected);
                     open.push((n, expected));
                 }
-                Step::Close(at) if !open.is_empty() => {
+                Operation::Close(at) if !open.is_empty() => {
                     let (n, verdict) = open.swap_remove(at % open.len());
                     node.close(number(n), verdict, now);
                 }
-                Step::Close(_) => {}
-                Step::Handshake(n) => {
+                Operation::Close(_) => {}
+                Operation::Handshake(n) => {
                     node.handshake(number(n), now);
                 }
-                Step::Wait(ms) => now += Duration::from_millis(ms),
+                Operation::Wait(ms) => now += Duration::from_millis(ms),
             }
         }
         let mut per_address = HashMap::new();
@@ -192,7 +192,7 @@ proptest! {
         for (n, verdict) in open {
             node.close(number(n), verdict, now);
         }
-        prop_assert_eq!((node.connections, node.over), (0, 0));
+        prop_assert_eq!((node.connections, node.rejecting), (0, 0));
         prop_assert!(node.addresses.values().all(|address| address.connections == 0));
     }
 }

@@ -14,7 +14,7 @@ const GREEDY_SENDERS: usize = 300;
 const QUIET: usize = GREEDY_SENDERS;
 
 /// A place that finishes its messages in order, with its senders.
-struct Place {
+struct Stage {
     now: Duration,
     backlog: Arc<MessageBacklog>,
     waiting: VecDeque<(Duration, InBacklog)>,
@@ -34,7 +34,7 @@ struct Seen {
     longest_wait: Duration,
 }
 
-impl Place {
+impl Stage {
     fn new() -> Self {
         Self {
             now: Duration::from_secs(1000),
@@ -88,36 +88,36 @@ impl Place {
 
 #[test]
 fn three_times_the_capacity_leaves_the_place_busy_and_its_wait_short() {
-    let mut place = Place::new();
-    place.run(100, CAPACITY / 2, CAPACITY);
-    let onset = place.run(400, 3 * CAPACITY, CAPACITY);
+    let mut stage = Stage::new();
+    stage.run(100, CAPACITY / 2, CAPACITY);
+    let onset = stage.run(400, 3 * CAPACITY, CAPACITY);
     assert!(onset.longest_wait < Duration::from_secs(2), "{onset:?}");
-    let seen = place.run(6000, 3 * CAPACITY, CAPACITY);
+    let seen = stage.run(6000, 3 * CAPACITY, CAPACITY);
     assert!(seen.finished > 5900 * CAPACITY, "{seen:?}");
     assert!(seen.longest_wait < 2 * TOLERANCE.target, "{seen:?}");
 }
 
 #[test]
 fn a_quiet_sender_is_not_refused_while_greedy_ones_are() {
-    let mut place = Place::new();
-    place.run(200, 3 * CAPACITY, CAPACITY);
-    let seen = place.run(6000, 3 * CAPACITY, CAPACITY);
+    let mut stage = Stage::new();
+    stage.run(200, 3 * CAPACITY, CAPACITY);
+    let seen = stage.run(6000, 3 * CAPACITY, CAPACITY);
     assert!(seen.refused > 6000 * CAPACITY, "{seen:?}");
     assert_eq!(seen.refused_of_quiet, 0);
 }
 
 #[test]
 fn the_limit_ends_within_four_seconds_of_the_overload() {
-    let mut place = Place::new();
-    place.run(500, 3 * CAPACITY, CAPACITY);
-    assert!(place.backlog.is_limited());
-    place.run(400, CAPACITY / 2, CAPACITY);
-    assert!(!place.backlog.is_limited());
+    let mut stage = Stage::new();
+    stage.run(500, 3 * CAPACITY, CAPACITY);
+    assert!(stage.backlog.is_limited());
+    stage.run(400, CAPACITY / 2, CAPACITY);
+    assert!(!stage.backlog.is_limited());
 }
 
 #[test]
 fn nothing_is_refused_after_a_standstill_or_a_burst_that_the_place_works_off() {
-    let mut place = Place::new();
+    let mut stage = Stage::new();
     let (offered, mut refused) = (CAPACITY / 2, 0);
     for (steps, offered, capacity) in [
         (100, offered, CAPACITY),
@@ -126,17 +126,17 @@ fn nothing_is_refused_after_a_standstill_or_a_burst_that_the_place_works_off() {
         (1, 200 * CAPACITY, CAPACITY),
         (600, offered, CAPACITY),
     ] {
-        refused += place.run(steps, offered, capacity).refused;
+        refused += stage.run(steps, offered, capacity).refused;
     }
     assert_eq!(refused, 0);
 }
 
 #[test]
 fn a_limit_ends_although_the_place_stands_still() {
-    let mut place = Place::new();
-    place.run(500, 3 * CAPACITY, CAPACITY);
-    place.run(300, CAPACITY / 2, 0);
-    assert!(!place.backlog.is_limited());
+    let mut stage = Stage::new();
+    stage.run(500, 3 * CAPACITY, CAPACITY);
+    stage.run(300, CAPACITY / 2, 0);
+    assert!(!stage.backlog.is_limited());
 }
 
 #[test]

@@ -344,7 +344,7 @@ fn a_subject_may_be_a_number_or_absent() {
     let issuer = Issuer::with_secret();
     let user = |claims: Value| {
         let token = issuer.sign(None, &claims);
-        verify(&issuer.keyring(), &token).map(|it| it.user.to_string())
+        verify(&issuer.keyring(), &token).map(|principal| principal.user.to_string())
     };
     assert_eq!(user(json!({"sub": 7})), Ok("7".into()));
     assert_eq!(user(json!({"sub": u64::MAX})), Ok(u64::MAX.to_string()));
@@ -369,7 +369,11 @@ fn expire_at_ends_the_session_and_exp_only_the_token() {
     ] {
         let mut claims = json!({"sub": "alice", "exp": exp, "expire_at": expire_at});
         let connection = verify(&issuer.keyring(), &issuer.sign(None, &claims));
-        assert_eq!(connection.map(|it| it.expires_at), expected, "{claims}");
+        assert_eq!(
+            connection.map(|token| token.expires_at),
+            expected,
+            "{claims}"
+        );
         claims["channel"] = json!("news");
         let (token, whose) = (issuer.sign(None, &claims), (Some(&alice), "news"));
         let subscription = issuer
@@ -377,7 +381,11 @@ fn expire_at_ends_the_session_and_exp_only_the_token() {
             .check_signature(&token)
             .unwrap()
             .of_subscription(whose, &trust, NOW);
-        assert_eq!(subscription.map(|it| it.expires_at), expected, "{claims}");
+        assert_eq!(
+            subscription.map(|token| token.expires_at),
+            expected,
+            "{claims}"
+        );
     }
 }
 
@@ -703,7 +711,8 @@ fn an_rsa_key_that_could_verify_no_token_is_refused() {
                 parts.next().write_u64(exponent);
             });
         });
-        let [n, e] = [&modulus[..], &exponent.to_be_bytes()].map(|it| URL_SAFE_NO_PAD.encode(it));
+        let [n, e] =
+            [&modulus[..], &exponent.to_be_bytes()].map(|bytes| URL_SAFE_NO_PAD.encode(bytes));
         let jwks = json!({"keys": [{"kty": "RSA", "n": n, "e": e}]}).to_string();
         for file in [jwks, pem::encode(&pem::Pem::new("RSA PUBLIC KEY", der))] {
             let added = Keyring::default().add_file(file.as_bytes());
