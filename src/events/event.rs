@@ -1,4 +1,4 @@
-//! The events about sessions, nodes and refusals, and their JSON. They are no part of the feed.
+//! The events about sessions, nodes and refusals, and their JSON. They are not part of the feed.
 
 use std::sync::Arc;
 
@@ -29,9 +29,9 @@ pub struct Event {
 pub enum Payload {
     Connected(SessionId),
     Disconnected(SessionId),
-    /// The message has no body.
+    /// A full inbox has refused this message. Its body is left out.
     InboxFull(Box<Message>),
-    /// This start of a node has died. [`Event::user`] has the node's id.
+    /// The process of a node with this generation has died. [`Event::user`] holds the node's id.
     NodeDown(Generation),
 }
 
@@ -55,7 +55,7 @@ impl Queueable for Event {
     }
 
     fn sender(&self) -> UserId {
-        // An anonymous client gets a new id with each session.
+        // Use the account, because an anonymous client gets a new id with each session.
         (self.refused()).map_or_else(|| self.user.clone(), |message| message.sender().account())
     }
 

@@ -14,12 +14,13 @@ use crate::util::json::{self, AsText, Verbatim};
 
 /// Returns the id of an event, which is the same on all nodes and at any position: 32 hexadecimal digits.
 ///
-/// A message is named by its stream, its sender and its id. After `dedupe_ms` the same id names a new message, so the period
-/// of that length in which it was accepted counts, too. Its version would not do: after a loss, a repeat is accepted with a new one.
+/// A message is identified by its stream, its sender and its id. After `dedupe_ms` the same id may name a new
+/// message, so the hash also covers the period of that length in which the message was accepted. It cannot use
+/// the message's version: after a loss of data, a repeat of the same message is accepted with a new version.
 pub fn event_id(event: &FeedEvent, dedupe_ms: Millis) -> String {
-    let message = event.record().map(|it| {
-        let period = it.version.unix_ms() / dedupe_ms.max(1);
-        (it.message.from(), it.message.id(), period)
+    let message = event.record().map(|record| {
+        let period = record.version.unix_ms() / dedupe_ms.max(1);
+        (record.message.from(), record.message.id(), period)
     });
     let (user, numbers) = match &event.kind {
         EventKind::Message(_) => (None, [0; 2]),
@@ -30,7 +31,7 @@ pub fn event_id(event: &FeedEvent, dedupe_ms: Millis) -> String {
             rights,
             version,
         } => (Some(user.as_str()), [version.0, rights.is_some().into()]),
-        // The owner's clock may stand still between two reads.
+        // The time alone is not unique: the owner's clock may not advance between two reads.
         EventKind::Read { user, position } => (Some(user.as_str()), [event.at.0, position.offset]),
         EventKind::Removed { version, .. } => (
             event.removed_sender(),
@@ -130,8 +131,8 @@ enum Details<'a> {
 fn details(event: &FeedEvent) -> Details<'_> {
     let room = event.stream.as_str();
     match &event.kind {
-        EventKind::Message(it) | EventKind::Changed(it) => Details::Message {
-            version: it.version.max(it.revision).0,
+        EventKind::Message(record) | EventKind::Changed(record) => Details::Message {
+            version: record.version.max(record.revision).0,
         },
         EventKind::Unread { users, .. } => Details::Unread {
             user: users[0].user.as_str(),

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use crate::link::PeerId;
 
-/// Time after a loss in which a node learns whether it has lost all others, too. Then it is itself the one that is gone.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// A node waits this long before it reports a lost node. If it loses most other
+/// nodes in this time too, then it is the one that is cut off.
+const REPORT_DELAY: Duration = Duration::from_secs(2);
 /// Maximum number of nodes that wait to be reported. Further ones are left out.
 const LOST_MAX: usize = 1024;
 
@@ -22,21 +23,21 @@ impl LostNodes {
         }
     }
 
-    /// Forgets the nodes that are back or have drained (`is_refuted`), and takes those that are to be reported. A node that
-    /// `is_apart` from most others waits.
+    /// Removes and returns the nodes that are due to be reported. Forgets those for which `is_refuted` holds, because
+    /// they are back or have drained. While this node is cut off from most others (`is_cut_off`), it reports none.
     pub fn take_dead(
         &mut self,
         now: Duration,
-        is_apart: bool,
+        is_cut_off: bool,
         is_refuted: impl Fn(&PeerId) -> bool,
     ) -> Vec<PeerId> {
         let mut dead = Vec::new();
         self.0.retain(|node, since| {
-            if is_apart {
-                // The other side of a split comes back node by node.
+            if is_cut_off {
+                // Restart the wait: when a network partition heals, the other nodes come back one by one.
                 *since = now;
             }
-            let is_due = now >= *since + PATIENCE;
+            let is_due = now >= *since + REPORT_DELAY;
             dead.extend((is_due && !is_refuted(node)).then(|| node.clone()));
             !is_due && !is_refuted(node)
         });
@@ -59,7 +60,7 @@ mod tests {
         lost.lose(at(0), alive.clone());
         lost.lose(at(0), dead.clone());
         assert_eq!(lost.take_dead(at(60), true, |_| false), []);
-        assert_eq!(lost.take_dead(at(61), false, |it| *it == alive), []);
+        assert_eq!(lost.take_dead(at(61), false, |node| *node == alive), []);
         assert_eq!(lost.take_dead(at(62), false, |_| false), [dead]);
         assert_eq!(lost.take_dead(at(99), false, |_| false), []);
     }

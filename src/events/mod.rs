@@ -1,4 +1,4 @@
-//! Events for the operator's backend: their JSON, and the queues that send them again. `backend` has the I/O.
+//! Events for the operator's backend: their JSON, and the queues that retry them. `backend` has the I/O.
 //!
 //! Events about stored data come from the *feed*, which the partitions replicate. The others (`event`) exist only in memory.
 

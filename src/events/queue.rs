@@ -1,15 +1,17 @@
 //! The queues in which events wait for the receiver, and the retries after a failure.
 //!
-//! Events wait in [`EventQueue`]s. A shell sends them in batches and reports the result. A *lane* is a user or a stream. All
-//! its events are in one queue, and a queue has one batch in flight, so they arrive in order. A batch has events of many
-//! lanes: a thousand connects at once become a few requests.
+//! Events wait in [`EventQueue`]s. The caller, which has the I/O, sends them in batches and reports
+//! each result. A *lane* is the set of events that must keep their order: those of one user or one
+//! stream. All events of a lane are in one queue, and a queue has one batch in flight, so they arrive
+//! in order. A batch has events of many lanes, so a thousand connects at once become a few requests.
 //!
-//! A failed request does not tell whether the receiver is down or cannot handle one event. So the queue suspects the
-//! events of the request and their senders, and keeps them apart from all others. A suspect event holds up only its
-//! own lane. It is given up before [`QueueConfig::retry_for`] only if it keeps failing alone while the receiver takes
-//! other events, which the queues of a node record in one [`Health`].
+//! A failed request does not tell whether the receiver is down or cannot handle one particular event (a poison message). So
+//! the queue marks the events of the request and their senders as *suspect*, and sends them apart from all others. A suspect
+//! event holds up only its own lane. It is dropped before [`QueueConfig::retry_for`] only if it keeps failing *alone*, in a
+//! request of its own, while the receiver takes other events. The queues of a node share one [`Health`] to know that.
 //!
-//! *Invariant:* an event is sent after all earlier ones of its lane have left. [`EventQueue::probe`] is the only exception.
+//! *Invariant:* an event is sent only after all earlier events of its lane have
+//! left the queue. [`EventQueue::probe`] is the only exception.
 
 use std::collections::{HashSet, VecDeque};
 use std::fmt::Debug;
@@ -21,34 +23,35 @@ use crate::id::UserId;
 use crate::util::backoff::Backoff;
 use crate::util::map::Map;
 
-/// Queues of a node, which is also the maximum of requests in flight.
+/// Number of queues of a node, and so the maximum number of requests in flight.
 pub const QUEUES: usize = 16;
 const RETRY_MIN: Duration = Duration::from_millis(50);
 /// Longest pause after the first failure. It doubles with each further failure.
 const RETRY_FIRST: Duration = Duration::from_millis(500);
 /// Longest pause after any failure, and the longest `Retry-After` that is respected.
 const RETRY_MAX: Duration = Duration::from_secs(30);
-/// An event is given up after this many strikes: refusals of it alone, while the receiver takes other events. A receiver
-/// that fails on half of all requests at random loses one event in 500.
+/// An event is dropped after this many *strikes*. A strike is a refusal of the event alone while the receiver
+/// takes other events. With 8, a receiver that fails half of all requests at random loses one event in 500.
 const STRIKES_MAX: u32 = 8;
-/// Accepted events that end a sender's probation. With fewer, a sender could put a good event between two bad ones, and have
-/// each bad one hold up its lane for all strikes. The probation also ends when the sender has no events in the queue.
+/// Number of accepted events that end a sender's probation. With a small number, a sender
+/// could put good events between its bad ones, and each bad one would hold up its lane
+/// for all strikes. The probation also ends when the sender has no events in the queue.
 const PROBATION_EVENTS: usize = 100;
-/// Pause of an event after a strike. All strikes together outlast a short deploy of some of the receiver's instances.
+/// Pause of an event after a strike. All these pauses together outlast a short deployment of some of the receiver's instances.
 const STRIKE_PAUSE: Duration = Duration::from_secs(1);
-/// Time and number of refusals alone after which an event may be overtaken by a probe.
+/// A probe may overtake an event that has failed for this long, and has been refused alone this often.
 const PROBE_AFTER: (Duration, u32) = (Duration::from_secs(8), 3);
 /// A probe starts at most this long after the start of the refused request. If the receiver recovers in between, the
 /// two events change their order.
 const PROBE_WITHIN: Duration = Duration::from_millis(500);
 /// Minimum time between two [throttled](Queueable::is_throttled) events of one lane.
 const THROTTLE_TIME: Duration = Duration::from_secs(10);
-/// Lanes with such events that are remembered. Beyond this number every event is queued. A guess.
+/// Maximum number of lanes whose last throttled event is remembered. Further lanes are not throttled. An estimate.
 const THROTTLED_MAX: usize = 1024;
 
 /// What a queue has to know about an event.
 pub trait Queueable {
-    /// Names the events that keep their order.
+    /// The key of a lane. Events with the same key keep their order.
     type Lane: Debug + Clone + Eq + Hash;
 
     /// Returns the lane of the event.
@@ -60,7 +63,7 @@ pub trait Queueable {
     /// Returns the estimated size of the event, in bytes.
     fn size(&self) -> usize;
 
-    /// Returns true if one such event in a while is enough for its lane, because senders repeat its cause.
+    /// Returns true if one such event in each [`THROTTLE_TIME`] is enough for its lane, because senders tend to repeat its cause.
     fn is_throttled(&self) -> bool {
         false
     }
@@ -82,7 +85,7 @@ pub struct QueueConfig {
 }
 
 impl QueueConfig {
-    /// Requests of the size for a webhook, and no limit that drops an event.
+    /// Batches of a size that suits a webhook, and no limit that drops an event.
     pub const DEFAULT: Self = Self {
         bytes_max: usize::MAX,
         retry_for: Duration::MAX,
@@ -99,12 +102,13 @@ pub struct Health {
     accepted_at: Option<Instant>,
     /// A request has failed since the last success.
     has_failed: bool,
-    /// Since the last success a connection has failed, or an event that had never failed: the receiver may be down.
+    /// Since the last success, a connection or the first attempt of an event has failed. So the receiver may be down.
     is_in_doubt: bool,
 }
 
 impl Health {
-    /// Returns whether the receiver has taken other events while this one failed, and seems to do so still.
+    /// Returns whether the receiver has accepted other events while the event with
+    /// these `failures` was failing, and still seems to be up.
     fn takes_others_than(&self, failures: &Failures) -> bool {
         (self.accepted_at).is_some_and(|at| {
             at >= failures.last_at || at >= failures.first_at && !self.is_in_doubt
@@ -112,7 +116,7 @@ impl Health {
     }
 }
 
-/// The queue of some lanes.
+/// The queue for a subset of all lanes.
 #[derive(Debug)]
 pub struct EventQueue<E: Queueable> {
     config: QueueConfig,
@@ -127,7 +131,8 @@ pub struct EventQueue<E: Queueable> {
     suspect_pause: Pause,
     /// No request starts before this time: the receiver's `Retry-After`.
     not_before: Option<Instant>,
-    /// The queue is not searched before this time, which bounds the work when events wait and many new ones arrive.
+    /// The queue is not searched for a batch before this time. That bounds the work
+    /// when all events are paused and many new ones arrive.
     search_at: Option<Instant>,
     /// Until this time after a failure, the least suspect events go first. Otherwise the oldest do.
     cautious_until: Option<Instant>,
@@ -150,11 +155,13 @@ struct Queued<E> {
 
 impl<E> Queued<E> {
     fn failure_count(&self) -> u32 {
-        self.failures.as_ref().map_or(0, |it| it.count)
+        self.failures.as_ref().map_or(0, |failures| failures.count)
     }
 
     fn refusals_alone(&self) -> u32 {
-        self.failures.as_ref().map_or(0, |it| it.refusals_alone)
+        self.failures
+            .as_ref()
+            .map_or(0, |failures| failures.refusals_alone)
     }
 }
 
@@ -162,7 +169,7 @@ impl<E> Queued<E> {
 #[derive(Debug)]
 struct Failures {
     first_at: Instant,
-    /// The last failure alone, or the first failure.
+    /// The time of the event's last failure alone. Until there is one, the time of its first failure.
     last_at: Instant,
     /// The event is not sent again before this time.
     retry_at: Instant,
@@ -180,8 +187,9 @@ struct SenderState {
     failed_events: usize,
     /// Failed requests with events of this sender. 0: the sender is not suspect.
     suspicion: u32,
-    /// Events that have to be accepted before the sender is trusted again, after one was given up. Until then one strike
-    /// is enough for the next, so that a series of bad events does not hold up their lane for long.
+    /// Set when one of the sender's events is dropped for its strikes: the number of events
+    /// that have to be accepted before the sender is trusted again. Until then one strike
+    /// drops an event, so that a series of bad events does not hold up their lane for long.
     probation: usize,
 }
 
@@ -218,7 +226,7 @@ impl Pause {
         end
     }
 
-    /// Cuts the pause to at most `length`. The next one is short again.
+    /// Shortens the current pause to at most `length`, and resets the backoff.
     fn cut(&mut self, length: Duration) {
         self.backoff.reset();
         self.span = self
@@ -243,7 +251,7 @@ pub enum Pushed {
     Full,
 }
 
-/// What a queue wants its shell to do.
+/// What a queue wants its caller to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next<E> {
     /// Send these events, then call `settle`.
@@ -259,7 +267,7 @@ pub enum Response {
     Taken,
     /// The receiver has refused the request, has failed on it, or has not answered. An event may be the cause.
     Refused,
-    /// The receiver asks for a retry, after this time at the earliest. No event is given up early for that.
+    /// The receiver asks for a retry, after this time at the earliest. This never counts as a strike.
     Again(Duration),
     /// There is no connection, so no event is the cause.
     Unreachable,
@@ -272,7 +280,7 @@ impl Response {
         let wait = seconds.map(|seconds| Duration::from_secs(seconds).min(RETRY_MAX));
         match (status, wait) {
             (200..300, _) => Self::Taken,
-            // Not 502: a proxy answers so when an event has crashed the worker behind it.
+            // 502 is not in this list, because a proxy answers 502 when an event has crashed the worker behind it.
             (408 | 429 | 503, _) | (500.., Some(_)) => Self::Again(wait.unwrap_or_default()),
             // Redirects are not followed.
             _ => Self::Refused,
@@ -349,26 +357,27 @@ impl<E: Queueable> EventQueue<E> {
 
     /// Returns the queued events.
     pub fn events(&self) -> impl Iterator<Item = &E> {
-        self.events.iter().map(|it| &*it.event)
+        self.events.iter().map(|queued| &*queued.event)
     }
 
-    /// Removes the events that wait behind one which has failed more than once. For a caller that can queue them again.
+    /// Removes the events that wait in their lane behind an event that has failed more
+    /// than once. Only for a caller that can queue them again later.
     pub fn shed_blocked(&mut self) {
-        let (mut blocked, mut places) = (HashSet::new(), Vec::new());
-        for (place, queued) in self.events.iter().enumerate() {
+        let (mut blocked, mut indexes) = (HashSet::new(), Vec::new());
+        for (index, queued) in self.events.iter().enumerate() {
             if blocked.contains(queued.event.lane()) {
-                places.push(place);
+                indexes.push(index);
             } else if queued.failure_count() > 1 {
                 blocked.insert(queued.event.lane());
             }
         }
-        places.reverse();
-        self.remove(&places);
+        indexes.reverse();
+        self.remove(&indexes);
     }
 
     /// Returns true if some events have failed, and may hold up their lanes.
     pub fn has_suspects(&self) -> bool {
-        self.senders.values().any(|it| it.failed_events > 0)
+        self.senders.values().any(|sender| sender.failed_events > 0)
     }
 
     /// Takes back the batch in flight, which was not sent, and removes all events of these lanes.
@@ -376,39 +385,40 @@ impl<E: Queueable> EventQueue<E> {
         self.in_flight = None;
         self.events
             .iter_mut()
-            .for_each(|it| it.is_in_flight = false);
-        let places = (0..self.events.len()).rev();
-        let places = places.filter(|it| lanes.contains(self.events[*it].event.lane()));
-        self.remove(&places.collect::<Vec<_>>());
+            .for_each(|queued| queued.is_in_flight = false);
+        let indexes = (0..self.events.len()).rev();
+        let indexes = indexes.filter(|index| lanes.contains(self.events[*index].event.lane()));
+        self.remove(&indexes.collect::<Vec<_>>());
     }
 
     fn bytes_of(&self, sender: &UserId) -> usize {
         self.senders.get(sender).map_or(0, |state| state.bytes)
     }
 
-    /// Drops the newest events of the heaviest sender, if that frees `bytes`. Returns their number. The sender of the new event
-    /// would have `own_bytes` with it, and displaces nobody who has less.
+    /// Drops the newest events of the sender with most bytes, if that frees `bytes`, and returns their number.
+    /// `own_bytes` is what the sender of the new event would have with it. A sender who has less than that loses nothing.
     fn displace(&mut self, bytes: usize, own_bytes: usize) -> usize {
         let heaviest = self.senders.iter().max_by_key(|(_, state)| state.bytes);
         let Some((heaviest, _)) = heaviest.filter(|(_, state)| state.bytes >= own_bytes) else {
             return 0;
         };
-        let (mut places, mut freed) = (Vec::new(), 0);
-        for (place, queued) in self.events.iter().enumerate().rev() {
+        let (mut indexes, mut freed) = (Vec::new(), 0);
+        for (index, queued) in self.events.iter().enumerate().rev() {
             if freed >= bytes {
                 break;
             }
             if queued.sender == *heaviest && !queued.is_in_flight {
                 freed += queued.event.size();
-                places.push(place);
+                indexes.push(index);
             }
         }
         if freed < bytes {
             return 0;
         }
-        self.remove(&places)
+        self.remove(&indexes)
     }
 
+    /// Returns whether the lane has had a throttled event within [`THROTTLE_TIME`]. If not, records this one.
     fn is_too_soon(&mut self, now: Instant, lane: &E::Lane) -> bool {
         let recent = |at: &Instant| now < *at + THROTTLE_TIME;
         if self.throttled.get(lane).is_some_and(recent) {
@@ -433,24 +443,24 @@ impl<E: Queueable> EventQueue<E> {
             return Next::Nothing;
         }
         let probe = self.probe(now);
-        let places = match probe.map_or_else(|| self.first_of_batch(now), Ok) {
-            Ok(place) if probe.is_some() => vec![place],
-            Ok(place) => self.batch_from(place),
+        let indexes = match probe.map_or_else(|| self.first_of_batch(now), Ok) {
+            Ok(index) if probe.is_some() => vec![index],
+            Ok(index) => self.batch_from(index),
             Err(until) => return Next::Wait(until),
         };
-        let first = &self.events[places[0]];
+        let first = &self.events[indexes[0]];
         self.in_flight = Some(InFlight {
             started_at: now,
-            events: places.len(),
+            events: indexes.len(),
             is_clean: self.suspicion(first) == 0,
             is_retry: first.failures.is_some(),
             is_probe: probe.is_some(),
         });
-        let send = |place: usize| {
-            self.events[place].is_in_flight = true;
-            Arc::clone(&self.events[place].event)
+        let send = |index: usize| {
+            self.events[index].is_in_flight = true;
+            Arc::clone(&self.events[index].event)
         };
-        Next::Send(places.into_iter().map(send).collect())
+        Next::Send(indexes.into_iter().map(send).collect())
     }
 
     /// Returns the suspicion against the sender of an event. It is not 0 for an event that has failed.
@@ -459,23 +469,27 @@ impl<E: Queueable> EventQueue<E> {
         state.map_or(0, |state| state.suspicion)
     }
 
-    /// Returns the place of the event that overtakes its lane's first one, which has just been refused once more. On a
-    /// node without other events, only this shows whether the receiver takes others. If so, the first event is nearly
-    /// always given up, and the receiver sees no change of order.
+    /// Returns the index of the *probe*, if one is due: a later event that overtakes the first event of its lane,
+    /// which was just refused again. On a node without other events, only a probe can show whether the receiver still
+    /// takes events. If it does, the first event is nearly always dropped, so the receiver sees no change of order.
     fn probe(&mut self, now: Instant) -> Option<usize> {
         let (lane, _) = self.probe.take().filter(|(_, until)| now < *until)?;
         let events = self.events.iter().enumerate();
-        let later = events.filter(|(_, it)| *it.event.lane() == lane).skip(1);
-        // The very next event keeps the order. If that fails as well, its sender may have sent a whole series.
-        let (next_place, next) = later.clone().next()?;
+        let later = events
+            .filter(|(_, queued)| *queued.event.lane() == lane)
+            .skip(1);
+        // Prefer the very next event, which disturbs the order least. If that was refused too,
+        // its sender may have sent a series of bad events, so take the least suspect one.
+        let (next_index, next) = later.clone().next()?;
         if next.refusals_alone() == 0 {
-            return Some(next_place);
+            return Some(next_index);
         }
-        let least = later.min_by_key(|(_, it)| (self.suspicion(it), it.refusals_alone()));
-        least.map(|(place, _)| place)
+        let least =
+            later.min_by_key(|(_, queued)| (self.suspicion(queued), queued.refusals_alone()));
+        least.map(|(index, _)| index)
     }
 
-    /// Returns the place of the first event of the next batch, or the time at which there may be one.
+    /// Returns the index of the first event of the next batch, or the time at which to look again.
     fn first_of_batch(&mut self, now: Instant) -> Result<usize, Instant> {
         let (clean_at, suspect_at) = (self.clean_pause.end(), self.suspect_pause.end());
         let earliest = clean_at
@@ -487,61 +501,65 @@ impl<E: Queueable> EventQueue<E> {
         }
         let is_cautious = self.cautious_until.is_some_and(|until| now < until);
         let (mut lanes, mut best, mut soonest) = (HashSet::new(), None, now + RETRY_MAX);
-        for (place, queued) in self.events.iter().enumerate() {
+        for (index, queued) in self.events.iter().enumerate() {
+            // Only the first event of each lane can begin a batch.
             if !lanes.insert(queued.event.lane()) {
                 continue;
             }
             let rank = (self.suspicion(queued), queued.failure_count());
             let ready_at = match rank {
                 (0, _) => clean_at,
-                _ => suspect_at.max(queued.failures.as_ref().map(|it| it.retry_at)),
+                _ => suspect_at.max(queued.failures.as_ref().map(|failures| failures.retry_at)),
             };
             if let Some(at) = ready_at.filter(|at| now < *at) {
                 soonest = soonest.min(at);
             } else if !is_cautious || rank == (0, 0) {
-                return Ok(place);
+                return Ok(index);
             } else if best.is_none_or(|(least, _)| rank < least) {
-                best = Some((rank, place));
+                best = Some((rank, index));
             }
         }
         if best.is_none() && self.events.len() > self.config.batch_events_max {
             self.search_at = Some(now + RETRY_MIN);
         }
-        best.map(|(_, place)| place).ok_or(soonest)
+        best.map(|(_, index)| index).ok_or(soonest)
     }
 
-    /// Returns the places of a batch: an event, and later ones that are just as suspect.
+    /// Returns the indexes of a batch: the event at `start`, and later ones that are equally suspect.
     fn batch_from(&self, start: usize) -> Vec<usize> {
         let first = &self.events[start];
         let failures = first.failure_count();
+        // An event that has failed twice is sent alone, which shows whether it is the cause.
         let most = match failures {
             0 => self.config.batch_events_max,
             1 => self.retry_batch_max,
             _ => return vec![start],
         };
-        // One failure puts a suspicion of 1 on all senders of a batch. A sender with more stays apart from others.
+        // One failed batch gives each of its senders a suspicion of 1. A sender whose
+        // suspicion is higher than the failures of these events is not mixed with others.
         let may_mix = self.suspicion(first) <= failures;
-        let is_alike = |it: &Queued<E>| {
-            it.failure_count() == failures
-                && (it.sender == first.sender || may_mix && self.suspicion(it) <= failures)
+        let is_alike = |queued: &Queued<E>| {
+            queued.failure_count() == failures
+                && (queued.sender == first.sender || may_mix && self.suspicion(queued) <= failures)
         };
-        let (mut places, mut bytes, mut skipped) = (Vec::new(), 0, HashSet::new());
-        for (place, queued) in self.events.iter().enumerate() {
-            if place < start || skipped.contains(queued.event.lane()) || !is_alike(queued) {
+        let (mut indexes, mut bytes, mut skipped) = (Vec::new(), 0, HashSet::new());
+        for (index, queued) in self.events.iter().enumerate() {
+            // Once an event is skipped, the rest of its lane must be skipped too, to keep the order.
+            if index < start || skipped.contains(queued.event.lane()) || !is_alike(queued) {
                 skipped.insert(queued.event.lane());
                 continue;
             }
             bytes += queued.event.size();
             // The first event is sent whatever its size.
-            if places.len() == most || place > start && bytes > self.config.batch_bytes_max {
+            if indexes.len() == most || index > start && bytes > self.config.batch_bytes_max {
                 break;
             }
-            places.push(place);
+            indexes.push(index);
         }
-        places
+        indexes
     }
 
-    /// Applies the response on the batch in flight. `random` is uniform over all `u32`.
+    /// Applies the response to the batch in flight. `random` is uniform over all `u32`.
     pub fn settle(
         &mut self,
         now: Instant,
@@ -552,43 +570,44 @@ impl<E: Queueable> EventQueue<E> {
         let Some(request) = self.in_flight.take() else {
             return Settled::default();
         };
-        let mut places = Vec::with_capacity(request.events);
+        let mut indexes = Vec::with_capacity(request.events);
         let events = self.events.iter_mut().enumerate();
-        for (place, queued) in events
-            .filter(|(_, it)| it.is_in_flight)
+        for (index, queued) in events
+            .filter(|(_, queued)| queued.is_in_flight)
             .take(request.events)
         {
             queued.is_in_flight = false;
-            places.push(place);
+            indexes.push(index);
         }
-        places.reverse();
+        indexes.reverse();
         if response == Response::Taken {
-            return self.accept(request, &places, health);
+            return self.accept(request, &indexes, health);
         }
         health.has_failed = true;
         health.is_in_doubt |= !request.is_retry || response == Response::Unreachable;
         let is_given_up = response != Response::Unreachable && {
-            self.suspect(now, &places);
-            places.len() == 1 && self.fail_alone(now, places[0], request, response, health)
+            self.suspect(now, &indexes);
+            indexes.len() == 1 && self.fail_alone(now, indexes[0], request, response, health)
         };
         self.pause(now, request, response, random);
+        // Drop the expired events, which are at the front, and the event that was given up. `remove` needs descending indexes.
         let is_old =
-            |it: &&Queued<E>| now.saturating_duration_since(it.at) >= self.config.retry_for;
+            |queued: &&Queued<E>| now.saturating_duration_since(queued.at) >= self.config.retry_for;
         let old = self.events.iter().take_while(is_old).count();
-        let again = !is_given_up && places.iter().any(|place| *place >= old);
-        places.retain(|place| is_given_up && *place >= old);
-        places.extend((0..old).rev());
+        let again = !is_given_up && indexes.iter().any(|index| *index >= old);
+        indexes.retain(|index| is_given_up && *index >= old);
+        indexes.extend((0..old).rev());
         Settled {
-            dropped: self.remove(&places),
+            dropped: self.remove(&indexes),
             again,
             ..Settled::default()
         }
     }
 
     /// Removes the events of a successful request.
-    fn accept(&mut self, request: InFlight, places: &[usize], health: &mut Health) -> Settled {
-        for place in places {
-            if let Some(sender) = self.senders.get_mut(&self.events[*place].sender) {
+    fn accept(&mut self, request: InFlight, indexes: &[usize], health: &mut Health) -> Settled {
+        for index in indexes {
+            if let Some(sender) = self.senders.get_mut(&self.events[*index].sender) {
                 sender.suspicion = sender.suspicion.min(1);
                 sender.probation = sender.probation.saturating_sub(1);
             }
@@ -600,18 +619,18 @@ impl<E: Queueable> EventQueue<E> {
         health.accepted_at = health.accepted_at.max(Some(request.started_at));
         health.is_in_doubt = false;
         Settled {
-            sent: self.remove(places),
+            sent: self.remove(indexes),
             has_recovered: std::mem::take(&mut health.has_failed),
             ..Settled::default()
         }
     }
 
     /// Records a failed request against its events and their senders.
-    fn suspect(&mut self, now: Instant, places: &[usize]) {
+    fn suspect(&mut self, now: Instant, indexes: &[usize]) {
         self.retry_batch_max = 1;
         let mut senders = HashSet::new();
-        for place in places {
-            let queued = &mut self.events[*place];
+        for index in indexes {
+            let queued = &mut self.events[*index];
             if let Some(sender) = self.senders.get_mut(&queued.sender) {
                 sender.failed_events += usize::from(queued.failures.is_none());
                 sender.suspicion += u32::from(senders.insert(queued.sender.clone()));
@@ -630,22 +649,23 @@ impl<E: Queueable> EventQueue<E> {
         }
     }
 
-    /// Records that an event has failed alone. Returns whether it is given up.
+    /// Records that an event has failed in a request of its own. Returns whether to drop it.
     fn fail_alone(
         &mut self,
         now: Instant,
-        place: usize,
+        index: usize,
         request: InFlight,
         response: Response,
         health: &Health,
     ) -> bool {
-        let queued = &mut self.events[place];
+        let queued = &mut self.events[index];
         let sender = self.senders.get_mut(&queued.sender);
         let (Some(failures), Some(sender)) = (&mut queued.failures, sender) else {
             return false;
         };
         let takes_others = request.is_retry && health.takes_others_than(failures);
         failures.last_at = now;
+        // The receiver has asked for a retry, which is no strike. If it takes other events, only this event backs off.
         if response != Response::Refused {
             if takes_others {
                 let pause = RETRY_MIN * 2_u32.pow(failures.count.min(16));
@@ -684,14 +704,18 @@ impl<E: Queueable> EventQueue<E> {
             self.clean_pause.start(now, random);
         }
         let end = self.suspect_pause.start(now, random);
-        // So requests that run into the timeout take at most half of the queue's time while other events wait.
+        // Prefer less suspect events for at least as long as this request took. So requests that
+        // run into the timeout take at most half of the queue's time while other events wait.
         let took = now.saturating_duration_since(request.started_at);
         self.cautious_until = Some(end + took.max(RETRY_FIRST));
     }
 
-    /// Removes the events at these places, which must descend, and returns their number.
-    fn remove(&mut self, places: &[usize]) -> usize {
-        for queued in places.iter().filter_map(|place| self.events.remove(*place)) {
+    /// Removes the events at these indexes, which must be in descending order, and returns their number.
+    fn remove(&mut self, indexes: &[usize]) -> usize {
+        for queued in indexes
+            .iter()
+            .filter_map(|index| self.events.remove(*index))
+        {
             self.bytes -= queued.event.size();
             let Some(sender) = self.senders.get_mut(&queued.sender) else {
                 continue;
@@ -704,7 +728,7 @@ impl<E: Queueable> EventQueue<E> {
                 sender.suspicion = 0;
             }
         }
-        places.len()
+        indexes.len()
     }
 
     /// Shortens the pauses after failures, because the receiver takes events.
@@ -718,7 +742,11 @@ impl<E: Queueable> EventQueue<E> {
         self.clean_pause.cut(Duration::ZERO);
         self.suspect_pause.cut(Duration::ZERO);
         (self.not_before, self.search_at) = (None, None);
-        for failures in self.events.iter_mut().filter_map(|it| it.failures.as_mut()) {
+        for failures in self
+            .events
+            .iter_mut()
+            .filter_map(|queued| queued.failures.as_mut())
+        {
             failures.retry_at = failures.last_at;
         }
     }

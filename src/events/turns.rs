@@ -1,7 +1,7 @@
 //! The order in which the streams of the feed give events to their consumer.
 //!
-//! The payers take turns, and so do the streams of each payer. So a user who floods thousands of streams delays the events of
-//! another user no more than by flooding one.
+//! A *payer* is the user who has caused an event. The payers take turns, and so do the streams of each payer.
+//! So a user who floods thousands of streams delays the events of another user no more than by flooding one.
 
 use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use crate::util::map::Map;
 
 /// Time after which the feed is searched for new payers although streams still wait for their turn.
 const SEARCH_PAUSE: Duration = Duration::from_millis(100);
-/// What each stream of the last search adds to that time. It is about 30 times what the search took for the stream.
+/// Each stream that the last search found extends that time by this much. It is about 30 times the cost of searching one stream.
 const STREAM_PAUSE: Duration = Duration::from_micros(5);
 
 /// The streams that wait for their turn. A stream is among them at most once for each payer.
@@ -34,7 +34,7 @@ impl Turns {
         self.is_empty() || Some(now) >= self.search_at
     }
 
-    /// Takes all streams that have events, each with the payer of its first one. A payer who has streams waiting gets no more.
+    /// Adds the streams that have events, each with the payer of its first event. Skips the payers who still have streams waiting.
     pub fn add(&mut self, now: Instant, streams: Vec<(Payer, StreamKey)>) {
         let count = u32::try_from(streams.len()).unwrap_or(u32::MAX);
         self.search_at = Some(now + SEARCH_PAUSE + count * STREAM_PAUSE);

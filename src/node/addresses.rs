@@ -28,7 +28,7 @@ pub struct Ready {
 }
 
 impl Ready {
-    /// Returns the advertised addresses, or those that the listeners have got.
+    /// Returns the advertised addresses, or else those to which the listeners are bound.
     pub(super) fn new(
         config: &Config,
         client: SocketAddr,
@@ -49,8 +49,8 @@ impl Ready {
     }
 }
 
-/// Returns the address where clients reach a listener. A wildcard gets the host of `peer`, `host:port`: with
-/// `--redirect never` no client is sent there, but members need a URL that leads to this node.
+/// Returns the address at which clients reach a listener. A wildcard address is replaced by the host of `peer`
+/// (`host:port`), because each member needs a URL that leads to it, even if `--redirect never` sends no client there.
 fn reached_at(at: SocketAddr, peer: &str) -> String {
     match peer.rsplit_once(':') {
         Some((host, _)) if at.ip().is_unspecified() => format!("{host}:{}", at.port()),
@@ -58,12 +58,12 @@ fn reached_at(at: SocketAddr, peer: &str) -> String {
     }
 }
 
-/// An address that this process has bound, and at which the system still refuses connections.
+/// A socket that is bound but not listening yet, so that the system still refuses connections to it.
 ///
 /// A node binds its addresses before it reads its disk, so that a wrong one fails the start at once. It listens only afterwards.
 /// Otherwise a client would wait in the queue for that whole time, although other nodes could serve it.
 #[derive(Debug)]
-pub(super) struct Bound {
+pub(super) struct BoundSocket {
     /// The name of the setting.
     key: &'static str,
     /// With the port that the system has chosen, if the setting has port 0.
@@ -71,7 +71,7 @@ pub(super) struct Bound {
     socket: TcpSocket,
 }
 
-impl Bound {
+impl BoundSocket {
     /// Binds the address of a setting.
     pub fn new(key: &'static str, address: SocketAddr) -> Result<Self, StartError> {
         let bind = || {
@@ -127,7 +127,7 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn a_client_is_refused_at_once_until_the_node_listens() {
-        let bound = Bound::new("listen", "127.0.0.1:0".parse().unwrap()).unwrap();
+        let bound = BoundSocket::new("listen", "127.0.0.1:0".parse().unwrap()).unwrap();
         let error = std::net::TcpStream::connect(bound.address).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
     }
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn hundreds_of_clients_can_connect_at_once() {
         let runtime = runtime::Runtime::new().unwrap();
-        let bound = Bound::new("listen", "127.0.0.1:0".parse().unwrap()).unwrap();
+        let bound = BoundSocket::new("listen", "127.0.0.1:0".parse().unwrap()).unwrap();
         let address = bound.address;
         // Nobody accepts.
         let _listener = bound.listen(runtime.handle()).unwrap();

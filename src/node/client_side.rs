@@ -1,4 +1,4 @@
-//! The part of a node that serves clients, alone: for a simulation, which has its own sockets, clock and cluster.
+//! The part of a node that serves clients, without the rest. It is for a simulation, which has its own sockets, clock and cluster.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

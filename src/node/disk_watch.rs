@@ -1,7 +1,7 @@
 //! Tells the other members whether this node's disk works.
 //!
-//! A failure is announced at once. A recovery waits: a full disk works again as soon as the node has given its copies
-//! away, and would fail again when they come back.
+//! A failure is announced at once. A recovery is announced only after a *probation*, because a full disk
+//! works again as soon as the node has given its copies away, and would fail again when they come back.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use crate::peer::Command;
 use crate::ring::view::DiskState;
 use crate::router::Router;
 
-/// Time for which a disk must work after its first failure. It doubles with each further one, up to the maximum. A disk
-/// that has worked for the maximum after that begins anew.
+/// The probation after the first failure. It doubles with each further failure, up to the
+/// maximum. It is reset when the disk has worked for the maximum time beyond its probation.
 const PROBATION_MIN: Duration = Duration::from_secs(10);
 const PROBATION_MAX: Duration = Duration::from_secs(600);
 
@@ -23,7 +23,7 @@ struct Probation {
     announced: DiskState,
     /// Last time at which the disk did not work.
     failed_at: Duration,
-    /// Time for which it must work after that; zero before its first failure.
+    /// The length of the probation, counted from `failed_at`. Zero before the first failure.
     time: Duration,
 }
 
@@ -36,8 +36,9 @@ impl Probation {
         }
     }
 
-    /// Returns the state to announce. `is_needed` means that messages are refused without this node.
-    fn judge(&mut self, now: Duration, state: DiskState, is_needed: bool) -> DiskState {
+    /// Returns the state to announce. `is_needed` is true if the cluster refuses
+    /// messages without this node; the probation is then skipped.
+    fn update(&mut self, now: Duration, state: DiskState, is_needed: bool) -> DiskState {
         let worked = now.saturating_sub(self.failed_at);
         if state != DiskState::Working {
             if worked >= self.time + PROBATION_MAX {
@@ -79,7 +80,7 @@ impl DiskWatch {
             return;
         };
         let (now, before) = (router.clock().since_start(), probation.announced);
-        let state = probation.judge(now, state, !router.others_can_store());
+        let state = probation.update(now, state, !router.others_can_store());
         match (before, state) {
             (DiskState::Working, DiskState::Refusing) => {
                 tracing::warn!(node = %router.me(), probation = ?probation.time,
@@ -106,9 +107,9 @@ mod tests {
 
     /// Lets the disk fail for a moment at `at` seconds. Returns the seconds until it is announced to work.
     fn wait_after_failure(probation: &mut Probation, at: u64) -> u64 {
-        let mut judge = |time, state| probation.judge(Duration::from_secs(time), state, false);
-        assert_eq!(judge(at, Refusing), Refusing);
-        let wait = (1..9999).find(|wait| judge(at + wait, Working) == Working);
+        let mut update = |time, state| probation.update(Duration::from_secs(time), state, false);
+        assert_eq!(update(at, Refusing), Refusing);
+        let wait = (1..9999).find(|wait| update(at + wait, Working) == Working);
         wait.unwrap()
     }
 
@@ -125,7 +126,7 @@ mod tests {
     #[test]
     fn a_disk_without_which_messages_are_refused_does_not_wait() {
         let mut probation = Probation::new();
-        assert_eq!(probation.judge(Duration::ZERO, Refusing, true), Refusing);
-        assert_eq!(probation.judge(TICK, Working, true), Working);
+        assert_eq!(probation.update(Duration::ZERO, Refusing, true), Refusing);
+        assert_eq!(probation.update(TICK, Working, true), Working);
     }
 }

@@ -33,7 +33,10 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
 
 fn state_at(observer: &Node, of: &Node) -> Option<MemberState> {
     let topology = observer.handle.router.topology();
-    topology.view.member(&of.ready.id).map(|it| it.state)
+    topology
+        .view
+        .member(&of.ready.id)
+        .map(|member| member.state)
 }
 
 /// Returns the status of a request to the admin address.
@@ -53,7 +56,8 @@ async fn failure_of(node: &Node) -> (&'static str, String) {
     };
     assert!(node.why_not_ready().is_some());
     let runtimes = [&node.network, &node.control, &node.gossip];
-    let has_ended = |it: &&Threads| it.owner.as_ref().is_some_and(JoinHandle::is_finished);
+    let has_ended =
+        |threads: &&Threads| threads.owner.as_ref().is_some_and(JoinHandle::is_finished);
     until("the threads have ended", || runtimes.iter().all(has_ended)).await;
     node.drain().await;
     (task, message)
@@ -113,7 +117,7 @@ async fn a_node_is_unhealthy_and_down_for_as_long_as_a_network_thread_stands_sti
     let are_all = |state| {
         stalling
             .iter()
-            .all(|it| state_at(&first, it) == Some(state))
+            .all(|node| state_at(&first, node) == Some(state))
     };
     until("all are members", || are_all(MemberState::Alive)).await;
     let holds = stalling.each_ref().map(|node| {

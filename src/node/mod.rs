@@ -26,7 +26,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use self::addresses::Bound;
+use self::addresses::BoundSocket;
 use self::drain::Drain;
 use self::parts::Parts;
 use self::threads::Threads;
@@ -64,23 +64,23 @@ pub use self::error::StartError;
 const BOOTSTRAP_GRACE: Duration = Duration::from_secs(5);
 /// Time for which the proposals of partitions are gathered, so that a failover takes few records.
 const PROPOSALS_GATHER: Duration = Duration::from_millis(10);
-/// Least time between two records of one node's proposals. A record costs each node a pass over all partitions, and each voter a
-/// sync, however small it is. A repair completes one partition after the other, and would cause a record for each.
+/// Minimum time between two records with this node's proposals. However small a record is, it costs each node a pass over all
+/// partitions, and each voter a sync. Without the pause, a repair would cause a record for each partition that it completes.
 const PROPOSALS_PAUSE: Duration = Duration::from_millis(100);
-/// A cluster that grows or shrinks has two voters for less than this time.
+/// The log mentions two voters only after this time, because a cluster that grows or shrinks passes through two quickly.
 const TWO_VOTERS_GRACE: Duration = Duration::from_secs(2);
 /// Maximum time for the last gossip at shutdown, and for the last receipts.
-const FAREWELL: Duration = Duration::from_millis(500);
+const FINAL_STEP_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum time for the last write to the data directory at shutdown.
-const LAST_WRITE: Duration = Duration::from_secs(10);
+const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time for the last events at shutdown.
-const EVENTS_FAREWELL: Duration = Duration::from_secs(3);
+const LAST_EVENTS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A running node. Dropping it stops the node at once, without telling clients or other nodes.
 #[derive(Debug)]
 pub struct Node {
-    // Fields are dropped in this order: other nodes notice the end at once, and without its threads the node cannot report
-    // the end of its sessions.
+    // Fields are dropped in this order. Gossip ends first, so that other nodes notice the end at once.
+    // The threads end before the rest, so that the node does not report the end of its sessions.
     gossip: Threads,
     map_thread: Threads,
     network: Threads,
@@ -91,7 +91,7 @@ pub struct Node {
     parts: Parts,
     /// Set by the first call of [`Node::drain`].
     drain: OnceLock<Drain>,
-    /// Each change makes the node read its files.
+    /// Each change makes the node read its key files and rules again.
     reloads: watch::Sender<()>,
     ready: Ready,
     handle: Handle,
@@ -177,9 +177,9 @@ impl Node {
             None => network.handle.clone(),
             Some(_) => runtime::Handle::current(),
         };
-        let clients = Bound::new("listen", config.listen)?;
-        let peers = Bound::new("peer-listen", config.peer_listen)?;
-        let operators = Bound::new("admin-listen", config.admin_listen)?;
+        let clients = BoundSocket::new("listen", config.listen)?;
+        let peers = BoundSocket::new("peer-listen", config.peer_listen)?;
+        let operators = BoundSocket::new("admin-listen", config.admin_listen)?;
         let ready = Ready::new(&config, clients.address, peers.address, operators.address);
 
         let me = own_member(&config, &ready, generation);
@@ -192,7 +192,7 @@ impl Node {
         let router = Arc::clone(&parts.router);
         let membership = membership(&config, me);
         router.apply_view(membership.view());
-        // There are no other nodes to ask.
+        // The node has no seed but itself, so there is nobody to wait for.
         if config.seeds.iter().all(|seed| *seed == ready.peer) {
             router.join();
         }
@@ -252,7 +252,7 @@ impl Node {
             prepared.allowed_origins,
             &node.tasks,
         );
-        // On the runtime of the sessions, which write meanwhile, so that nothing piles up.
+        // These tasks run on the same runtime as the sessions, which write out what the fan-out queues. So nothing piles up.
         let _inside = sessions.enter();
         let tasks = &node.tasks;
         let probed = Arc::clone(&router);
@@ -297,7 +297,7 @@ impl Node {
         (self.tasks).spawn_essential("admin listener", Arc::new(admin).run(listener));
     }
 
-    /// Follows the files, ends rights and sends the webhooks, on the present runtime.
+    /// Starts the background tasks on the present runtime: reloading files, enforcing leases, and sending webhooks.
     fn spawn_background(&self, files: credentials::Files) {
         let (tasks, router) = (&self.tasks, &self.parts.router);
         if let Err(error) = credentials::check_certificates(&router.config.node) {
@@ -318,7 +318,7 @@ impl Node {
         tasks.spawn_essential("leases", enforcing);
         let ordering = Arc::clone(router);
         tasks.spawn_essential("orders", async move { ordering.keep_ordering().await });
-        let telling = tell_of_two_voters(self.ready.id.clone(), self.map.standings());
+        let telling = log_two_voters(self.ready.id.clone(), self.map.standings());
         tasks.spawn_essential("two voters", telling);
         if let Some(webhooks) = &self.parts.webhooks {
             for queue in 0..QUEUES {
@@ -336,7 +336,8 @@ impl Node {
         if let Some(warning) = config.users.audience_warning() {
             tracing::warn!(node = %self.ready.id, "{warning}");
         }
-        let store = (config.data_dir.as_ref()).map(|it| Arc::new(KeyFiles::new(it, counters)) as _);
+        let store = (config.data_dir.as_ref())
+            .map(|directory| Arc::new(KeyFiles::new(directory, counters)) as _);
         for fetcher in fetchers {
             let (gauges, reloads) = (Arc::clone(&self.parts.gauges), self.reloads.subscribe());
             let fetching = fetcher.run(store.clone(), Arc::clone(counters), gauges, reloads);
@@ -412,7 +413,7 @@ impl Node {
         let router = Arc::clone(&self.parts.router);
         let (network, tasks) = (self.network.handle.clone(), self.tasks.clone());
         let mut standings = self.map.standings();
-        // The map's thread has begun already.
+        // The map's thread is already running, so apply its current standing even if it does not change again.
         standings.mark_changed();
         let mut disk_watch = disk_watch::DiskWatch::new(self.commands.clone());
         // Views, standings and ticks share a task, so that they are never handled at the same time.
@@ -431,8 +432,8 @@ impl Node {
                     }
                     Ok(()) = views.changed() => {
                         let view = Arc::clone(&views.borrow_and_update());
-                        // Compiles the ring here: no message has to wait for it, gossip does not, and of many views in a row
-                        // only the last one needs it.
+                        // Build the ring here, so that neither a message nor gossip has to wait for it. Of
+                        // many views in a row, only the last one then needs a ring.
                         LazyLock::force(&view.ring);
                         let before = router.topology().clone();
                         let now = router.apply_view(view);
@@ -457,7 +458,7 @@ impl Node {
         let readiness = Arc::clone(&self.parts.readiness);
         self.tasks.spawn_essential("bootstrap", async move {
             tokio::time::sleep(BOOTSTRAP_GRACE).await;
-            // A node with a wrong clock has reached other nodes, and must join them.
+            // A node that was refused for its clock knows that a cluster exists. It must not serve clients alone.
             while readiness.has_wrong_clock() {
                 tokio::time::sleep(TICK).await;
             }
@@ -502,8 +503,8 @@ impl Node {
         self.map.force_removal(nodes.into_iter().collect());
     }
 
-    /// Takes the word of the program that no process runs which this value of `awaits_leases` waits for. Only a program that
-    /// runs all nodes itself can know that. Repeat it until [`Node::standing`] shows the result.
+    /// Declares that none of the processes is running that this value of `awaits_leases` waits for. Only a
+    /// program that runs all nodes itself can know that. Repeat it until [`Node::standing`] shows the result.
     #[doc(hidden)]
     pub fn declare_leases_over(&self, index: u64) {
         self.map.submit(Record::LeasesOver { index });
@@ -562,25 +563,30 @@ impl Node {
         }
     }
 
-    /// Waits for the events that only this node can send. It still has a feed only if no node has taken its partitions.
+    /// Waits until the events that only this node can send are sent. It still has a
+    /// feed only if no other node has taken its partitions.
     async fn send_last_events(&self, deadline: Instant) {
         if let Some(webhooks) = &self.parts.webhooks {
             webhooks.flush(deadline).await;
         }
         let router = &self.parts.router;
-        let is_sent =
-            || [Consumer::Webhook, Consumer::Archive].map(|it| router.feed_lag(it)) == [None; 2];
+        let is_sent = || {
+            [Consumer::Webhook, Consumer::Archive].map(|consumer| router.feed_lag(consumer))
+                == [None; 2]
+        };
         wait_until(deadline, is_sent).await;
         if !is_sent() && router.config.node.data_dir.is_none() {
             tracing::warn!(node = %self.ready.id, "stopped with events in the feed; those without another copy are lost");
         }
     }
 
+    /// Runs the steps of a drain: leaves the ring, moves the sessions, hands over the
+    /// partitions and the vote, sends the last events, and stops.
     async fn hand_over_and_stop(&self) {
         let config = &self.parts.router.config.node;
         let timeout = config.drain_timeout;
         let has_events = config.webhook.url.is_some() || config.postgres.archive;
-        let events_farewell = EVENTS_FAREWELL.min(timeout / 4) * u32::from(has_events);
+        let events_timeout = LAST_EVENTS_TIMEOUT.min(timeout / 4) * u32::from(has_events);
         let began = Instant::now();
         let deadline = began + timeout;
         let router = &self.parts.router;
@@ -601,8 +607,9 @@ impl Node {
             }
         };
         let _ = tokio::time::timeout_at(deadline.into(), left_the_ring).await;
-        let farewell = FAREWELL.min(timeout / 4);
-        let last = farewell * 2 + events_farewell;
+        // Reserve the end of the timeout for the steps that follow the move of the sessions.
+        let step_timeout = FINAL_STEP_TIMEOUT.min(timeout / 4);
+        let last = step_timeout * 2 + events_timeout;
         let sessions_until = deadline.checked_sub(last).unwrap_or(deadline);
         drain.move_sessions(sessions_until).await;
         tell(Input::Drain {
@@ -611,33 +618,33 @@ impl Node {
         })
         .await;
         loop {
-            drain.wait_until_needless(sessions_until).await;
+            drain.wait_until_handed_over(sessions_until).await;
             if !drain.cluster_goes_on() {
                 break;
             }
-            // A drain that has used up its time still gives up its vote, or the others would miss it.
-            let until = sessions_until.max(Instant::now() + farewell);
+            // Give up the vote even if the drain has used up its time. Otherwise the others
+            // would still count this node for their majority.
+            let until = sessions_until.max(Instant::now() + step_timeout);
             tokio::select! {
                 () = self.map.leave(began, until, restarts) => break,
                 () = drain.needed_again(sessions_until) => {}
             }
         }
         drain.report_left_behind();
-        self.send_last_events(Instant::now() + events_farewell)
-            .await;
+        self.send_last_events(Instant::now() + events_timeout).await;
         router.abandon();
         tell(Input::Leave).await;
         // Gives the last packets time to leave on open connections.
-        tokio::time::sleep(peer::LAST_WORDS.min(farewell)).await;
+        tokio::time::sleep(peer::LAST_WORDS.min(step_timeout)).await;
         self.tasks.stop.cancel();
         // Ends the sessions that are left.
         self.network.end.cancel();
         self.tasks.all.close();
-        let written = tokio::time::timeout(LAST_WRITE, self.written.cancelled()).await;
+        let written = tokio::time::timeout(LAST_WRITE_TIMEOUT, self.written.cancelled()).await;
         if written.is_err() {
             tracing::error!(node = %self.ready.id, "stopped before the last messages were written to disk");
         }
-        let _ = tokio::time::timeout(farewell, self.tasks.all.wait()).await;
+        let _ = tokio::time::timeout(step_timeout, self.tasks.all.wait()).await;
         tracing::info!(node = %self.ready.id, "stopped");
     }
 }
@@ -652,8 +659,8 @@ impl MapWriter for MapHandle {
     }
 }
 
-/// Logs what two voters mean, each time that the cluster comes to rest with two. Never returns.
-async fn tell_of_two_voters(node: NodeId, mut standings: watch::Receiver<Standing>) {
+/// Logs that two voters cannot survive a failure, each time that the cluster settles at two. Never returns.
+async fn log_two_voters(node: NodeId, mut standings: watch::Receiver<Standing>) {
     let has_two = |standing: &Standing| standing.voters.len() == 2;
     while standings.wait_for(has_two).await.is_ok() {
         tokio::time::sleep(TWO_VOTERS_GRACE).await;
@@ -720,7 +727,7 @@ fn membership(config: &Config, me: Member) -> Membership<GossipCodec> {
         .with_networks(config.peer_networks())
 }
 
-/// Everything made of settings and files, which must be valid before the node starts.
+/// The values that are parsed from settings and files. They must be valid before the node starts.
 struct Prepared {
     allowed_origins: Vec<AllowedOrigin>,
     trust: Trust,

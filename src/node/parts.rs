@@ -38,7 +38,7 @@ pub(super) struct Parts {
     /// `None` without `--access-url`.
     pub access_backend: Option<Arc<AccessBackend>>,
     pub relay: Arc<CommandRelay>,
-    /// `None` without `--archive`, and once the archive has taken them.
+    /// The receiver of requests to the archive. `None` without `--archive`, and after the archive's task has taken it.
     #[cfg_attr(not(feature = "postgres"), expect(dead_code))]
     pub archive_requests: Mutex<Option<mpsc::Receiver<ArchiveRequest>>>,
 
@@ -67,8 +67,8 @@ impl Parts {
         let access_backend = AccessBackend::new(config, trust, counters).map(Arc::new);
         let relay = Arc::new(CommandRelay::new(config.limits.peer_queue_bytes_max));
         let router = router.with_hooks(Hooks {
-            events: webhooks.clone().map(|it| it as _),
-            access_cache: access_backend.clone().map(|it| it as _),
+            events: webhooks.clone().map(|webhooks| webhooks as _),
+            access_cache: access_backend.clone().map(|backend| backend as _),
             commands: Some(Arc::clone(&relay) as _),
         });
         let (router, archive_requests) = if config.postgres.archive {

@@ -1,4 +1,4 @@
-//! Asks the operating system which threads of a runtime use a processor, or wait for one. Only Linux tells.
+//! Asks the operating system which threads of a runtime are running, or waiting for a processor. This works only on Linux.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -39,7 +39,7 @@ impl Threads {
 
     fn named(name: &str, count: usize, halt: &CancellationToken) -> io::Result<Self> {
         let mut builder = match count {
-            // Takes about a tenth less processor time than a scheduler for several threads.
+            // For one thread, this scheduler takes about a tenth less processor time than the one for several.
             1 => runtime::Builder::new_current_thread(),
             _ => runtime::Builder::new_multi_thread(),
         };

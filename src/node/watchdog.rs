@@ -23,8 +23,8 @@ use crate::service::Liveness;
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Number of samples in a row, 5 s, after which a blocked thread is a stall.
 const STALLED_AFTER: u32 = 10;
-/// The same, 30 s, for a thread that runs or waits for a processor, and shows no progress. It may be in an endless loop,
-/// but on an overloaded machine a round of tasks takes seconds, too.
+/// Number of samples in a row, 30 s, after which a thread that runs or waits for a processor without progress is a stall.
+/// It may be in an endless loop. The time is longer because on an overloaded machine one round of tasks can take seconds.
 const LOOPING_AFTER: u32 = 60;
 
 /// Starts to watch the runtime `network`, from the present runtime.
@@ -93,7 +93,7 @@ struct Detector {
     last: Sample,
     /// Number of samples in a row in which the runtime as a whole showed no progress.
     silent: u32,
-    /// The same for each thread that is awake. One of several threads may hang while it runs a link.
+    /// The same count for each thread that is awake. It is needed because one thread may hang in a link while the others go on.
     stuck: Vec<u32>,
     /// Number of samples in a row in which the threads without progress did not even try to run.
     blocked: u32,
@@ -128,16 +128,18 @@ impl Detector {
             busy += now.busy.saturating_sub(before.busy);
             moving += usize::from(before != now);
         }
-        // On an overloaded runtime the heartbeat may wait behind thousands of tasks, but these tasks run.
+        // The runtime is silent only if it is also idle: under overload the heartbeat may
+        // wait behind thousands of tasks that do run.
         self.silent = count(
             self.silent,
             now.beats == self.last.beats && busy < INTERVAL / 2,
         );
         self.last = now;
         let still = self.stuck.iter().copied().fold(self.silent, u32::max);
+        // If no more threads are active than have made progress, then those without progress are blocked, not starved.
         let is_blocked = still > 0 && count_active().is_some_and(|active| active <= moving);
         self.blocked = count(self.blocked, is_blocked);
-        // Only progress ends a stall.
+        // Once the runtime counts as stalled, only progress ends that, even if the threads begin to use the processor again.
         let is_certain = self.is_stalled || self.blocked >= STALLED_AFTER;
         self.is_stalled = still
             >= if is_certain {
@@ -180,10 +182,10 @@ mod tests {
 
     #[test]
     fn idle_and_overloaded_threads_are_not_stalled() {
-        assert_eq!(stalled_at(Some(0), |it| it.beats += 1), None);
-        let overloaded = |it: &mut Sample| {
-            it.workers[0].parks = 2;
-            it.workers[0].busy += INTERVAL;
+        assert_eq!(stalled_at(Some(0), |sample| sample.beats += 1), None);
+        let overloaded = |sample: &mut Sample| {
+            sample.workers[0].parks = 2;
+            sample.workers[0].busy += INTERVAL;
         };
         assert_eq!(stalled_at(Some(1), overloaded), None);
     }
@@ -192,7 +194,7 @@ mod tests {
     fn a_thread_that_is_blocked_in_a_task_or_on_the_sockets_is_a_stall() {
         assert_eq!(stalled_at(Some(1), one_hangs), Some(STALLED_AFTER + 1));
         // Other runtimes still wake a thread from time to time.
-        let no_timers = |it: &mut Sample| it.workers[0].parks += 2;
+        let no_timers = |sample: &mut Sample| sample.workers[0].parks += 2;
         assert_eq!(stalled_at(Some(1), no_timers), Some(STALLED_AFTER));
     }
 

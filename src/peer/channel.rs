@@ -16,7 +16,7 @@ use super::connection::Connector;
 /// tonic 0.14 panics if this header or trailer of an answer is not base64. Nodes do not use it.
 const STATUS_DETAILS: &str = "grpc-status-details-bin";
 
-/// tonic's channel, without the part of an answer by which a peer could stop this node: [`STATUS_DETAILS`].
+/// tonic's channel, with [`STATUS_DETAILS`] removed from all answers, so that a peer cannot make this node panic.
 #[derive(Clone)]
 pub(super) struct Channel(transport::Channel);
 

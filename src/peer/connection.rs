@@ -29,9 +29,11 @@ use crate::net::tls::poll_write_parts;
 use crate::util::lock::locked;
 use crate::util::networks::permits;
 
-/// Maximum time for an outgoing connection with its TLS handshake. An attempt would go on after its caller has given up.
+/// Maximum time to open a connection, including its TLS handshake. Without it an
+/// attempt would go on after its caller has given up.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum time until the other host acknowledges bytes of gossip. Other systems than Linux notice a broken path later.
+/// `TCP_USER_TIMEOUT` for gossip: the maximum time until the other host
+/// acknowledges sent bytes. Other systems than Linux notice a broken path later.
 #[cfg(target_os = "linux")]
 const SILENCE_MAX: Duration = Duration::from_millis(1500);
 
@@ -45,11 +47,11 @@ pub(super) struct PeerStream {
     io: WatchedSocket<Socket>,
     gate: Arc<Gate>,
     pub info: PeerInfo,
-    /// Bytes that were read during the handshake, returned by the next reads.
+    /// Bytes that the listener has already read, the HTTP/2 preface. The next reads return them first.
     pub head: &'static [u8],
     /// Completes when the peer's certificate is no longer accepted.
     withdrawn: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
-    /// Names the runtime that the connection moves to; see [`Self::movable`].
+    /// Receives the runtime that the connection is to move to; see [`Self::movable`].
     destination: Option<oneshot::Receiver<Handle>>,
 }
 
@@ -65,7 +67,8 @@ impl PeerStream {
     /// Wraps a socket. Reads and writes fail as soon as the certificate in `info` is no longer accepted, or the peer is silent.
     pub fn new(io: Socket, gate: Arc<Gate>, info: PeerInfo) -> Self {
         let admitted = info.admitted.as_ref();
-        let withdrawn = admitted.map(|it| Box::pin(it.withdrawn.clone().cancelled_owned()));
+        let withdrawn =
+            admitted.map(|admitted| Box::pin(admitted.withdrawn.clone().cancelled_owned()));
         Self {
             io: WatchedSocket::new(io),
             gate,
@@ -76,8 +79,8 @@ impl PeerStream {
         }
     }
 
-    /// Returns a handle that moves the socket to another runtime, even after hyper has taken this stream. Otherwise the
-    /// first runtime would go on waiting for its bytes, and wake the second one for each read.
+    /// Returns a sender with which to move the socket to another runtime, even after hyper has taken this stream. Without
+    /// the move, the first runtime would keep polling the socket, and would have to wake the second one for each read.
     pub fn movable(&mut self) -> oneshot::Sender<Handle> {
         let (mover, destination) = oneshot::channel();
         self.destination = Some(destination);
@@ -98,6 +101,8 @@ impl PeerStream {
                 Socket::Right(stream) => stream.get_mut().0,
             };
             let _inside = runtime.enter();
+            // Tokio registers a socket with the runtime in which it is created. So replace it
+            // by a duplicate that is created in the new one.
             if let Transport::Left(stream) = transport {
                 let same = SockRef::from(&*stream).try_clone()?;
                 *stream = TcpStream::from_std(same.into())?;
@@ -160,14 +165,14 @@ pub(super) struct Connector {
     gate: Arc<Gate>,
     /// Node at the other end of a link, which the certificate must name. `None` for gossip, which accepts any node.
     wanted: Option<NodeId>,
-    /// Certificate names of the last peer that answered.
-    met: Arc<Mutex<Option<Arc<Admitted>>>>,
-    way: Way,
+    /// The certificate of the last peer that answered.
+    last_peer: Arc<Mutex<Option<Arc<Admitted>>>>,
+    source: TransportSource,
 }
 
 /// How a [`Connector`] gets its [`Transport`].
 #[derive(Clone)]
-enum Way {
+enum TransportSource {
     /// By TCP, with this time for its handshake.
     Tcp(Duration),
     /// From a tunnel, which serves one connection.
@@ -202,33 +207,36 @@ impl Connector {
         Self {
             gate: Arc::clone(gate),
             wanted,
-            met: Arc::default(),
-            way: Way::Tcp(CONNECT_TIMEOUT),
+            last_peer: Arc::default(),
+            source: TransportSource::Tcp(CONNECT_TIMEOUT),
         }
     }
 
     /// Limits the time for the TCP handshake.
     pub fn with_tcp_timeout(self, limit: Duration) -> Self {
-        let way = Way::Tcp(limit);
-        Self { way, ..self }
+        let source = TransportSource::Tcp(limit);
+        Self { source, ..self }
     }
 
     /// Makes the connector use a tunnel in place of TCP. It can then connect only once.
     pub fn through(self, tunnel: DuplexStream) -> Self {
-        let way = Way::Tunnel(Arc::new(Mutex::new(Some(tunnel))));
-        Self { way, ..self }
+        let source = TransportSource::Tunnel(Arc::new(Mutex::new(Some(tunnel))));
+        Self { source, ..self }
     }
 
     /// Returns true if the last peer's certificate names `node`, or if peers use no TLS.
     pub fn is_certified_as(&self, node: &str) -> bool {
-        let met = locked(&self.met);
-        self.gate.tls.is_none() || met.as_ref().is_some_and(|it| it.names.has(node))
+        let last_peer = locked(&self.last_peer);
+        self.gate.tls.is_none()
+            || last_peer
+                .as_ref()
+                .is_some_and(|admitted| admitted.names.has(node))
     }
 
     /// Returns the transport to `host:port`, and the address at its other end.
     async fn transport(&self, address: &str) -> io::Result<(Transport, SocketAddr)> {
-        match &self.way {
-            Way::Tcp(limit) => {
+        match &self.source {
+            TransportSource::Tcp(limit) => {
                 let stream = connect_tcp(&self.gate, address, *limit).await?;
                 #[cfg(target_os = "linux")]
                 if self.wanted.is_none() {
@@ -237,9 +245,9 @@ impl Connector {
                 let remote = stream.peer_addr()?;
                 Ok((Transport::Left(stream), remote))
             }
-            Way::Tunnel(tunnel) => {
+            TransportSource::Tunnel(tunnel) => {
                 let tunnel = locked(tunnel).take().ok_or(ErrorKind::NotConnected)?;
-                // Only the relay resolves a name. The address is for the log.
+                // The relay resolves host names, so this node may not know the IP address. It is needed only for the log.
                 let unknown = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
                 Ok((Transport::Right(tunnel), address.parse().unwrap_or(unknown)))
             }
@@ -247,7 +255,7 @@ impl Connector {
     }
 
     async fn dial(self, uri: &Uri) -> io::Result<PeerStream> {
-        let address = uri.authority().map_or("", |it| it.as_str());
+        let address = uri.authority().map_or("", |authority| authority.as_str());
         let (stream, remote) = self.transport(address).await?;
         let (io, admitted) = match &self.gate.tls {
             None => (Socket::Left(stream), None),
@@ -269,7 +277,7 @@ impl Connector {
                     self.gate.refuse(remote, &reason);
                     return Err(io::Error::new(ErrorKind::PermissionDenied, reason));
                 }
-                *locked(&self.met) = Some(Arc::clone(&admitted));
+                *locked(&self.last_peer) = Some(Arc::clone(&admitted));
                 (Socket::Right(Box::new(stream.into())), Some(admitted))
             }
         };

@@ -1,7 +1,7 @@
 //! Drives the membership state machine: passes packets, exchanges and time to it, and carries out its outputs.
 //!
-//! Gossip has a connection to each peer, separate from the links. An exchange without an answer costs the connection, since
-//! after a network partition an old TCP connection can stay silent for seconds. The next packet opens a new one.
+//! Gossip has a connection to each peer, separate from the links. If an exchange gets no answer, its connection is dropped,
+//! because after a network partition an old TCP connection can stay silent for seconds. The next packet opens a new one.
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -35,23 +35,23 @@ use crate::wire::proto::peer_client::PeerClient;
 use crate::wire::proto::{GossipPacket, MemberList};
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for a node that ends to send its last packets.
+/// Time that a node gets to send its last packets before it ends.
 pub(crate) const LAST_WORDS: Duration = Duration::from_millis(100);
 /// The status of an exchange that is refused because the nodes' clocks differ.
 pub(super) const CLOCKS_DIFFER: Code = Code::OutOfRange;
 /// Most packets that wait to be sent to one peer. More are dropped, and the failure detector treats them as lost.
 const PACKETS_MAX: usize = 64;
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest time until a silent node notices that it is healthy again.
-const SILENCE_STEP: Duration = Duration::from_millis(100);
+/// While the node is unhealthy and keeps silent, it checks at this interval whether it has recovered.
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Connections that were not used for this time are closed.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-/// Uneven zones are logged when they have lasted for this time. They are uneven for a moment while a cluster starts.
-const UNEVEN_PATIENCE: Duration = Duration::from_secs(3);
+/// Uneven zones are logged only after this time, because they are uneven for a moment while a cluster starts.
+const UNEVEN_LOG_DELAY: Duration = Duration::from_secs(3);
 
 /// A message to the [`Driver`].
 pub(crate) enum Command {
-    /// Goes to the membership as it is.
+    /// An input that is passed to the membership unchanged.
     Input(Input),
     /// A peer's call of `Exchange`, which waits for `reply`.
     Exchange {
@@ -67,12 +67,12 @@ pub(crate) struct Driver {
     /// The queue of this driver, for 1,024 commands. When it is full, packets are dropped and other commands wait.
     pub commands: mpsc::Sender<Command>,
     queue: mpsc::Receiver<Command>,
-    /// Has the newest view.
+    /// Publishes the newest view.
     pub views: watch::Sender<Arc<View>>,
-    /// The reason when the node must end.
+    /// Publishes the reason when the node must end.
     pub ended: watch::Sender<Option<RunError>>,
     /// Limits how often the log names other processes with this node's id.
-    namesakes: LogThrottle,
+    duplicate_id_log: LogThrottle,
     zone_log: ZoneLog,
 }
 
@@ -99,7 +99,7 @@ impl Driver {
             commands,
             queue,
             ended: watch::Sender::default(),
-            namesakes: LogThrottle::default(),
+            duplicate_id_log: LogThrottle::default(),
             zone_log: ZoneLog::default(),
         }
     }
@@ -130,10 +130,10 @@ impl Driver {
         }
     }
 
-    /// Waits for a moment without probing or answering, so that the other nodes find this one down. Later the
-    /// membership goes on as after a pause of the process. The node can still drain.
+    /// Waits for a moment without probing or answering, so that the other nodes declare this unhealthy node down. When it has
+    /// recovered, the membership goes on as after a pause of the process. Only the commands to drain and to leave are handled.
     async fn keep_silent(&mut self, started: Instant) {
-        let command = timeout(SILENCE_STEP, self.queue.recv()).await;
+        let command = timeout(HEALTH_CHECK_INTERVAL, self.queue.recv()).await;
         if let Ok(Some(command @ Command::Input(Input::Drain { .. } | Input::Leave))) = command {
             self.take(started.elapsed(), command);
         }
@@ -144,7 +144,7 @@ impl Driver {
         match command {
             Command::Input(input) => {
                 if let Input::ExchangeAnswered(answer) = &input {
-                    self.note_namesake(answer.from.id());
+                    self.log_duplicate_id(answer.from.id());
                 }
                 self.membership.handle(now, input);
             }
@@ -161,13 +161,13 @@ impl Driver {
         let caller_ms = asked.unix_ms;
         let asked = decode(&self.pool.gate, asked)?;
         let caller = asked.from.id();
-        self.note_namesake(caller);
+        self.log_duplicate_id(caller);
         let view = self.membership.view();
         let known = view.member(&caller.id).is_some_and(|member| {
             member.state != MemberState::Down && member.generation == caller.generation
         });
         let (me, own_ms) = (&view.me, SystemClock.unix_ms());
-        // A running member is not refused when its clock is changed.
+        // Clocks are compared only when a node joins: a running member is not refused because its clock was changed.
         if caller_ms > 0
             && !known
             && let Some(reason) = clocks_differ(&caller.id, caller_ms, me, own_ms)
@@ -178,20 +178,21 @@ impl Driver {
         Ok(self.membership.exchange_asked(now, asked).into())
     }
 
-    /// Logs that another process with this node's id was started earlier. It ends as soon as it learns of this one.
-    fn note_namesake(&mut self, other: &Identity) {
+    /// Logs if `other` is an older process with this node's id. That process ends as soon as it learns of this one.
+    fn log_duplicate_id(&mut self, other: &Identity) {
         let own = self.membership.identity();
         let is_older = other.id == own.id && other.peer != own.peer && own.supersedes(other);
-        if is_older && self.namesakes.allow().is_some() {
+        if is_older && self.duplicate_id_log.allow().is_some() {
             tracing::warn!(node = %own.id, peer = &*other.peer,
                 "another process has the same --id: it was started earlier, and ends");
         }
     }
 
+    /// Carries out all outputs of the membership.
     fn carry_out(&mut self) {
         let gate = &self.pool.gate;
         if let Some(refused) = self.membership.take_refused() {
-            gate.doubt(refused.count, refused.node, refused.reason);
+            gate.count_invalid_records(refused.count, refused.node, refused.reason);
         }
         while let Some(output) = self.membership.poll_output() {
             match output {
@@ -208,7 +209,7 @@ impl Driver {
                     let replaced = RunError::Replaced { id, by, peer };
                     let ended = self.ended.clone();
                     tokio::spawn(async move {
-                        // The other process gets an answer first, and so learns of this node.
+                        // Wait, so that the other process still gets our answer and learns that this node existed.
                         tokio::time::sleep(LAST_WORDS).await;
                         ended.send_replace(Some(replaced));
                     });
@@ -217,6 +218,7 @@ impl Driver {
         }
     }
 
+    /// Starts a task that exchanges member lists with a peer, or with each address of a seed.
     fn exchange(&self, target: Target, exchange: Exchange) {
         let mut request = MemberList::from(exchange);
         request.unix_ms = SystemClock.unix_ms();
@@ -270,7 +272,7 @@ fn decode(gate: &Gate, list: MemberList) -> Result<Exchange, Status> {
     let exchange = exchange.map_err(|error| Status::invalid_argument(error.to_string()))?;
     let skipped = count - exchange.members.len();
     if skipped > 0 {
-        gate.doubt(skipped as u64, "?", "a value is out of bounds");
+        gate.count_invalid_records(skipped as u64, "?", "a value is out of bounds");
     }
     Ok(exchange)
 }
@@ -295,7 +297,7 @@ fn log_changes(before: &View, now: &View) {
     }
 }
 
-/// Logs which members, this node included, have begun or ceased to stand aside.
+/// Logs which members, this node included, have become unsteady or steady again, and whether they give up their partitions.
 fn log_unsteady(before: &View, now: &View) {
     for member in now.members.iter().filter(|member| member.takes_copies()) {
         let (node, id) = (&now.me, &member.id);
@@ -333,7 +335,7 @@ struct ZoneLog {
 impl ZoneLog {
     fn note(&mut self, uneven: Option<UnevenZones>) {
         if uneven != self.present {
-            self.due = (uneven != self.logged).then(|| Instant::now() + UNEVEN_PATIENCE);
+            self.due = (uneven != self.logged).then(|| Instant::now() + UNEVEN_LOG_DELAY);
             self.present = uneven;
         }
     }
@@ -419,22 +421,24 @@ impl GossipPool {
         (self.seed_addresses).send_if_modified(|known| known.note(seed, found.collect()));
     }
 
-    /// Handles the answers of a seed, from all addresses of its name: nodes, and errors.
+    /// Handles the results of the exchanges with all addresses of a seed. Each is the node that answered, or an error.
     fn seed_asked(&self, seed: &str, is_one_host: bool, answers: &[Result<NodeId, Status>]) {
         let router = &self.gate.router;
         let mut nodes = answers.iter().flatten();
         let is_us = is_one_host && nodes.clone().any(|node| node == router.me());
         if is_us && self.seeds.len() == 1 {
-            // There are no other nodes to ask.
+            // The only seed is this node itself, so there is nobody else to wait for.
             router.join();
         }
         let has_answered = is_us || nodes.any(|node| node != router.me());
         let failures = || answers.iter().filter_map(|answer| answer.as_ref().err());
-        // A refusal says more than an address where nobody listens.
+        // Report a refusal if there is one: it tells the operator more than an address where nobody listens.
         let failure = failures().min_by_key(|status| !super::is_refusal(status));
         let failure = failure.filter(|_| !has_answered).map(|status| Failure {
             reason: super::reason(status, self.gate.tls.is_none()),
-            clocks: failures().filter(|it| it.code() == CLOCKS_DIFFER).count(),
+            clocks: failures()
+                .filter(|status| status.code() == CLOCKS_DIFFER)
+                .count(),
         });
         let is_alone = router.topology().links().next().is_none();
         // Readiness checks take this lock, too, so it is released before the log is written.
@@ -477,6 +481,7 @@ impl GossipPool {
         Err(Status::permission_denied(reason))
     }
 
+    /// Calls `take` with the peer at `address`. If the peer is new, creates it, and closes idle connections.
     fn peer<R>(&self, address: &str, take: impl FnOnce(&mut Peer) -> R) -> Result<R, Status> {
         let (mut peers, now) = (locked(&self.peers), Instant::now());
         if let Some(peer) = peers.get_mut(address) {
@@ -491,6 +496,7 @@ impl GossipPool {
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX),
             connector,
+            // A closed queue, so that the first packet starts the call.
             packets: mpsc::channel(1).0,
             used: now,
         };

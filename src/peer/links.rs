@@ -1,9 +1,10 @@
 //! The links between nodes: each node has a long-lived stream to every live member, for requests and their replies.
 //!
-//! A batch has the requests that are queued when the stream is ready for one. So it needs no timer and adds no latency.
+//! A batch takes the requests that are queued at the moment when the stream can
+//! send. So batching needs no timer and adds no latency.
 //!
-//! A link runs on the first route that works. When a better one is found, the link *moves*: its call ends in order, and a
-//! call on the new connection continues it. The router notices nothing, and no request is lost or repeated.
+//! A link runs on the first route that works. When a better route is found, the link *moves*: its call is ended cleanly,
+//! and a call on the new connection continues it. The router notices nothing, and no request is lost or repeated.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -39,13 +40,14 @@ use crate::wire::{Replies, Requests, Wire};
 
 /// Maximum time for the end of a call whose link moves. After it the link counts as broken.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// No requests of a peer are read while so many replies wait for it, about 5 MB. The peer always reads its replies.
+/// A peer's requests are not read while this many replies wait for it, about 5 MB.
+/// That cannot deadlock, because the peer always reads its replies.
 const REPLIES_MAX: usize = 64 * 1024;
 const BATCH_ITEMS: usize = 256;
 /// Approximate bytes in one batch; a single request or reply may exceed them.
 const BATCH_BYTES: usize = 256 * 1024;
 
-/// Random bytes that are equal in the calls of a link that has moved, and in no others.
+/// A random id of a link. When the link moves, the new call has the same id, by which the peer knows to continue it.
 type LinkId = [u8; 16];
 
 /// Checks a received batch. The error ends the link.
@@ -65,13 +67,13 @@ pub(crate) fn spawn_links(gate: &Arc<Gate>, before: &Topology, now: &Topology, t
     for link in now.links().filter(is_new) {
         let (gate, link) = (Arc::clone(gate), Arc::clone(link));
         let (gone, span) = (link.gone.clone(), span::link(gate.router.me(), link.node()));
-        let carrying = Carrier { gate, link }.run().instrument(span);
+        let carrying = OutgoingLink { gate, link }.run().instrument(span);
         tasks.spawn_essential("link", gone.run_until_cancelled_owned(carrying));
     }
 }
 
 /// The calling node's end of a link.
-struct Carrier {
+struct OutgoingLink {
     gate: Arc<Gate>,
     link: Arc<PeerLink>,
 }
@@ -84,13 +86,13 @@ struct Call {
     /// The peer continues the earlier call with this id.
     is_continued: bool,
     replies: Streaming<ReplyBatch>,
-    /// Begins the stream of requests.
+    /// Tells the stream of requests to begin.
     start: oneshot::Sender<()>,
-    /// Ends the stream of requests after the present batch.
+    /// Tells the stream of requests to end after the current batch.
     finish: oneshot::Sender<()>,
 }
 
-impl Carrier {
+impl OutgoingLink {
     /// Connects and carries requests, again and again, until the task is cancelled.
     async fn run(self) {
         let pause_min = Duration::from_millis(20);
@@ -128,7 +130,7 @@ impl Carrier {
                     let reason = Shown::up_to(REASON_CHARS_MAX, error.message());
                     tracing::warn!(%reason, "a peer refuses this node");
                 }
-                // It would do so on any route.
+                // The peer would refuse this node on any other route too.
                 break;
             }
             tracing::debug!(?route, error = %super::short(&error), "cannot reach a peer");
@@ -141,7 +143,8 @@ impl Carrier {
         tracing::info!("link is up");
         self.note_route(&call.path.route);
         self.link.set_reachable(true);
-        // Before the first batch: messages that waited must not reach the peer before the readers are registered again.
+        // This must precede the first batch: the router registers its readers again, and
+        // messages that have waited must not reach the peer before that.
         self.gate.router.link_connected(&self.link);
         let _connected = Connected(self);
         let ended = loop {
@@ -155,7 +158,8 @@ impl Carrier {
             };
             self.note_route(&call.path.route);
         };
-        // tonic calls every broken connection a protocol error of h2. Only a status that the peer has sent has no source.
+        // tonic reports every broken connection as a protocol error of h2, which would mislead
+        // in the log. Such a status has a source; one that the peer has sent has none.
         let is_broken = std::error::Error::source(&ended).is_some();
         tracing::debug!(error = %super::short(&ended), "the call of a link has ended");
         let reason = if is_broken {
@@ -190,6 +194,7 @@ impl Carrier {
                 // Boxed, because it is large and most links never need it.
                 better = paths.better_than(route, hold).boxed() => better,
             };
+            // Move: end the requests, and read the old call's replies to their end, so that none is lost or overtaken.
             let _ = call.finish.send(());
             let too_late = |_| Status::deadline_exceeded("the peer does not end the old call");
             timeout(MOVE_TIMEOUT, receiving).await.map_err(too_late)??;
@@ -240,7 +245,7 @@ impl Carrier {
         let link = Arc::clone(&self.link);
         let queued =
             stream::poll_fn(move |cx| link.poll_batch(cx, BATCH_ITEMS, BATCH_BYTES).map(Some));
-        // The peer waits for the first batch before it repeats its own requests.
+        // The first batch is empty. The peer waits for it before it repeats its own requests.
         let first = stream::once(async {
             if may_send.await.is_err() {
                 std::future::pending::<()>().await;
@@ -280,11 +285,11 @@ impl Carrier {
 }
 
 /// Marks the link as disconnected on drop, even if its task is cancelled.
-struct Connected<'a>(&'a Carrier);
+struct Connected<'a>(&'a OutgoingLink);
 
 impl Drop for Connected<'_> {
     fn drop(&mut self) {
-        let Carrier { gate, link } = self.0;
+        let OutgoingLink { gate, link } = self.0;
         link.set_reachable(false);
         gate.router.link_disconnected(link);
     }
@@ -292,12 +297,14 @@ impl Drop for Connected<'_> {
 
 // ---- the called node ----------------------------------------------------------------------------
 
-/// For each peer, its newest stream. An older stream must end at once, not at its next batch: this
-/// node has discarded the state that the peer reported on it, and a peer with nothing to send would not notice. The
-/// peer then connects again and repeats its state. The newer stream may be a call that the peer has already given up.
+/// The newest incoming call of each peer's link.
+///
+/// When a new call arrives, the older one is cancelled at once, not at its next batch. This node discards the state that the
+/// peer reported on the older call, and a peer with nothing to send would not notice that. Ending the call makes the peer
+/// connect again and repeat its state. That matters because the newer call may be one that the peer has already given up.
 ///
 /// The inner lock is held while a batch is handled, so that an old stream never acts after a new one has begun.
-pub(super) type Newest = Mutex<HashMap<NodeId, Arc<Mutex<NewestCall>>>>;
+pub(super) type NewestCalls = Mutex<HashMap<NodeId, Arc<Mutex<NewestCall>>>>;
 
 /// The newest call of a peer's link.
 #[derive(Default)]
@@ -308,10 +315,10 @@ pub(super) struct NewestCall {
     suspended: Option<Suspended>,
 }
 
-/// A link between two of its calls.
+/// A link that is moving: its old call has ended, and the next one has not begun.
 struct Suspended {
     id: LinkId,
-    /// Has the replies that were not sent, and gets those to requests that are still in progress.
+    /// Holds the replies that were not sent yet, and receives those to requests that are still in progress.
     replies: Arc<ReplyQueue>,
 }
 
@@ -362,7 +369,7 @@ pub(super) fn answer(
 struct IncomingLink {
     gate: Arc<Gate>,
     peer: PeerId,
-    /// The peer's entry in [`Newest`].
+    /// The peer's entry in [`NewestCalls`].
     newest: Arc<Mutex<NewestCall>>,
     /// `None` if the link cannot move.
     id: Option<LinkId>,
@@ -396,6 +403,8 @@ impl IncomingLink {
             }
             let batch = requests.message().await?;
             let batch: Option<Requests> = batch.map(checked).transpose()?;
+            // A newer call cancels this one under the same lock. So after this check the batch
+            // is handled before the newer call begins.
             let mut newest = locked(&self.newest);
             if self.ended.is_cancelled() {
                 return Err(Status::aborted("the peer has opened a newer one"));
@@ -406,7 +415,7 @@ impl IncomingLink {
                 return Ok(());
             };
             if std::mem::take(&mut is_first) {
-                // Not before: the peer drops its answers until it knows that the stream is open.
+                // This waits for the first batch, because the peer drops its answers until it knows that the stream is open.
                 router.peer_opened(&peer.node);
             }
             for (seq, error) in batch.refused {
@@ -426,7 +435,8 @@ impl IncomingLink {
         let mut taken = Vec::new().into_iter();
         let batches = stream::poll_fn(move |cx| {
             if taken.as_slice().is_empty() {
-                // Not before: a call that continues this one gets only the replies that are still in the queue.
+                // End only when all taken replies are sent: a call that continues this one gets
+                // only those that are still in the queue.
                 if ended.poll_unpin(cx).is_ready() {
                     return Poll::Ready(None);
                 }
@@ -440,6 +450,7 @@ impl IncomingLink {
     }
 }
 
+/// Takes replies up to the limits of a batch. Only the kinds of answers that can be large count towards its bytes.
 fn next_batch(replies: &mut impl Iterator<Item = Reply>) -> Vec<Reply> {
     let (mut batch, mut bytes) = (Vec::new(), 0);
     while batch.len() < BATCH_ITEMS
@@ -457,7 +468,11 @@ fn next_batch(replies: &mut impl Iterator<Item = Reply>) -> Vec<Reply> {
                 .sum::<usize>();
         }
         if let Answer::IndexNames(page) = &reply.answer {
-            bytes += page.rooms.iter().map(|it| it.as_str().len()).sum::<usize>();
+            bytes += page
+                .rooms
+                .iter()
+                .map(|room| room.as_str().len())
+                .sum::<usize>();
         }
         batch.push(reply);
     }

@@ -37,14 +37,14 @@ pub(crate) fn serve(socket: TcpListener, server: Server) {
         server,
         connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
     });
-    let mut turns = Turns::new();
+    let mut handshakes = Handshakes::new();
     tasks.spawn_essential("peer listener", async move {
         let Server { gate, tasks, .. } = &listener.server;
         let take = |stream, remote: SocketAddr| {
             if !permits(&gate.networks, remote.ip()) {
                 gate.refuse(remote, "it is not in --peer-networks");
-            } else if let Some(turn) = take_turn(&mut turns, remote.ip()) {
-                tasks.spawn(Arc::clone(&listener).admit(stream, remote, turn));
+            } else if let Some(guard) = begin_handshake(&mut handshakes, remote.ip()) {
+                tasks.spawn(Arc::clone(&listener).admit(stream, remote, guard));
             } else {
                 gate.refuse(remote, "there are too many handshakes under way");
             }
@@ -61,7 +61,7 @@ struct Listener {
 
 impl Listener {
     /// Passes a connection to the server after its handshake.
-    async fn admit(self: Arc<Self>, stream: TcpStream, remote: SocketAddr, turn: Turn) {
+    async fn admit(self: Arc<Self>, stream: TcpStream, remote: SocketAddr, guard: HandshakeGuard) {
         let gate = &self.server.gate;
         let stream = match timeout(HANDSHAKE_TIMEOUT, self.handshake(stream, remote)).await {
             Ok(Some(stream)) => stream,
@@ -73,7 +73,7 @@ impl Listener {
                 return gate.refuse(remote, reason);
             }
         };
-        drop(turn);
+        drop(guard);
         match Arc::clone(&self.connections).try_acquire_owned() {
             Ok(permit) => self.server.serve(stream, permit).await,
             Err(_) => gate.refuse(remote, "there are too many connections of peers"),
@@ -117,23 +117,24 @@ impl Listener {
     }
 }
 
-/// A handshake under way, until this is dropped.
-type Turn = Arc<()>;
+/// A guard for a handshake under way. The handshake counts until the guard is dropped.
+type HandshakeGuard = Arc<()>;
 /// The handshakes under way, each with its address.
-type Turns = Vec<(IpAddr, Turn)>;
+type Handshakes = Vec<(IpAddr, HandshakeGuard)>;
 
-/// Returns `None` if there are too many handshakes, or too many of this address.
-fn take_turn(turns: &mut Turns, ip: IpAddr) -> Option<Turn> {
-    turns.retain(|(_, turn)| Arc::strong_count(turn) > 1);
+/// Counts a new handshake. Returns `None` if too many are under way, in total or from this address.
+fn begin_handshake(handshakes: &mut Handshakes, ip: IpAddr) -> Option<HandshakeGuard> {
+    // A count of 1 means that only this list still holds the guard, so the handshake has ended.
+    handshakes.retain(|(_, guard)| Arc::strong_count(guard) > 1);
     // An IPv6 host has a whole /64 network.
     let ip = customer(ip);
-    let of_address = turns.iter().filter(|(other, _)| *other == ip).count();
-    if turns.len() >= HANDSHAKES_MAX || of_address >= HANDSHAKES_PER_ADDRESS_MAX {
+    let of_address = handshakes.iter().filter(|(other, _)| *other == ip).count();
+    if handshakes.len() >= HANDSHAKES_MAX || of_address >= HANDSHAKES_PER_ADDRESS_MAX {
         return None;
     }
-    let turn = Turn::default();
-    turns.push((ip, Arc::clone(&turn)));
-    Some(turn)
+    let guard = HandshakeGuard::default();
+    handshakes.push((ip, Arc::clone(&guard)));
+    Some(guard)
 }
 
 #[cfg(test)]
@@ -142,25 +143,32 @@ mod tests {
 
     #[test]
     fn each_address_has_a_bounded_number_of_handshakes() {
-        let mut turns = Turns::new();
+        let mut handshakes = Handshakes::new();
         let ip = IpAddr::from([10, 0, 0, 1]);
-        let mut taken: Vec<_> = std::iter::from_fn(|| take_turn(&mut turns, ip)).collect();
+        let mut taken: Vec<_> =
+            std::iter::from_fn(|| begin_handshake(&mut handshakes, ip)).collect();
         assert_eq!(taken.len(), HANDSHAKES_PER_ADDRESS_MAX);
-        assert!(take_turn(&mut turns, IpAddr::from([10, 0, 0, 2])).is_some());
+        assert!(begin_handshake(&mut handshakes, IpAddr::from([10, 0, 0, 2])).is_some());
         taken.pop();
         assert!(
-            take_turn(&mut turns, ip).is_some(),
+            begin_handshake(&mut handshakes, ip).is_some(),
             "one place is free again"
         );
         let hosts = (0..u16::MAX).map(|n| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, n]));
-        let of_one: Vec<_> = hosts.map_while(|ip| take_turn(&mut turns, ip)).collect();
+        let of_one: Vec<_> = hosts
+            .map_while(|ip| begin_handshake(&mut handshakes, ip))
+            .collect();
         assert_eq!(
             of_one.len(),
             HANDSHAKES_PER_ADDRESS_MAX,
             "all addresses are in one /64"
         );
         drop((of_one, taken));
-        let _last = take_turn(&mut turns, ip);
-        assert_eq!(turns.len(), 1, "addresses without a handshake are removed");
+        let _last = begin_handshake(&mut handshakes, ip);
+        assert_eq!(
+            handshakes.len(),
+            1,
+            "addresses without a handshake are removed"
+        );
     }
 }

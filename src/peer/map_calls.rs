@@ -1,4 +1,4 @@
-//! The calls by which nodes keep the partition map. What they mean is the subject of `consensus`.
+//! The transport for the calls by which nodes keep the partition map. `consensus` gives them their meaning.
 //!
 //! They have a connection of their own, so that they never wait behind messages. It takes the route that the link to the
 //! same node has found.
@@ -23,7 +23,8 @@ use crate::util::lock::locked;
 use crate::wire::proto::map as proto;
 use crate::wire::proto::map::consensus_client::ConsensusClient;
 
-/// Far above a promise with two whole maps, and above a batch of the largest records.
+/// Maximum size of a call or a reply. It is far above the largest ones: a promise
+/// with two whole maps, and a batch of large records.
 pub(super) const MAP_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Connections that were not used for this time are closed.
 const IDLE_MAX: Duration = Duration::from_secs(20);
@@ -42,17 +43,17 @@ pub(crate) trait MapService: Send + Sync {
 /// Calls other nodes about the map.
 pub(crate) struct MapCalls {
     gate: Arc<Gate>,
-    lines: Mutex<HashMap<NodeId, Line>>,
+    slots: Mutex<HashMap<NodeId, ConnectionSlot>>,
 }
 
-/// The connection to one node. The first call opens it, and the others wait for that.
-struct Line {
+/// The connection to one node. The first call opens it, and concurrent calls wait for that.
+struct ConnectionSlot {
     destination: Destination,
     connection: Arc<tokio::sync::OnceCell<Connection>>,
     used: Instant,
 }
 
-/// A connection is replaced when any of this changes.
+/// Where a connection leads. It is replaced when any of these fields changes.
 #[derive(PartialEq, Eq)]
 struct Destination {
     address: Arc<str>,
@@ -68,12 +69,12 @@ struct Connection {
 
 impl MapCalls {
     pub fn new(gate: Arc<Gate>) -> Self {
-        let lines = Mutex::default();
-        Self { gate, lines }
+        let slots = Mutex::default();
+        Self { gate, slots }
     }
 
-    /// Calls a member, also one that gossip takes for down. A call without an answer within `limit` costs the connection,
-    /// which may stay silent long after a broken path works again.
+    /// Calls a member, even one that gossip has declared down. If there is no answer within `limit`,
+    /// the connection is dropped, because it may stay silent long after a broken path works again.
     pub async fn call(
         &self,
         member: &Member,
@@ -82,7 +83,7 @@ impl MapCalls {
     ) -> Result<proto::Reply, Status> {
         let link = self.gate.router.topology().link(&member.id).cloned();
         let is_relayed = link.is_some_and(|link| link.is_relayed());
-        let shared = self.line(member, is_relayed);
+        let shared = self.slot(member, is_relayed);
         let mut call = Request::new(request);
         metadata::set_caller(call.metadata_mut(), &self.gate.caller());
         let calling = async {
@@ -93,11 +94,11 @@ impl MapCalls {
             connection.client.clone().ask(call).boxed().await
         };
         let answer = timeout(limit, calling).await;
-        // Only a status that the peer has sent has no source.
+        // A status with a source is an error of the transport. One that the peer has sent has none, and the connection is fine.
         let is_broken = |status: &Status| std::error::Error::source(status).is_some();
         if (answer.as_ref()).map_or(true, |answer| answer.as_ref().is_err_and(is_broken)) {
-            let mut lines = locked(&self.lines);
-            lines.retain(|_, known| !Arc::ptr_eq(&known.connection, &shared));
+            let mut slots = locked(&self.slots);
+            slots.retain(|_, known| !Arc::ptr_eq(&known.connection, &shared));
         }
         let answer = answer.map_err(|_| Status::deadline_exceeded("no answer"))?;
         Ok(answer?.into_inner())
@@ -105,25 +106,26 @@ impl MapCalls {
 
     /// Closes the connections that are no longer used.
     pub fn close_idle(&self) {
-        locked(&self.lines).retain(|_, line| line.used.elapsed() < IDLE_MAX);
+        locked(&self.slots).retain(|_, slot| slot.used.elapsed() < IDLE_MAX);
     }
 
-    fn line(&self, member: &Member, is_relayed: bool) -> Arc<tokio::sync::OnceCell<Connection>> {
+    /// Returns the cell with the connection to a member. The cell is new and empty if the destination has changed.
+    fn slot(&self, member: &Member, is_relayed: bool) -> Arc<tokio::sync::OnceCell<Connection>> {
         let destination = Destination {
             address: Arc::clone(&member.peer),
             process: member.generation,
             is_relayed,
         };
-        let mut lines = locked(&self.lines);
-        let known = lines.remove(&member.id);
-        let known = known.filter(|line| line.destination == destination);
-        let connection = known.map(|line| line.connection).unwrap_or_default();
-        let line = Line {
+        let mut slots = locked(&self.slots);
+        let known = slots.remove(&member.id);
+        let known = known.filter(|slot| slot.destination == destination);
+        let connection = known.map(|slot| slot.connection).unwrap_or_default();
+        let slot = ConnectionSlot {
             destination,
             connection: Arc::clone(&connection),
             used: Instant::now(),
         };
-        lines.insert(member.id.clone(), line);
+        slots.insert(member.id.clone(), slot);
         connection
     }
 

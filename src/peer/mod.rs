@@ -1,12 +1,12 @@
 //! Communication with other nodes: gossip and links over gRPC.
 //!
-//! Each node calls every other one twice: [`gossip`] finds out who lives, and [`links`] carry requests. They have separate
-//! connections and threads, so that a full link never makes a healthy node look dead. The [`listener`] accepts both kinds,
-//! the [`server`] answers their calls, and the [`Gate`] checks every caller. The [`map_calls`] are a third kind, mostly
-//! between the coordinator of the partition map and each other node.
+//! Each node keeps two connections to every other one: [`gossip`] finds out who is alive, and [`links`] carry
+//! requests. They run on separate threads, so that a full link never makes a healthy node look dead. The
+//! [`listener`] accepts both kinds, the [`server`] answers their calls, and the [`Gate`] checks every caller. The
+//! [`map_calls`] use a third connection, mostly between the coordinator of the partition map and each other node.
 //!
-//! A link whose direct [`route`] is broken runs through a [`tunnel`] at a third node. Gossip needs none: the failure
-//! detector asks other members to probe a silent one, and its news spread from node to node.
+//! If the direct [`route`] of a link is broken, the link runs through a [`tunnel`] at a third node. Gossip needs
+//! no tunnel: the failure detector asks other members to probe a silent one, and news spread from node to node.
 
 mod channel;
 mod connection;
@@ -35,7 +35,7 @@ use tonic::transport::Endpoint;
 
 use self::connection::PeerInfo;
 pub(crate) use self::gossip::{Command, Driver, LAST_WORDS};
-use self::links::Newest;
+use self::links::NewestCalls;
 pub(crate) use self::links::spawn_links;
 pub(crate) use self::listener::serve;
 pub(crate) use self::map_calls::{MapCalls, MapService};
@@ -52,22 +52,22 @@ use crate::util::lock::locked;
 use crate::wire::PROTOCOL_VERSION;
 use crate::wire::proto::Caller;
 
-/// Most characters of a peer's text in the log.
+/// Maximum number of characters of a peer's text in the log.
 const REASON_CHARS_MAX: usize = 300;
-/// Far above all usual messages. The largest one lists a whole partition: its streams and events in the first chunk of a
-/// transfer.
+/// Maximum size of a gRPC message, far above all usual ones. The largest is the
+/// first chunk of a transfer, which lists all streams and events of a partition.
 const MESSAGE_BYTES_MAX: usize = 256 * 1024 * 1024;
-/// The windows are wide and never adaptive: h2 treats many small unread DATA frames as an attack, and allows half of the
-/// connection's window for them.
+/// The flow control windows of HTTP/2. They are wide and never adaptive, because h2 treats many
+/// small unread DATA frames as an attack once they exceed half of the connection's window.
 const STREAM_WINDOW: u32 = 1024 * 1024;
 const CONNECTION_WINDOW: u32 = 16 * 1024 * 1024;
-/// Each frame takes a system call at both ends. The default is 16 KiB.
+/// Maximum size of an HTTP/2 frame. It is above the default of 16 KiB, because each frame takes a system call at both ends.
 const FRAME_BYTES_MAX: u32 = 64 * 1024;
 const HEADERS_BYTES_MAX: u32 = 16 * 1024;
 /// Interval of pings on a connection without traffic, so that a live peer is never [silent](silence).
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// A connection is closed if a ping is not answered within this time, even if other bytes arrive. The answer may wait
-/// behind a [`STREAM_WINDOW`] of data. A dead path is noticed by its [`silence`].
+/// A connection is closed if a ping is not answered within this time, even if other bytes arrive. The time is long,
+/// because the answer may wait behind a [`STREAM_WINDOW`] of data. [`silence`] notices a dead path much sooner.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Decides which peers this node talks to.
@@ -78,16 +78,17 @@ pub(crate) struct Gate {
     router: Arc<Router>,
     /// The key with which other nodes verify the names of this node's sessions.
     session_key: [u8; 32],
-    newest: Newest,
+    newest: NewestCalls,
     /// Has a permit for each tunnel that this node may carry.
     tunnels: Arc<Semaphore>,
+    /// Throttles for the three kinds of warnings: refused peers, failed TLS handshakes, and invalid records of members.
     refused: Mutex<LogThrottle>,
     failed: Mutex<LogThrottle>,
-    doubted: Mutex<LogThrottle>,
+    invalid_records: Mutex<LogThrottle>,
 }
 
 impl Gate {
-    /// Without `tls` peers are not authenticated; without `networks` any address is allowed.
+    /// Creates the gate. Without `tls`, peers are not authenticated.
     pub fn new(
         config: &Config,
         tls: Option<Arc<PeerTls>>,
@@ -100,15 +101,15 @@ impl Gate {
             networks: config.peer_networks(),
             router,
             session_key,
-            newest: Newest::default(),
+            newest: NewestCalls::default(),
             tunnels: Arc::new(Semaphore::new(tunnel::TUNNELS_MAX)),
             refused: Mutex::default(),
             failed: Mutex::default(),
-            doubted: Mutex::default(),
+            invalid_records: Mutex::default(),
         }
     }
 
-    /// Returns the description of this node that each call has.
+    /// Returns the description of this node that goes with each of its calls.
     fn caller(&self) -> Caller {
         Caller {
             cluster: self.cluster.clone(),
@@ -119,8 +120,8 @@ impl Gate {
         }
     }
 
-    /// Refuses callers of another cluster, with another protocol version or another number of partitions, and
-    /// those whose certificate does not name their id, or who speak for another node.
+    /// Returns the identity of a caller. Refuses a caller of another cluster, protocol version or number of partitions,
+    /// one whose certificate does not name its id, and one whose message names another node as its `author`.
     fn check(
         &self,
         info: &PeerInfo,
@@ -131,7 +132,7 @@ impl Gate {
         let node = Shown::new(&caller.node);
         let names = info.admitted.as_ref().map(|admitted| &admitted.names);
         let partitions = u32::from(Partitions::DEFAULT.count());
-        let refused = if !names.map_or(self.tls.is_none(), |it| it.has(&caller.node)) {
+        let refused = if !names.map_or(self.tls.is_none(), |names| names.has(&caller.node)) {
             let names = names.map(ToString::to_string).unwrap_or_default();
             let reason = format!("it says it is node {node}, and its certificate is for {names}");
             Status::permission_denied(reason)
@@ -179,9 +180,9 @@ impl Gate {
     }
 
     /// Counts `count` implausible records of members, and logs some of them.
-    fn doubt(&self, count: u64, node: impl Display, reason: impl Display) {
+    fn count_invalid_records(&self, count: u64, node: impl Display, reason: impl Display) {
         self.router.counters().records_refused.add_many(count);
-        if locked(&self.doubted).allow().is_some() {
+        if locked(&self.invalid_records).allow().is_some() {
             tracing::warn!(%node, %reason, "ignored invalid information about a member");
         }
     }

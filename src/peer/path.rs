@@ -18,11 +18,12 @@ use crate::router::PeerLink;
 use crate::wire::proto::RawBytes;
 use crate::wire::proto::links_client::LinksClient;
 
-/// Maximum time for a connection and the first answer on it. A tunnel has the same time before that.
+/// Maximum time to open a connection and get the first answer on it. Opening a tunnel may take the same time again.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two probes, and between two searches for a better route.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// A probe and its answer are larger than a jumbo frame, so they fail on a path that loses large packets.
+/// The payload of a probe and of its answer. It is larger than a jumbo frame, so
+/// probes fail on a path that loses only large packets.
 pub(super) const PROBE: RawBytes = RawBytes {
     data: Bytes::from_static(&[0; 10_000]),
 };
@@ -48,7 +49,7 @@ impl Paths<'_> {
         let (view, peer) = (&topology.view, self.link.node());
         let links = topology
             .links()
-            .filter(|it| it.node() != peer && it.is_direct());
+            .filter(|link| link.node() != peer && link.is_direct());
         let members = links.filter_map(|link| view.member(link.node())).collect();
         let ends: Vec<_> = view.me().into_iter().chain(view.member(peer)).collect();
         rank_relays(members, &ends, &mut rand::rng())
@@ -78,15 +79,18 @@ impl Paths<'_> {
         })
     }
 
-    /// Waits for a working connection that is better than one on `present`: a direct one that has answered all probes
-    /// for the time `hold`, or one through another relay if the present relay drains.
+    /// Waits for a working connection that is better than the route `present`: a direct one that has answered all probes
+    /// for the time `hold`, or one through another relay if the present relay drains. Never returns if `present` is direct.
     pub async fn better_than(&self, present: &Route, hold: Duration) -> Path {
         let Route::Via(relay) = present else {
             return std::future::pending().await;
         };
         let is_draining = |node: &NodeId| {
             let topology = self.gate.router.topology();
-            topology.view.member(node).is_none_or(|it| it.draining)
+            topology
+                .view
+                .member(node)
+                .is_none_or(|member| member.draining)
         };
         let direct = self.first_that_works(hold, || Some(Route::Direct));
         let relayed = self.first_that_works(Duration::ZERO, || {

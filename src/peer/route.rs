@@ -8,15 +8,17 @@ use rand::seq::SliceRandom as _;
 use crate::id::NodeId;
 use crate::ring::view::{Member, MemberState};
 
-/// Relays that are tried in one round. A dead peer is unreachable for all, and should not cost a handshake with each member.
+/// Number of relays that are tried in one round. Nobody can reach a dead peer, and
+/// finding that out should not cost a handshake with each member.
 const RELAYS_PER_ROUND: usize = 3;
-/// Time for the TCP handshake in the first round. It doubles with each round that fails. The kernel answers it, so even a
-/// busy peer is quick. A path that drops packets takes all of this time.
+/// Timeout of the TCP handshake in the first round. It doubles with each round that fails. It can be short, because the kernel
+/// answers the handshake even if the peer is busy. It should be short, because a path that drops packets uses all of it.
 const TCP_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 const TCP_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// A direct link that ends within this time counts as a flap. One that lasts longer clears the count.
 const STABLE: Duration = Duration::from_secs(30);
-/// After so many flaps in a row the relays come first. A path that loses only large packets opens a link every time.
+/// After this many flaps in a row the relays are tried first. Otherwise a direct
+/// path that loses only large packets would win every round, and then fail.
 const FLAPS_MAX: u32 = 3;
 /// Time for which the direct route must work before a link returns to it. It doubles with each flap.
 const HOLD_MIN: Duration = Duration::from_secs(2);
@@ -30,7 +32,7 @@ pub(super) enum Route {
     Via(NodeId),
 }
 
-/// What one link has experienced, and what follows from it for the next connection.
+/// The history of one link's failures, from which the routes and timeouts of its next connection follow.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct RoutePolicy {
     /// Rounds in a row in which no route has worked.
@@ -94,7 +96,10 @@ pub(super) fn rank_relays(
         let is_near = member.zone.is_some() && ends.iter().any(|end| end.zone == member.zone);
         (member.draining, member.state != MemberState::Alive, is_near)
     });
-    members.into_iter().map(|it| it.id.clone()).collect()
+    members
+        .into_iter()
+        .map(|member| member.id.clone())
+        .collect()
 }
 
 #[cfg(test)]

@@ -35,7 +35,7 @@ impl SeedAddresses {
         self.0.insert(seed.to_owned(), addresses.clone()) != Some(addresses)
     }
 
-    /// Returns the node at each address, if it is known. A seed without addresses counts as one.
+    /// Returns the node at each address, or `None` where it is unknown. A seed that is not resolved yet counts as one address.
     pub fn nodes(&self, view: &View) -> Vec<Option<NodeId>> {
         // Gossip asks a seed again only after a while, but may have met its node meanwhile.
         let advertises = |address: &str| {
@@ -47,7 +47,8 @@ impl SeedAddresses {
             answered.or_else(|| advertises(&one.address.to_string()))
         };
         let of_seed = |(seed, addresses): (&String, &Vec<SeedAddress>)| {
-            // A host with an address in each family is one node, and may listen on only one of them.
+            // A host with an IPv4 and an IPv6 address is one node, and may listen on only one
+            // of them. So count only the family in which more nodes are known.
             let family = |is_v4: bool| -> Vec<_> {
                 let same = addresses
                     .iter()

@@ -1,8 +1,9 @@
 //! Answers the gRPC calls of other nodes, each connection on the threads that its calls belong to.
 //!
-//! A link must run on the network threads, so that a message passes through a node without a change of thread. Gossip must
-//! not, so that a busy link never makes a healthy node look dead. Both arrive at one address. So a connection begins on
-//! the threads that accepted it, and its first call decides its [`Purpose`]. Then it moves, with its socket and its calls.
+//! A link must run on the network threads, so that a message passes through a node without a change of
+//! thread. Gossip must run elsewhere, so that a busy link never makes a healthy node look dead. But both
+//! arrive at one address. So a connection begins on the threads that accepted it, and its first call
+//! decides its [`Purpose`]. The connection then moves to the right runtime, with its socket and its calls.
 
 use std::sync::Arc;
 
@@ -33,7 +34,8 @@ use crate::wire::proto::{GossipEnd, GossipPacket, MemberList, RawBytes, RequestB
 
 /// Most calls on one connection at the same time.
 const CALLS_MAX: u32 = 256;
-/// A connection is closed when it has so many calls that were reset before they began, or reset for an error.
+/// A connection is closed after this many calls that were reset before they began,
+/// or reset for an error. That guards against "rapid reset" attacks on HTTP/2.
 const RESETS_MAX: usize = 32;
 
 /// Everything that the calls of other nodes need.
@@ -162,7 +164,7 @@ impl Connection {
         // All calls of a connection run in one task, so nothing happens between these two steps.
         let before = *self.purpose.borrow();
         match (before, purpose) {
-            (None, _) => self.purpose.send_modify(|it| *it = Some(purpose)),
+            (None, _) => self.purpose.send_modify(|decided| *decided = Some(purpose)),
             (Some(Purpose::Gossip), Purpose::Gossip) | (Some(Purpose::Map), Purpose::Map) => {}
             _ => {
                 return Err(Status::unimplemented(
@@ -188,7 +190,7 @@ impl Peer for Connection {
                 .gate
                 .check(&self.info, packet.caller.as_ref(), author_id)?;
             author.map_err(|error| {
-                self.gate.doubt(1, &caller.node, error);
+                self.gate.count_invalid_records(1, &caller.node, error);
                 Status::invalid_argument(error.to_string())
             })?;
             // If the queue is full, the packet is lost as on any network, which the failure detector tolerates.
@@ -221,7 +223,7 @@ impl Links for Connection {
     type TunnelStream = tunnel::ChunkStream;
 
     async fn link(&self, request: Request<Streaming<RequestBatch>>) -> Answered<Self::LinkStream> {
-        // First, so that a stranger never gets to the network threads.
+        // Check the caller first, so that an unknown one never gets onto the network threads.
         let peer = self.caller_of(&request)?;
         self.dedicate(Purpose::Link)?;
         Ok(links::answer(&self.gate, peer, request, &self.spawner))
@@ -246,7 +248,7 @@ impl Consensus for Connection {
         let is_first = self.purpose.borrow().is_none();
         self.dedicate(Purpose::Map)?;
         if is_first {
-            // The connection moves meanwhile, so the timers of this call belong to its new runtime.
+            // Yield, so that the connection moves to its new runtime before this call creates any timers.
             tokio::task::yield_now().await;
         }
         let reply = self.map.answer(&peer.node, request.into_inner()).await;

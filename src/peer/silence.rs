@@ -1,10 +1,10 @@
 //! Notices a connection on which nothing arrives any more. A broken network path reports no error.
 //!
-//! hyper pings a quiet peer, but then waits for the answer alone, which on a slow path is behind much data. Here any byte
-//! is a sign of life.
+//! hyper pings a quiet peer, but accepts only the ping's answer as a sign of life, and on a
+//! slow path that answer waits behind much data. Here any received byte is a sign of life.
 //!
-//! h2 does not read while its ping waits for space in the socket, and on a broken path a busy link soon has none. So a
-//! write that waits listens for the peer, too.
+//! h2 stops reading while its ping waits for space in the socket, and on a broken path a busy link
+//! soon has no space. So a write that has to wait also reads ahead, and fails if nothing arrives.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
@@ -18,18 +18,20 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use super::STREAM_WINDOW;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A peer is silent at this check after its last byte, so after 5 to 6 s. It has had 3 s to answer a ping by then.
-/// A peer that only receives sends nothing before a batch is complete, so a busy link needs a path of about 70 KB/s.
+/// A peer counts as silent after this many checks without a byte, which is 5 to 6 s. By then it has had 3 s to answer a
+/// ping. A peer that only receives sends nothing before a batch is complete, so a busy link needs a path of about 70 KB/s.
 const QUIET_CHECKS_MAX: u8 = 6;
-/// Flow control stops the peer of a link before it has sent so much. Bytes beyond it stay in the socket, and are no sign of life.
+/// Maximum number of bytes that are read ahead. Flow control stops the peer of a link before it
+/// has sent this much. Further bytes stay in the socket, and do not count as a sign of life.
 const READ_AHEAD_BYTES_MAX: usize = 2 * STREAM_WINDOW as usize;
 const READ_AHEAD_CHUNK_BYTES: usize = 8 * 1024;
 
 type Polled<T> = Poll<io::Result<T>>;
 
-/// A socket whose waiting reads and writes fail with `TimedOut` when the peer is silent. One task must do both.
+/// A socket whose waiting reads and writes fail with `TimedOut` when the peer is
+/// silent. Reads and writes must come from the same task.
 ///
-/// It counts checks instead of time: a read needs no clock, and a stall of this node counts as one check.
+/// It counts checks instead of measuring time. So a read needs no clock, and a stall of this node counts as only one check.
 pub(super) struct WatchedSocket<S> {
     socket: S,
     /// Bytes that the next reads return.
@@ -87,7 +89,7 @@ impl<S: AsyncRead + Unpin> WatchedSocket<S> {
             }
             self.read_ahead.extend_from_slice(buf.filled());
             self.quiet_checks = 0;
-            // A read may wait for these bytes, and the socket does not report them again.
+            // A pending read may be waiting for these bytes. The socket will not wake it for them, because we have taken them.
             cx.waker().wake_by_ref();
         }
         Ok(())

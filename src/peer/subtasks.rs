@@ -1,8 +1,8 @@
 //! Runs the tasks of one HTTP/2 connection inside the task that owns the connection.
 //!
-//! hyper and tonic spawn a task for the connection and one for each stream. As parts of one future they end at the moment
-//! it is dropped, their panics reach its supervisor, and they move with it to another runtime. A message also passes from
-//! one to the next without a change of thread.
+//! hyper and tonic would spawn a task for the connection and one for each stream. Running them as parts of
+//! one future has four benefits. They end at the moment it is dropped, their panics reach its supervisor,
+//! they move with it to another runtime, and a message passes between them without a change of thread.
 
 use std::future::poll_fn;
 use std::pin::pin;

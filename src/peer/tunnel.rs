@@ -27,8 +27,8 @@ use crate::router::PeerLink;
 use crate::wire::proto::RawBytes;
 use crate::wire::proto::links_client::LinksClient;
 
-/// Most tunnels that a node carries; more are refused, and their callers try other nodes. If two of three zones of a
-/// hundred nodes lose each other, each node of the third one carries 66.
+/// Maximum number of tunnels that a node carries. More are refused, and their callers try other nodes. For scale:
+/// if a hundred nodes are in three zones and two zones lose each other, each node of the third one carries 66.
 pub(super) const TUNNELS_MAX: usize = 256;
 /// Most bytes in one message of a tunnel.
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -78,13 +78,13 @@ pub(super) async fn answer(
         gate.refuse(&caller.node, reason);
         return Err(Status::resource_exhausted(reason));
     };
-    // The connection of this call moves to the network threads meanwhile, so the new socket belongs to them.
+    // Yield, so that this call's connection moves to the network threads first. The new socket then belongs to their runtime.
     tokio::task::yield_now().await;
     let socket = connect_tcp(gate, &target.address, TARGET_TIMEOUT).await;
     let socket = socket.map_err(|error| Status::unavailable(error.to_string()))?;
     let (reader, writer) = socket.into_split();
     let counters = Arc::clone(gate.router.counters());
-    // Both directions have the permit, because either may end first.
+    // Both directions hold the permit, because either may end first.
     let permit = Arc::new(permit);
     let count = move |chunk: &RawBytes| {
         let _held = &permit;

@@ -109,7 +109,7 @@ impl Node {
     /// Ends the request of a queue if its time is over. Returns whether all queues are woken.
     fn settle(&mut self, queue: usize) -> bool {
         let (queue, request) = &mut self.queues[queue];
-        let Some(request) = request.take_if(|it| it.ends_at <= self.now) else {
+        let Some(request) = request.take_if(|request| request.ends_at <= self.now) else {
             return false;
         };
         self.seed += 1;

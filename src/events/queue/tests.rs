@@ -294,7 +294,7 @@ proptest! {
             now += Duration::from_secs(seconds);
             if step == 0 {
                 for bits in (0..random % 5).map(|turn| random >> (4 * turn + 4)) {
-                    let [from, to] = [bits & 3, bits >> 2 & 3].map(|it| it.to_string());
+                    let [from, to] = [bits & 3, bits >> 2 & 3].map(|user| user.to_string());
                     match queue.push(now, event(pushed as u64, &from, &to, "1")) {
                         Pushed::Queued => pushed += 1,
                         Pushed::Displaced(count) => (pushed, gone) = (pushed + 1, gone + count),
@@ -315,8 +315,8 @@ proptest! {
             }
             prop_assert_eq!(queue.len(), pushed - gone);
             prop_assert!(queue.bytes <= config.bytes_max);
-            prop_assert_eq!(queue.bytes, queue.senders.values().map(|it| it.bytes).sum::<usize>());
-            prop_assert!(queue.events.iter().all(|it| it.failures.is_none() || queue.suspicion(it) > 0));
+            prop_assert_eq!(queue.bytes, queue.senders.values().map(|sender| sender.bytes).sum::<usize>());
+            prop_assert!(queue.events.iter().all(|queued| queued.failures.is_none() || queue.suspicion(queued) > 0));
         }
     }
 }

@@ -21,10 +21,11 @@ const EXPLAIN_EVERY: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(super) struct Drain {
     router: Arc<Router>,
-    /// The node is expected back with its copies. So only those are copied away that no other node has whole.
+    /// The node is expected to come back with its copies. So it hands over only the
+    /// partitions of which no other node has a complete copy.
     pub restarts: bool,
     live_at_start: Vec<NodeId>,
-    /// Last time at which one of them could take over, or the start of the drain.
+    /// The last time at which another member was able to take over. Initially the start of the drain.
     had_successor: Mutex<Instant>,
 }
 
@@ -44,13 +45,16 @@ impl Drain {
         }
     }
 
-    /// Moves all sessions to other nodes, spread over time to protect these nodes, and closes the sessions that stay.
-    /// Returns when all sessions have ended and others have everything, or at `deadline`. The node has left the ring.
+    /// Moves all sessions to other nodes, spread over time to protect these nodes, and closes the sessions that do not move.
+    /// Returns when all sessions have ended and other nodes have all data, or at `deadline`. The node must have left the ring.
     pub async fn move_sessions(&self, deadline: Instant) {
         let start = Instant::now();
         let left = deadline.saturating_duration_since(start);
         // Weak references allow sessions that end meanwhile to be freed.
-        let sessions: Vec<_> = self.sessions().map(|it| Arc::downgrade(&it)).collect();
+        let sessions: Vec<_> = self
+            .sessions()
+            .map(|session| Arc::downgrade(&session))
+            .collect();
         let schedule = Schedule::new(sessions.len(), self.router.config.node.rebalance_rate, left);
         let has_no_sessions = || self.router.session_count() == 0;
         if !sessions.is_empty() && self.has_successor() {
@@ -58,7 +62,7 @@ impl Drain {
                 "the drain moves the sessions to other nodes, at --rebalance-rate or as fast as --drain-timeout needs");
         }
         for (session, moment) in sessions.iter().zip(schedule.moments(sessions.len())) {
-            // Each client reconnects at its own moment. If no node remains, waiting has no use.
+            // Each client reconnects at its own moment. If no other node remains, there is no reason to spread them.
             if self.has_successor() {
                 wait_until(start + moment, has_no_sessions).await;
             }
@@ -130,11 +134,11 @@ impl Drain {
             .view
             .members
             .iter()
-            .filter(|it| it.id != topology.view.me);
+            .filter(|member| member.id != topology.view.me);
         let peer = |member: &Member| Peer {
             is_live: member.state != MemberState::Down,
             was_live: self.live_at_start.contains(&member.id),
-            // A member whose disk has failed takes over as little as one that drains.
+            // A member whose disk has failed cannot take over, just like one that drains.
             is_draining: member.draining || member.refuses_copies(),
         };
         let peers: Vec<Peer> = others.map(peer).collect();
@@ -145,7 +149,8 @@ impl Drain {
         has_successor(&peers, had_successor.elapsed())
     }
 
-    /// Returns whether the cluster goes on without this node. Otherwise all nodes stop, and expect each other back.
+    /// Returns whether the cluster goes on without this node. If not, all nodes are
+    /// stopping, and each expects the others to come back.
     pub fn cluster_goes_on(&self) -> bool {
         let topology = self.router.topology();
         topology.view.members.iter().any(Member::takes_copies)
@@ -165,13 +170,13 @@ impl Drain {
     }
 
     /// Waits until the partitions go on without this node, which must have announced that it leaves.
-    pub async fn wait_until_needless(&self, deadline: Instant) {
+    pub async fn wait_until_handed_over(&self, deadline: Instant) {
         self.wait(deadline, || self.why_needed(), || self.may_stop())
             .await;
     }
 
-    /// Returns if the map gives this node a partition again before `deadline`, and otherwise never. An election or a proposal
-    /// may have been under way when the drain began.
+    /// Returns if the map gives this node a partition again before `deadline`; otherwise it never
+    /// returns. That can happen if an election or a proposal was under way when the drain began.
     pub async fn needed_again(&self, deadline: Instant) {
         wait_until(deadline, || !self.may_stop()).await;
         if Instant::now() >= deadline {
@@ -187,7 +192,7 @@ impl Drain {
                 "--drain-timeout is over before other nodes have taken over all partitions; some may wait until this node is back");
         }
         let left = self.router.count_streams_with_data();
-        // With a data directory, the next process of this node has them again.
+        // With a data directory nothing is lost: the next process of this node reads them from the disk.
         if left > 0 && !has_disk {
             self.router.counters().left_behind.add_many(left as u64);
             tracing::warn!(node = %self.router.me(),

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-/// Time in which no client has moved, after which those that are left are closed.
+/// If no client has moved for this time, the remaining sessions are closed.
 const GRACE: Duration = Duration::from_secs(5);
 /// Time that the last clients have to read and answer their Close frame.
 const CLOSE_TIME: Duration = Duration::from_secs(2);
-/// Time that a drain waits for members that will probably stay down. A supervisor restarts a process within it.
-const COMEBACK: Duration = Duration::from_secs(4);
+/// Time that a drain waits for members that will probably stay down. A supervisor would restart a process within it.
+const RESTART_GRACE: Duration = Duration::from_secs(4);
 
 /// Another member, as a draining node sees it.
 #[derive(Debug, Clone, Copy)]
@@ -26,16 +26,17 @@ impl Peer {
     }
 }
 
-/// Returns whether another node can take over, now or probably soon. `waited` is the time since one could, or since the
-/// drain began.
+/// Returns whether another node can take over, now or probably soon. `waited` is
+/// the time since a node was last able to, or since the drain began.
 pub fn has_successor(peers: &[Peer], waited: Duration) -> bool {
-    // If the other live nodes stop, too, the operator stops the cluster, and starts none that is down.
+    // If other live nodes drain too, the operator is stopping the cluster, and will not start the nodes that are down.
     let all_stop = (peers.iter()).any(|peer| peer.is_draining && (peer.is_live || peer.was_live));
     let may_return = |peer: &Peer| match (peer.was_live, all_stop) {
         (true, false) => true,
         (false, true) => false,
-        // A member that went down during the drain may be the one that stays, and only seem dead.
-        _ => waited < COMEBACK,
+        // The case is unclear, so wait briefly. For example, a member that went down
+        // during the drain may be the one that stays, and may only seem dead.
+        _ => waited < RESTART_GRACE,
     };
     (peers.iter()).any(|peer| !peer.is_draining && (peer.is_live || may_return(peer)))
 }
@@ -59,10 +60,11 @@ impl Schedule {
         Self { spread, latest }
     }
 
-    /// Returns when the remaining sessions are closed, if the last one has ended at `last_move`.
+    /// Returns when to close the remaining sessions. `last_move` is the time at which a session last ended.
     ///
-    /// A client keeps its session until another node has admitted it. A busy node admits one after the other, so as long as
-    /// sessions end, the others probably wait for their turn. To close those would only cut them off until then.
+    /// A client keeps its session until another node has admitted it, and a busy node admits one client
+    /// after the other. So as long as sessions keep ending, the remaining clients are probably waiting
+    /// for their turn. Closing their sessions would only leave them without a connection until then.
     pub fn close_after(&self, last_move: Duration) -> Duration {
         (self.spread.max(last_move) + GRACE).min(self.latest)
     }
@@ -109,7 +111,7 @@ mod tests {
             (&[long_dead, draining], false, false),
             (&[just_died, just_left], true, false),
         ] {
-            let waits = [Duration::ZERO, COMEBACK].map(|waited| has_successor(peers, waited));
+            let waits = [Duration::ZERO, RESTART_GRACE].map(|waited| has_successor(peers, waited));
             assert_eq!(waits, [at_first, later], "{peers:?}");
         }
     }

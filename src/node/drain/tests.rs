@@ -34,10 +34,17 @@ async fn sessions_with_an_unreachable_owner_are_closed_gradually_in_a_drain() {
     let n2 = topology.link(&NodeId::new("n2").unwrap()).unwrap();
     n2.set_reachable(false);
     let closed = || {
-        let closed = sessions.iter().filter(|it| it.outbox().is_closing());
+        let closed = sessions
+            .iter()
+            .filter(|session| session.outbox().is_closing());
         closed.count()
     };
-    let told = || sessions.iter().filter(|it| is_leaving(&router, it)).count();
+    let told = || {
+        sessions
+            .iter()
+            .filter(|session| is_leaving(&router, session))
+            .count()
+    };
     // The sessions are closed within a second.
     let drain = drain.move_sessions(Instant::now() + Duration::from_secs(20));
     let back = async {
@@ -55,7 +62,9 @@ async fn sessions_with_an_unreachable_owner_are_closed_gradually_in_a_drain() {
         }
         () = drain => panic!("{} sessions closed, {} told to move", closed(), told()),
     }
-    let mut codes = sessions.iter().filter_map(|it| it.outbox().close_code());
+    let mut codes = sessions
+        .iter()
+        .filter_map(|session| session.outbox().close_code());
     assert!(codes.all(|code| code == CloseCode::Restart.number()));
 }
 
@@ -72,5 +81,5 @@ async fn sessions_that_have_no_other_node_are_closed_at_once_in_a_drain() {
         () = drain => panic!("the sessions are still open"),
         () = std::future::ready(()) => {}
     }
-    assert!(sessions.iter().all(|it| it.outbox().is_closing()));
+    assert!(sessions.iter().all(|session| session.outbox().is_closing()));
 }
