@@ -1,6 +1,7 @@
-//! Limits for the JSON of a body, so that common libraries can parse the message around it.
+//! Limits for the JSON of a body, so that common libraries can parse the message that contains it.
 //!
-//! A recipient that cannot parse a stored message never acknowledges it, and gets it first on every connection.
+//! Without them one message could block an inbox: a recipient that cannot parse it
+//! never acknowledges it, and gets it first on every connection.
 
 use memchr::memchr2;
 use serde_json::value::RawValue;
@@ -14,7 +15,7 @@ const NUMBER_DIGITS_MAX: usize = 1000;
 /// Maximum length of a field's name as it is written, in bytes. Jackson refuses more.
 const NAME_BYTES_MAX: usize = 50_000;
 
-/// Why a text cannot be a body. The same text is always refused.
+/// Why a text cannot be a body. A retry with the same text fails again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BodyError {
     #[error("the body is not JSON")]
@@ -51,7 +52,7 @@ pub(crate) fn within_limits(body: &str) -> Result<&str, BodyError> {
         match byte {
             b'0'..=b'9' if digits == NUMBER_DIGITS_MAX => return Err(BodyError::LongNumber),
             b'0'..=b'9' => digits += 1,
-            // Between two numbers there is always a comma.
+            // Two numbers are always separated by a comma, so only a comma needs to reset the count.
             b',' => digits = 0,
             b'[' | b'{' if depth == BODY_DEPTH_MAX => return Err(BodyError::TooDeep),
             b'[' | b'{' => depth += 1,
@@ -70,7 +71,10 @@ pub(crate) fn within_limits(body: &str) -> Result<&str, BodyError> {
 /// Returns the number of bytes before the quote that ends a string. `text` begins after the first quote.
 fn string_length(text: &[u8]) -> usize {
     let mut length = 0;
-    while let Some(next) = text.get(length..).and_then(|it| memchr2(b'"', b'\\', it)) {
+    while let Some(next) = text
+        .get(length..)
+        .and_then(|rest| memchr2(b'"', b'\\', rest))
+    {
         length += next;
         if text[length] == b'"' {
             return length;
@@ -89,7 +93,7 @@ mod tests {
     fn a_number_has_at_most_1000_digits_in_all_its_parts() {
         let forms = ["#", "-#", "[1,#,2]", r#"{"a":#,"b":2}"#];
         for (form, others) in forms
-            .map(|it| (it, 0))
+            .map(|form| (form, 0))
             .into_iter()
             .chain([("0.#", 1), ("1.5e-#", 2)])
         {

@@ -1,4 +1,4 @@
-//! The seam between the bytes of a client and the node: [`ClientProtocol`].
+//! The interface between the bytes of a client and the node: [`ClientProtocol`].
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -14,8 +14,8 @@ use crate::store::Position;
 /// The protocol of one connection. It decodes the client's messages into typed requests, and encodes what the node has
 /// for the client. It does no I/O.
 ///
-/// A protocol decides nothing about rights, rates or expiry: the session applies these to all requests alike. It may keep
-/// what it needs to word its answers. A protocol without such state costs an idle connection no memory.
+/// A protocol decides nothing about rights, rates or expiry: the session applies these to all requests alike. A protocol
+/// may keep the state that it needs to encode its answers. One without such state costs an idle connection no memory.
 pub trait ClientProtocol: Send {
     /// Decodes the first request in a message.
     fn decode<'m>(&mut self, message: &'m RawMessage, limits: &RequestLimits) -> Decoded<'m>;
@@ -27,8 +27,9 @@ pub trait ClientProtocol: Send {
     /// [`Abort`] if the protocol cannot go on. What is in `out` is still written.
     fn encode(&mut self, outgoing: &Outgoing, out: &mut VecDeque<Bytes>) -> Result<(), Abort>;
 
-    /// Takes the rooms of which the user is a member, if the protocol shows these as subscriptions. It is called once, before
-    /// anything is encoded, and the protocol joins them by a request of its own. Later ones come as events.
+    /// Gives the protocol the rooms of which the user is a member, in case it shows these
+    /// as subscriptions. It is called once, before anything is encoded, and the protocol
+    /// then joins the rooms by a request of its own. Later memberships come as events.
     fn add_conversations(&mut self, _rooms: Vec<JoinRoom>) {}
 
     /// Returns whether [`Self::take_own_request`] may have a request.
@@ -52,8 +53,8 @@ pub trait ClientProtocol: Send {
         false
     }
 
-    /// Returns whether the fixed cost of a request, in the limit of work, covers the encoding of its reply. If not, the
-    /// user is charged the measured time of encoding each large reply.
+    /// Returns whether the fixed cost of a request in `limits::work` covers the encoding of
+    /// its reply. If not, the user is charged the measured time of encoding each large reply.
     fn is_encoding_prepaid(&self) -> bool {
         false
     }
@@ -93,7 +94,7 @@ pub enum Input<'m> {
     Invalid(InvalidRequest),
     /// A sign of life that needs no answer, such as the answer to a ping.
     Alive {
-        /// The position in the inbox up to which this shows that the client has all messages.
+        /// If this sign of life also shows that the client has received its inbox up to a position, that position.
         ack: Option<Position>,
     },
     /// Something that the protocol can refuse only by closing the session.

@@ -22,7 +22,7 @@ const ROOM_BYTES: usize = 160;
 /// About the size of the field `start` in JSON, in bytes.
 pub(super) const START_BYTES: usize = 50;
 
-/// What a member may do and see. With `None`, a user who is a member already keeps what it has.
+/// What a member may do and see. For a user who is already a member, `None` keeps the present value.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MemberOptions {
     /// Whether the member may send. Default for a new member: [`Rights::ReadWrite`].
@@ -59,12 +59,12 @@ impl MemberUpdate {
             users.dedup();
         }
         let bad = |message| Err(Refusal::new(ErrorCode::BadRequest, message));
-        if let Some(user) = add.iter().find(|it| it.is_reserved()) {
+        if let Some(user) = add.iter().find(|user| user.is_reserved()) {
             return bad(format!(
                 "{user} cannot be a member: the id is reserved for anonymous clients or for backends"
             ));
         }
-        if let Some(user) = add.iter().find(|it| remove.binary_search(it).is_ok()) {
+        if let Some(user) = add.iter().find(|user| remove.binary_search(user).is_ok()) {
             return bad(format!("{user} is in both `add` and `remove`"));
         }
         Ok(Self {
@@ -123,13 +123,17 @@ pub struct MemberPage {
 impl MemberPage {
     /// Returns the user after whom the next page begins, if there is one.
     pub fn next(&self) -> Option<&UserId> {
-        self.members.last().filter(|_| self.more).map(|it| &it.user)
+        self.members
+            .last()
+            .filter(|_| self.more)
+            .map(|member| &member.user)
     }
 
     /// Returns about the size of the page in JSON, in bytes.
     pub(crate) fn size(&self) -> usize {
         let each = self.members.iter();
-        each.map(|it| MEMBER_BYTES + it.user.as_str().len()).sum()
+        each.map(|member| MEMBER_BYTES + member.user.as_str().len())
+            .sum()
     }
 }
 
@@ -151,7 +155,7 @@ impl Default for MembersQuery {
     }
 }
 
-/// When a message was sent. The version orders the messages of one millisecond.
+/// The key that orders rooms by their last message. The version orders the messages of one millisecond.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Recency {
     /// In milliseconds since the Unix epoch.
@@ -160,7 +164,7 @@ pub struct Recency {
     pub version: Version,
 }
 
-/// A place in the list of a user's rooms, which has the newest last message first. Its text is opaque for clients.
+/// A cursor into the list of a user's rooms, which has the newest last message first. Its text is opaque for clients.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RoomCursor {
     last: Reverse<Recency>,
@@ -168,13 +172,13 @@ pub struct RoomCursor {
 }
 
 impl RoomCursor {
-    /// Returns the place of a room. Rooms without a last message come last.
+    /// Returns the cursor of a room. Rooms without a last message come last.
     pub(crate) fn new(room: RoomName, last: Option<Recency>) -> Self {
         let last = Reverse(last.unwrap_or_default());
         Self { last, room }
     }
 
-    /// Returns the room at this place.
+    /// Returns the room at this cursor.
     pub(crate) fn room(&self) -> &RoomName {
         &self.room
     }
@@ -234,9 +238,9 @@ pub struct Conversation {
     pub unread: u64,
     /// The member has read the messages up to here.
     pub read: Position,
-    /// The position for which the other fields are true.
+    /// The end of the room's stream when the list was made. The other fields describe the room at this position.
     pub top: Position,
-    /// The session that has asked gets the messages after this position. `None` until it listens, and for a backend.
+    /// The session that asked receives the messages after this position. `None` until it listens to the room, and for a backend.
     pub start: Option<Position>,
     /// The last message, unless the member may see none.
     pub last: Option<StoredMessage>,
@@ -258,12 +262,18 @@ pub struct Conversations {
 impl Conversations {
     /// Returns about the size of the page in JSON, in bytes.
     pub(crate) fn size(&self) -> usize {
-        let rooms = self.rooms.iter().map(|it| {
-            let stream = StreamKey::Room(it.room.clone());
-            let last = it.last.as_ref().map_or(0, |last| last.size(&stream));
-            ROOM_BYTES + it.room.as_str().len() + it.start.map_or(0, |_| START_BYTES) + last
+        let rooms = self.rooms.iter().map(|conversation| {
+            let stream = StreamKey::Room(conversation.room.clone());
+            let last = conversation
+                .last
+                .as_ref()
+                .map_or(0, |last| last.size(&stream));
+            ROOM_BYTES
+                + conversation.room.as_str().len()
+                + conversation.start.map_or(0, |_| START_BYTES)
+                + last
         });
-        let names = self.unavailable.iter().map(|it| it.as_str().len() + 3);
+        let names = self.unavailable.iter().map(|room| room.as_str().len() + 3);
         rooms.chain(names).sum()
     }
 }
@@ -273,7 +283,12 @@ mod tests {
     use super::*;
 
     fn update(add: &[&str], remove: &[&str]) -> Result<MemberUpdate, ErrorCode> {
-        let users = |names: &[&str]| names.iter().map(|it| UserId::new(it).unwrap()).collect();
+        let users = |names: &[&str]| {
+            names
+                .iter()
+                .map(|name| UserId::new(name).unwrap())
+                .collect()
+        };
         let update = MemberUpdate::new(users(add), users(remove), MemberOptions::default());
         update.map_err(|refusal| refusal.code)
     }

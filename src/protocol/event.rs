@@ -74,12 +74,12 @@ pub enum Event {
         user: UserId,
         joined: bool,
     },
-    /// A user has become a member of a room, or is none any more.
+    /// A user has become a member of a room, or is no longer one.
     Membership {
         room: RoomName,
         user: UserId,
         is_member: bool,
-        /// For a member's own session: it gets the messages after this position.
+        /// Set only for the member's own sessions, which get the messages after this position.
         start: Option<Position>,
     },
     /// A member has read a room up to a position.
@@ -105,7 +105,8 @@ pub enum Event {
     Unsubscribed { room: RoomName, user: UserId },
     /// A backend has changed when the session expires: to this time in milliseconds since the Unix epoch, or to never.
     ExpiryChanged { expires_at: Option<u64> },
-    /// The session's own right to a room has ended. It stays in the room as a member, without an expiry.
+    /// The session's own right to a room has ended, but it stays in the room because
+    /// its user is a member. That right does not expire.
     KeptAsMember(RoomName),
     /// `user` has acknowledged the message `id`, whose sender wanted to know.
     Delivered { id: RequestId, user: UserId },
@@ -120,7 +121,8 @@ pub enum Event {
     },
     /// A request without an id has failed.
     Error(Refusal),
-    /// The session has lost a room, or with [`Unknown`](crate::error::ErrorCode::Unknown) may have missed its messages.
+    /// The session was removed from a room. With the code
+    /// [`Unknown`](crate::error::ErrorCode::Unknown) it is still there, but may have missed messages.
     RoomError { room: RoomName, refusal: Refusal },
     /// The session has lost a presence subscription.
     PresenceError { key: StreamKey, refusal: Refusal },
@@ -152,10 +154,10 @@ impl Event {
                 room.as_str().len() + who.as_ref().map_or(0, |(user, _)| user.as_str().len())
             }
             Self::Delivered { id, user } => id.len() + user.as_str().len(),
-            Self::Subscribed(it) => {
+            Self::Subscribed(subscribed) => {
                 EVENT_BYTES
-                    + it.terms.room.as_str().len()
-                    + it.terms.data.as_deref().map_or(0, str::len)
+                    + subscribed.terms.room.as_str().len()
+                    + subscribed.terms.data.as_deref().map_or(0, str::len)
             }
             Self::Unsubscribed { room, user } => {
                 EVENT_BYTES + UNSUBSCRIBED.len() + 2 * room.as_str().len() + user.as_str().len()

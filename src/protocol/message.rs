@@ -86,7 +86,7 @@ pub struct Message<'a> {
     pub ts_ms: u64,
 }
 
-/// A stored message with its place in its stream.
+/// A stored message with its position in its stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredMessage {
     /// The position after the message.
@@ -136,12 +136,15 @@ impl StoredMessages {
 
     /// Returns the messages in their order.
     pub fn messages(&self) -> impl Iterator<Item = Message<'_>> {
-        self.messages.iter().map(|it| it.view(&self.stream))
+        self.messages.iter().map(|stored| stored.view(&self.stream))
     }
 
     /// Returns about the size of the messages in JSON, in bytes.
     pub fn size(&self) -> usize {
-        self.messages.iter().map(|it| it.size(&self.stream)).sum()
+        self.messages
+            .iter()
+            .map(|stored| stored.size(&self.stream))
+            .sum()
     }
 }
 
@@ -154,15 +157,16 @@ pub struct TransientMessages {
     pub to: Recipient,
     /// When a node accepted the messages, in milliseconds since the Unix epoch.
     pub ts_ms: u64,
-    /// The id, the packed [`Meta`] and the body of each message, one after the other, so that a message needs no allocation of its own.
+    /// The id, the packed [`Meta`] and the body of each message, one after the other. So a message needs no allocation of its own.
     text: String,
     lengths: SmallVec<[Lengths; 1]>,
     body_bytes: usize,
-    /// What JSON adds to the ids, in bytes.
+    /// Number of bytes that escaping the ids adds in JSON.
     escape_bytes: usize,
 }
 
-/// The lengths of one message's id and body in [`TransientMessages::text`], in bytes, and what stands between them.
+/// The lengths of one message's id and body in [`TransientMessages::text`], in
+/// bytes. `parts` describes the packed [`Meta`] between them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Lengths {
     id: u8,
@@ -258,7 +262,8 @@ impl TransientMessages {
     }
 }
 
-/// Returns about the size of a message in JSON without its sender, its id and its body. It names a room twice.
+/// Returns about the size of a message in JSON without its sender, its id and its
+/// body. A room's name occurs twice: in `stream` and in `to`.
 fn overhead(to: Option<&StreamKey>) -> usize {
     let names = to.map_or(0, |key| {
         key.as_str().len() * (1 + usize::from(key.is_room()))
@@ -266,7 +271,7 @@ fn overhead(to: Option<&StreamKey>) -> usize {
     MESSAGE_BYTES + names
 }
 
-/// Returns about what JSON adds to a text, in bytes. A control character takes up to six.
+/// Returns about how many bytes escaping adds to a text in JSON. A control character takes up to six.
 fn escapes(text: &str) -> usize {
     let added = |byte: u8| match byte {
         ..b' ' => 5,

@@ -73,9 +73,10 @@ impl From<Close> for Outgoing {
 /// How a session ends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Close {
-    /// A [`CloseCode`](crate::error::CloseCode) or a code of the program. `None` answers a client that has named none.
+    /// A [`CloseCode`](crate::error::CloseCode) or a code of the program. `None` is the
+    /// answer to a client's Close frame without a code.
     pub code: Option<u16>,
-    /// The code that a backend has chosen for protocols other than Ringpost's own. They pass it on as it is.
+    /// The code that a backend has chosen for protocols other than Ringpost's own. Those protocols send it unchanged.
     pub other_code: Option<u16>,
     /// The reason, for people.
     pub reason: Box<str>,

@@ -7,16 +7,16 @@ use crate::store::{ArchivePage, Position, StreamHistory};
 /// Maximum number of messages in a page.
 pub const PAGE_MESSAGES_MAX: u32 = 1000;
 
-/// Selects a page of the stored messages of an inbox or a room. It also ends after about 64 KB.
+/// Selects a page of the stored messages of an inbox or a room. A page ends at its `limit`, or after about 64 KB.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Page {
     /// The position that the page follows or precedes. `None` if there is none, or no node of this cluster gave it out.
     pub at: Option<Position>,
-    /// The page has the last messages before the position, not the first ones after it.
+    /// If true, the page has the last messages before the position. Otherwise it has the first ones after it.
     pub is_latest: bool,
     /// Maximum number of messages, at most [`PAGE_MESSAGES_MAX`].
     pub limit: u32,
-    /// A page after a position has the changes since then, too. They count in the limit.
+    /// If true, a page after a position also has the changes since then. They count towards the limit.
     pub with_changes: bool,
 }
 
@@ -32,13 +32,13 @@ impl Default for Page {
 }
 
 impl Page {
-    /// Takes the page from the owner's answer, which may have more messages.
+    /// Cuts this page from the owner's answer, which may have more messages.
     pub fn of(self, history: &StreamHistory) -> Messages {
         let Position { epoch, mut offset } = history.upto;
         let all = history
             .messages
             .iter()
-            .filter(|(_, it)| self.with_changes || !it.is_change());
+            .filter(|(_, message)| self.with_changes || !message.is_change());
         let all: Vec<_> = all.collect();
         let limit = all.len().min(self.limit as usize);
         let (messages, more) = if self.is_latest {
@@ -47,11 +47,16 @@ impl Page {
                 limit < all.len() || history.position.offset > 0,
             )
         } else {
-            let bytes: usize = history.messages.iter().map(|(_, it)| it.size()).sum();
+            let bytes: usize = history
+                .messages
+                .iter()
+                .map(|(_, message)| message.size())
+                .sum();
+            // The limit cuts the owner's answer short, so the next page begins after the last message that is returned.
             if limit < all.len() {
                 offset = all[..limit]
                     .last()
-                    .map_or(history.position.offset, |it| it.0);
+                    .map_or(history.position.offset, |last| last.0);
             }
             (&all[..limit], limit < all.len() || bytes >= PAGE_BYTES)
         };
@@ -86,7 +91,7 @@ pub struct Messages {
     /// True if no message between the requested position and the page is missing. For the latest messages it is `None`,
     /// unless the owner does not know the position that they should precede.
     pub recovered: Option<bool>,
-    /// There are older messages; for a page after a position, later ones.
+    /// True if there are more messages in the direction of the page: older ones, or later ones for a page after a position.
     pub more: bool,
 }
 
@@ -94,10 +99,10 @@ impl From<&ArchivePage> for Messages {
     fn from(page: &ArchivePage) -> Self {
         let (records, more) = page.messages();
         let before = page.query.before.filter(|_| page.is_known);
-        let position = before.map(|at| records.last().map_or(at, |it| it.position));
-        let messages = records.into_iter().map(|it| StoredMessage {
-            position: it.position,
-            message: it.message.clone(),
+        let position = before.map(|at| records.last().map_or(at, |record| record.position));
+        let messages = records.into_iter().map(|record| StoredMessage {
+            position: record.position,
+            message: record.message.clone(),
         });
         Self {
             messages: messages.collect(),

@@ -7,8 +7,8 @@ use crate::id::{SessionId, StreamKey, UserId};
 
 /// About the size of a client in JSON without its user and its infos, in bytes.
 const CLIENT_BYTES: usize = 64;
-/// Maximum size of the list of clients that a session gets, in bytes. About 3,500 clients without infos, and a quarter of
-/// the default outbox.
+/// Maximum size of the list of clients that a session gets, in bytes. That is about
+/// 3,500 clients without infos, and a quarter of the default outbox.
 pub const SESSION_LIST_BYTES: u32 = 256 * 1024;
 /// Maximum size of any list of clients, in bytes. The owner makes it under a shard's lock, in about a millisecond.
 pub const LIST_BYTES_MAX: u32 = 1024 * 1024;
@@ -31,15 +31,15 @@ pub struct JoinPresence {
 /// How a client takes part in the presence of a stream.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ProfileFields {
-    /// What the session's token says about it, a JSON value.
+    /// The `info` in the session's token, a JSON value.
     pub session_info: Option<Arc<str>>,
-    /// What its token for the room says about it, a JSON value.
+    /// The `info` in the token for this room, a JSON value.
     pub room_info: Option<Arc<str>>,
-    /// Lists of clients leave it out.
+    /// The client is left out of lists of clients.
     pub is_hidden: bool,
-    /// Whether others are told when it joins and leaves. `None`: as the room's option `announce` says.
+    /// Whether others are told when the client joins and leaves. `None` means that the room's option `announce` decides.
     pub announce: Option<bool>,
-    /// It is a *follower*: it is told which clients join and leave.
+    /// The client is a *follower*: it is told which clients join and leave.
     pub follows: bool,
 }
 
@@ -141,7 +141,7 @@ impl Clients {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientChanges {
     pub stream: StreamKey,
-    /// Otherwise they have left.
+    /// True if the clients have joined, false if they have left.
     pub joined: bool,
     /// Empty only in a [gap](Self::gap).
     pub clients: Vec<ClientEntry>,

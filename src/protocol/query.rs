@@ -18,7 +18,7 @@ const NOT_IN_A_QUERY: &[u8] = b"\"#<>\\^`{|}";
 /// The query of a client. Unknown parameters are ignored.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Query {
-    /// The claimed user. Only nodes that trust their users believe it.
+    /// The user that the client claims to be. A node without tokens believes it; otherwise it must match the authenticated user.
     pub user: Option<UserId>,
     pub redirect: Option<RedirectMode>,
     /// The client has been redirected before, so this node must serve it.

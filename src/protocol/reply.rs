@@ -28,7 +28,7 @@ pub type RequestId = SmolStr;
 /// The ids of requests with one outcome. A single one needs no allocation.
 pub type RequestIds = SmallVec<[RequestId; 1]>;
 
-/// What has become of a message.
+/// The result of sending a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Receipt {
     /// The message went to at least one session and was not stored (qos 0).
@@ -206,7 +206,9 @@ impl Reply {
                 ..
             } => {
                 let data = token_data.as_deref().map(str::len);
-                let missed = missed.iter().map(|it| DETAIL_BYTES + it.message.size());
+                let missed = missed
+                    .iter()
+                    .map(|stored| DETAIL_BYTES + stored.message.size());
                 rooms
                     .iter()
                     .map(JoinedRoom::size)
@@ -224,7 +226,7 @@ impl Reply {
                     + page
                         .messages
                         .iter()
-                        .map(|it| it.size(stream))
+                        .map(|stored| stored.size(stream))
                         .sum::<usize>()
             }
             Self::Rooms { page, .. } => page.size(),
@@ -238,7 +240,11 @@ impl Reply {
 
 impl JoinedRoom {
     fn size(&self) -> usize {
-        let error = self.outcome.as_ref().err().map_or(0, |it| it.message.len());
+        let error = self
+            .outcome
+            .as_ref()
+            .err()
+            .map_or(0, |refusal| refusal.message.len());
         ENTRY_BYTES + DETAIL_BYTES + self.room.as_str().len() + error
     }
 }

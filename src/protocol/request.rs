@@ -19,7 +19,8 @@ use crate::util::hidden::Hidden;
 
 /// Maximum length of a request id, in bytes of UTF-8. The minimum is 1.
 pub const REQUEST_ID_BYTES_MAX: usize = 64;
-/// Maximum size of [`JoinRoom::data`], in bytes. It has space for a token. A session may keep one for each room.
+/// Maximum size of [`JoinRoom::data`], in bytes. It is large enough for a token,
+/// and small because a session may keep one for each room.
 pub const JOIN_DATA_BYTES_MAX: usize = 2048;
 /// Maximum length of the name of a method, in bytes.
 const METHOD_BYTES_MAX: usize = 64;
@@ -33,7 +34,7 @@ pub enum Request<'a> {
     Join(Join<'a>),
     /// Joins rooms that the claims `channels` or `subs` of the session's token name, and the user's conversations.
     JoinClaimed(Join<'a>),
-    /// Joins a room, by the right of a token for that room. The answer is that for a list.
+    /// Joins a room, by the right of a token for that room. The answer has the form of the answer to a list of rooms.
     JoinWithToken {
         id: Cow<'a, str>,
         room: JoinRoom,
@@ -72,7 +73,7 @@ pub enum Request<'a> {
     Clients {
         id: Cow<'a, str>,
         stream: StreamKey,
-        /// Otherwise the answer has only their numbers.
+        /// If true, the answer lists the clients. Otherwise it has only their numbers.
         lists: bool,
     },
     /// Asks for a page of stored messages.
@@ -139,23 +140,23 @@ impl Request<'_> {
 
     /// Returns whether the message rate does not count the request.
     pub fn is_free(&self) -> bool {
-        // Only a protocol makes a `leave` without an id, after a request that has counted.
+        // A `leave` without an id never comes from a client. A protocol makes it, after a request that has already been counted.
         matches!(self, Self::Ack { .. } | Self::Ping { .. })
             || matches!(self, Self::Leave { id, .. } if id.is_empty())
     }
 }
 
-/// The promise for a message.
+/// The delivery guarantee of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Qos {
-    /// `"qos":0`: only the present sessions get the message.
+    /// `"qos":0`: only the sessions that are connected now get the message.
     AtMostOnce,
     /// `"qos":1`: the message is stored until the recipient has it, and repeats of the sender are recognised.
     AtLeastOnce,
 }
 
 impl Qos {
-    /// Returns the promise for a message whose sender has named none.
+    /// Returns the guarantee for a message whose sender has named none.
     pub fn default_for(to: &Recipient) -> Self {
         match to {
             Recipient::Stream(_) => Self::AtLeastOnce,
@@ -312,7 +313,7 @@ pub struct Join<'a> {
     pub single: bool,
     /// When the token that came with the request expires, in milliseconds since the Unix epoch. The session sets it.
     pub expires_at: Option<u64>,
-    /// JSON that this token has for the client. The session sets it.
+    /// The `data` that this token has for the client, as JSON. The session sets it.
     pub token_data: Option<Arc<str>>,
 }
 
@@ -393,7 +394,7 @@ pub struct InvalidRequest {
     pub id: Option<String>,
     /// The answer.
     pub refusal: Refusal,
-    /// It does not even look like a request. The client may speak another protocol.
+    /// The message does not even look like a request, so the client may be speaking another protocol.
     pub is_malformed: bool,
 }
 

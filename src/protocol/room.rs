@@ -17,6 +17,6 @@ pub struct RosterPage {
 /// Maximum size of one page of missed messages, in bytes.
 pub const PAGE_BYTES: usize = 64 * 1024;
 
-/// The position after which a client gets the messages of a stream. True if nothing behind the client's own position is
-/// missing; `None` if the client gave none.
+/// The position after which a client gets the messages of a stream, and whether its resume was complete:
+/// true if nothing after the client's own position is missing, `None` if the client gave no position.
 pub type Start = (Position, Option<bool>);

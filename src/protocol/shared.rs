@@ -14,7 +14,7 @@ struct Inner<T> {
     encodings: OnceLock<Encoding>,
 }
 
-/// An entry in a list that only grows. It has one entry for each format of the recipients, so nearly always one.
+/// An entry in a linked list that only grows. The list has one entry for each format among the recipients, so nearly always one.
 struct Encoding {
     format: &'static str,
     bytes: Bytes,
@@ -33,12 +33,12 @@ impl<T> Shared<T> {
     pub fn encoded(&self, format: &'static str, encode: impl Fn(&T) -> Bytes) -> Bytes {
         let Inner { value, encodings } = &*self.0;
         if Arc::strong_count(&self.0) == 1 && encodings.get().is_none() {
-            // There is no other recipient. Bytes that are not shared also stay out of the compressor's cache.
+            // There is no other recipient, so do not cache. Bytes that are not shared also stay out of the compressor's cache.
             return encode(value);
         }
         let new = || Encoding {
             format,
-            // Without spare capacity, because a slow recipient keeps it for long.
+            // Drop the spare capacity, because a slow recipient can keep these bytes for long.
             bytes: Vec::from(encode(value)).into_boxed_slice().into(),
             next: OnceLock::new(),
         };

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use crate::error::{ErrorCode, Refusal};
 
-/// Maximum size of a message's tags as a JSON object, in bytes. A guess: they name and classify, and the body has the data.
+/// Maximum size of a message's tags as a JSON object, in bytes. An estimate: tags
+/// name and classify a message, and its data is in the body.
 pub const TAGS_BYTES_MAX: usize = 8 * 1024;
 
 /// Begins the names of the tags that the node adds to describe a change.

@@ -6,7 +6,8 @@ use hyper::header::{HeaderValue, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WE
 /// The subprotocol of JSON text messages, and the default.
 pub const SUBPROTOCOL_JSON: &str = "ringpost.v1.json";
 
-/// Returns the `Sec-WebSocket-Accept` for a key (RFC 6455, 4.2.2). fastwebsockets offers it only as part of an upgrade.
+/// Returns the `Sec-WebSocket-Accept` for a key (RFC 6455, 4.2.2). fastwebsockets
+/// computes it only as part of an upgrade, so this makes a dummy request.
 ///
 /// The library's future for the upgraded socket is not used: it has a read buffer of 8 KiB, also while it is idle.
 pub(crate) fn accept(key: &str) -> HeaderValue {

@@ -65,7 +65,8 @@ impl Wire for SavedStream {
             messages: Vec::from_proto(proto.messages)?,
             keyed: Vec::from_proto(proto.keyed)?,
         };
-        let mut acks = saved.messages.iter().map(|it| it.is_acked);
+        let mut acks = saved.messages.iter().map(|message| message.is_acked);
+        // Acknowledgements are cumulative, so all acknowledged messages come before the others.
         let is_in_order = acks.clone().is_sorted_by(|one, next| one >= next);
         ensure(is_in_order, "order of acknowledged messages")?;
         let is_allowed = !saved.stream.is_room() || !acks.any(|is_acked| is_acked);
@@ -115,12 +116,12 @@ impl Wire for Cursor {
         use backup_cursor::After;
         let place = match proto.after {
             None => Bookmark::Start,
-            Some(After::Message(it)) => {
-                Bookmark::Message(required(it.stream)?, required(it.position)?)
+            Some(After::Message(last)) => {
+                Bookmark::Message(required(last.stream)?, required(last.position)?)
             }
             Some(After::Messages(_)) => Bookmark::Keyed(None),
-            Some(After::Entry(it)) => {
-                Bookmark::Keyed(Some((required(it.stream)?, required(it.key)?)))
+            Some(After::Entry(last)) => {
+                Bookmark::Keyed(Some((required(last.stream)?, required(last.key)?)))
             }
         };
         Ok(Self {
@@ -165,7 +166,7 @@ impl Wire for BackupPage {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        // Only the last page has 100, so no other answer can pass for the end of a backup.
+        // Only the last page has 100 percent. This check keeps an empty or cut answer from passing for the end of a backup.
         ensure(
             proto.next.is_empty() == (proto.percent == 100),
             "end of a backup",
@@ -203,9 +204,9 @@ impl Wire for RestoreRequest {
         use restore_request::Step;
         let step = match proto.step.ok_or(WireError::UnknownKind("step"))? {
             Step::Begin(_) => RestoreStep::Begin,
-            Step::Block(it) => RestoreStep::Block {
-                number: number(it.number)?,
-                block: required(it.block)?,
+            Step::Block(numbered) => RestoreStep::Block {
+                number: number(numbered.number)?,
+                block: required(numbered.block)?,
             },
             Step::Finish(blocks) => RestoreStep::Finish {
                 blocks: number(blocks)?,
@@ -246,7 +247,7 @@ impl Wire for Skipped {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        // A block has far fewer messages, so the sums of these numbers cannot overflow.
+        // A block has far fewer than 2^32 messages. With this bound, the sums of these numbers cannot overflow.
         let count = |field: u64| number::<u32>(field).map(u64::from);
         Ok(Self {
             expired: count(proto.expired)?,

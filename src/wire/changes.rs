@@ -62,7 +62,7 @@ impl Wire for ChangeKind {
     }
 }
 
-/// Converts what a change does. Its names are parts of `text`, and are not copied.
+/// Converts the description of a change. Its author and target are slices of `text`, and are not copied.
 pub(super) fn write_change(change: MessageChange<'_>, text: &Bytes) -> proto::MessageChange {
     proto::MessageChange {
         kind: change.kind.into_proto(),
@@ -73,7 +73,7 @@ pub(super) fn write_change(change: MessageChange<'_>, text: &Bytes) -> proto::Me
     }
 }
 
-/// Reads what a change does.
+/// Reads the description of a change.
 pub(super) fn read_change(proto: &proto::MessageChange) -> Result<MessageChange<'_>, WireError> {
     let (author, target) = (text(&proto.author)?, text(&proto.target)?);
     ensure(author.is_empty() || UserId::check(author).is_ok(), "author")?;
@@ -120,11 +120,11 @@ pub(super) fn read_revision(proto: proto::Revision, entry: &mut Entry) -> Result
         version: Wire::from_proto(proto.version)?,
         id: proto.id.into(),
     };
-    let steps = list(proto.steps, |it| {
+    let steps = list(proto.steps, |step| {
         Ok(Step {
-            offset: number(it.offset)?,
-            version: Wire::from_proto(it.version)?,
-            change: read_change_message(it.change)?,
+            offset: number(step.offset)?,
+            version: Wire::from_proto(step.version)?,
+            change: read_change_message(step.change)?,
         })
     })?;
     let offsets = [entry.offset]

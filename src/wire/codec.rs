@@ -1,8 +1,8 @@
 //! The codec of the gRPC calls between nodes: prost's, with a bound on what a message may allocate.
 //!
-//! prost builds a whole list before the conversion can check its length, and an empty item of two bytes takes a hundred
-//! times that in memory. So the fields of a message are counted first. Lists inside its items are bounded only by the size
-//! of the message.
+//! prost builds a whole list before the conversion can check its length, and an empty item
+//! of two bytes takes a hundred times that in memory. So the fields of a message are counted
+//! before it is decoded. Lists inside its items are bounded only by the size of the message.
 
 use std::marker::PhantomData;
 
@@ -15,8 +15,8 @@ use tonic_prost::ProstEncoder;
 
 use super::WireError;
 
-/// Maximum number of fields in a message, with each item of a list as a field. That is far more than the requests of a
-/// batch or the members of a cluster, and takes about 10 MiB.
+/// Maximum number of fields in a message, counting each item of a list as a field. That is far more
+/// than the requests of a batch or the members of a cluster, and takes about 10 MiB when decoded.
 const FIELDS_MAX: usize = 1 << 16;
 
 /// Encodes `T` and decodes `U`. `build.rs` gives it to the generated clients and servers.

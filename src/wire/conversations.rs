@@ -117,56 +117,59 @@ impl Wire for Step {
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(match proto.kind.ok_or(WireError::UnknownKind("step"))? {
-            step::Kind::Update(it) => {
+            step::Kind::Update(request) => {
                 let options = MemberOptions {
-                    rights: it.may_write.map(rights),
-                    history: it.shows_history,
+                    rights: request.may_write.map(rights),
+                    history: request.shows_history,
                 };
-                let (add, remove) = (Vec::from_proto(it.add)?, Vec::from_proto(it.remove)?);
+                let (add, remove) = (
+                    Vec::from_proto(request.add)?,
+                    Vec::from_proto(request.remove)?,
+                );
                 let update = MemberUpdate::new(add, remove, options);
                 Self::Update {
-                    room: Wire::from_proto(it.room)?,
+                    room: Wire::from_proto(request.room)?,
                     update: Box::new(update.map_err(|_| WireError::Invalid("change of members"))?),
-                    above: Wire::from_proto(it.above)?,
+                    above: Wire::from_proto(request.above)?,
                 }
             }
-            step::Kind::Expel(it) => Self::Expel {
-                room: Wire::from_proto(it.room)?,
-                user: Wire::from_proto(it.user)?,
-                through: Wire::from_proto(it.through)?,
+            step::Kind::Expel(expel) => Self::Expel {
+                room: Wire::from_proto(expel.room)?,
+                user: Wire::from_proto(expel.user)?,
+                through: Wire::from_proto(expel.through)?,
             },
             step::Kind::EraseRoom(erase) => Self::EraseRoom {
                 room: Wire::from_proto(erase.name)?,
                 id: optional(erase.id)?,
             },
-            step::Kind::Read(it) => Self::Read {
-                room: Wire::from_proto(it.room)?,
-                user: Wire::from_proto(it.user)?,
-                position: optional(it.position)?,
+            step::Kind::Read(read) => Self::Read {
+                room: Wire::from_proto(read.room)?,
+                user: Wire::from_proto(read.user)?,
+                position: optional(read.position)?,
             },
-            step::Kind::Members(it) => {
-                ensure((1..=ENTRIES_MAX).contains(&it.limit), "size of a page")?;
+            step::Kind::Members(members) => {
+                ensure((1..=ENTRIES_MAX).contains(&members.limit), "size of a page")?;
                 Self::Members {
-                    room: Wire::from_proto(it.room)?,
-                    asker: optional(it.asker)?,
+                    room: Wire::from_proto(members.room)?,
+                    asker: optional(members.asker)?,
                     query: MembersQuery {
-                        after: optional(it.after)?,
-                        limit: it.limit,
+                        after: optional(members.after)?,
+                        limit: members.limit,
                     },
                 }
             }
-            step::Kind::Summary(it) => Self::Summary {
-                room: Wire::from_proto(it.room)?,
-                user: Wire::from_proto(it.user)?,
-                wants_last: it.wants_last,
+            step::Kind::Summary(summary) => Self::Summary {
+                room: Wire::from_proto(summary.room)?,
+                user: Wire::from_proto(summary.user)?,
+                wants_last: summary.wants_last,
             },
-            step::Kind::Reserve(it) => Self::Reserve {
-                user: Wire::from_proto(it.user)?,
-                room: Wire::from_proto(it.room)?,
+            step::Kind::Reserve(reserve) => Self::Reserve {
+                user: Wire::from_proto(reserve.user)?,
+                room: Wire::from_proto(reserve.room)?,
             },
-            step::Kind::Release(it) => Self::Release {
-                user: Wire::from_proto(it.user)?,
-                room: Wire::from_proto(it.room)?,
+            step::Kind::Release(release) => Self::Release {
+                user: Wire::from_proto(release.user)?,
+                room: Wire::from_proto(release.room)?,
             },
             step::Kind::Index(write) => Self::Index(Wire::from_proto(write)?),
             step::Kind::Rooms(user) => Self::Rooms(Wire::from_proto(user)?),
@@ -208,7 +211,7 @@ impl Wire for StepResult {
             outcome: self
                 .as_ref()
                 .err()
-                .map_or(Outcome::Done, |it| *it)
+                .map_or(Outcome::Done, |failure| *failure)
                 .into_proto(),
             answer: self.ok().map(Wire::into_proto),
         }
@@ -254,13 +257,13 @@ impl Wire for StepAnswer {
             Kind::UnknownPosition(_) => Self::UnknownPosition,
             Kind::Count(count) => Self::Count(number(count)?),
             Kind::Version(version) => Self::Version(Wire::from_proto(version)?),
-            Kind::Members(it) => Self::Members(MemberPage {
-                count: number(it.count)?,
-                members: Vec::from_proto(it.members)?,
-                more: it.more,
+            Kind::Members(page) => Self::Members(MemberPage {
+                count: number(page.count)?,
+                members: Vec::from_proto(page.members)?,
+                more: page.more,
             }),
             Kind::Summary(summary) => Self::Summary(Box::new(Wire::from_proto(summary)?)),
-            Kind::Rooms(it) => Self::Rooms(Vec::from_proto(it.rooms)?),
+            Kind::Rooms(list) => Self::Rooms(Vec::from_proto(list.rooms)?),
         })
     }
 }
@@ -293,8 +296,8 @@ impl Wire for RoomSummary {
             ts_ms: recency.ts_ms,
             version: recency.version.into_proto(),
             bytes: self.last_bytes,
-            position: self.last.as_ref().map(|it| it.position.into_proto()),
-            message: self.last.map(|it| it.message.into_proto()),
+            position: self.last.as_ref().map(|last| last.position.into_proto()),
+            message: self.last.map(|last| last.message.into_proto()),
         });
         step_answer::Summary {
             may_write: may_write(self.rights),

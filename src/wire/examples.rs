@@ -141,7 +141,7 @@ pub fn requests() -> Vec<(&'static str, Request)> {
     all.extend(backups());
     all.extend(messages_with_meta());
     all.extend(feed::requests());
-    all.extend(inspections().map(|it| ("inspect", Request::Inspect(it))));
+    all.extend(inspections().map(|inspection| ("inspect", Request::Inspect(inspection))));
     all
 }
 
@@ -486,7 +486,9 @@ fn requests_of_clients() -> Vec<(&'static str, Request)> {
             infos_follow: false,
         },
     };
-    let profiles = client_entries().into_iter().map(|it| Some(it.profile));
+    let profiles = client_entries()
+        .into_iter()
+        .map(|entry| Some(entry.profile));
     let report = |extent, members| Request::Members {
         room: RoomName::new("lobby").unwrap(),
         extent,

@@ -18,10 +18,11 @@ pub(super) fn write_feed_change(operation: &Operation) -> Option<Box<proto::Feed
         return None;
     };
     let mut event = FeedEvent::clone(&reported.event).into_proto();
-    if let (Operation::Append { .. }, Some(Kind::Message(it))) =
+    // An append already carries the message, so the event leaves it out. `read_record` puts it back.
+    if let (Operation::Append { .. }, Some(Kind::Message(record))) =
         (operation.plain(), &mut event.kind)
     {
-        it.message = None;
+        record.message = None;
     }
     Some(Box::new(proto::FeedChange {
         event: Some(event),
@@ -61,7 +62,9 @@ impl Wire for Consumer {
     }
 
     fn from_proto(proto: i32) -> Result<Self, WireError> {
-        let known = Self::ALL.into_iter().find(|it| it.into_proto() == proto);
+        let known = Self::ALL
+            .into_iter()
+            .find(|consumer| consumer.into_proto() == proto);
         known.ok_or(WireError::UnknownKind("consumer"))
     }
 }
@@ -83,7 +86,7 @@ impl Wire for MessageRecord {
     }
 }
 
-/// Reads a record. That of an `appended` message shares its text.
+/// Reads a record. If its operation has `appended` a message, the record shares that message and has none of its own.
 fn read_record(
     proto: proto::MessageRecord,
     appended: Option<&Message>,
@@ -133,7 +136,7 @@ impl Wire for FeedEvent {
                 version,
             } => Kind::Member(feed_event::Member {
                 user: user.into_proto(),
-                is_read_only: rights.map(|it| it == Rights::Read),
+                is_read_only: rights.map(|rights| rights == Rights::Read),
                 version: version.into_proto(),
             }),
             EventKind::Read { user, position } => Kind::Read(feed_event::Read {
@@ -165,8 +168,8 @@ impl Wire for FeedEvent {
 
 fn read_event(proto: proto::FeedEvent, appended: Option<&Message>) -> Result<FeedEvent, WireError> {
     let kind = match proto.kind.ok_or(WireError::UnknownKind("event"))? {
-        Kind::Message(it) => EventKind::Message(read_record(it, appended)?),
-        Kind::Changed(it) => EventKind::Changed(Wire::from_proto(it)?),
+        Kind::Message(record) => EventKind::Message(read_record(record, appended)?),
+        Kind::Changed(record) => EventKind::Changed(Wire::from_proto(record)?),
         Kind::Unread(unread) => {
             ensure(!unread.users.is_empty(), "users of an event")?;
             EventKind::Unread {
@@ -174,28 +177,32 @@ fn read_event(proto: proto::FeedEvent, appended: Option<&Message>) -> Result<Fee
                 record: required(unread.record)?,
             }
         }
-        Kind::Member(it) => EventKind::Member {
-            user: Wire::from_proto(it.user)?,
-            rights: it
-                .is_read_only
-                .map(|it| if it { Rights::Read } else { Rights::ReadWrite }),
-            version: Wire::from_proto(it.version)?,
+        Kind::Member(member) => EventKind::Member {
+            user: Wire::from_proto(member.user)?,
+            rights: member.is_read_only.map(|is_read_only| {
+                if is_read_only {
+                    Rights::Read
+                } else {
+                    Rights::ReadWrite
+                }
+            }),
+            version: Wire::from_proto(member.version)?,
         },
-        Kind::Read(it) => EventKind::Read {
-            user: Wire::from_proto(it.user)?,
-            position: required(it.position)?,
+        Kind::Read(read) => EventKind::Read {
+            user: Wire::from_proto(read.user)?,
+            position: required(read.position)?,
         },
-        Kind::Removed(it) => {
-            let (key, version) = (required(it.key)?, Wire::from_proto(it.version)?);
+        Kind::Removed(removed) => {
+            let (key, version) = (required(removed.key)?, Wire::from_proto(removed.version)?);
             let is_removal = matches!(key, Key::Messages | Key::MessagesFrom(_) | Key::Sent);
             ensure(is_removal, "key of a removal")?;
             EventKind::Removed { key, version }
         }
-        Kind::Gap(it) => EventKind::Gap(Gap {
-            count: number(it.count)?,
-            until: Wire::from_proto(it.until)?,
-            has_other_streams: it.has_other_streams,
-            message: optional(it.message)?,
+        Kind::Gap(gap) => EventKind::Gap(Gap {
+            count: number(gap.count)?,
+            until: Wire::from_proto(gap.until)?,
+            has_other_streams: gap.has_other_streams,
+            message: optional(gap.message)?,
         }),
     };
     Ok(FeedEvent {
@@ -253,9 +260,9 @@ impl Wire for Messages {
     type Proto = proto::MessagePage;
 
     fn into_proto(self) -> Self::Proto {
-        let item = |it: StoredMessage| message_page::Item {
-            position: Some(it.position.into_proto()),
-            message: Some(it.message.into_proto()),
+        let item = |stored: StoredMessage| message_page::Item {
+            position: Some(stored.position.into_proto()),
+            message: Some(stored.message.into_proto()),
         };
         proto::MessagePage {
             messages: self.messages.into_iter().map(item).collect(),
@@ -268,8 +275,8 @@ impl Wire for Messages {
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(Self {
-            messages: list(proto.messages, |it| {
-                let (position, message) = (required(it.position)?, required(it.message)?);
+            messages: list(proto.messages, |item| {
+                let (position, message) = (required(item.position)?, required(item.message)?);
                 Ok(StoredMessage { position, message })
             })?,
             position: required(proto.position)?,

@@ -20,7 +20,7 @@ pub(crate) fn optional<T: Wire>(field: Option<T::Proto>) -> Result<Option<T>, Wi
     field.map(T::from_proto).transpose()
 }
 
-/// Reads a `uint64` or `uint32`. All are below 2^53, so that sums do not overflow, and JSON readers keep them exactly.
+/// Reads a `uint64` or `uint32`. It must be below 2^53, so that sums do not overflow and JSON readers keep it exact.
 pub(crate) fn number<T: TryFrom<u64>>(field: impl Into<u64>) -> Result<T, WireError> {
     match field.into() {
         value @ 0..OFFSET_END => T::try_from(value).map_err(|_| WireError::OutOfBounds),
@@ -33,7 +33,7 @@ pub(super) fn text(field: &[u8]) -> Result<&str, WireError> {
     std::str::from_utf8(field).map_err(|_| WireError::Invalid("UTF-8 text"))
 }
 
-/// Refuses the value named `what` unless it is valid.
+/// Fails with [`WireError::Invalid`] for the value named `what`, unless `is_valid`.
 pub(crate) fn ensure(is_valid: bool, what: &'static str) -> Result<(), WireError> {
     is_valid.then_some(()).ok_or(WireError::Invalid(what))
 }

@@ -15,7 +15,7 @@ use crate::map::founding::{
 };
 use crate::map::voters::{Electorate, VOTERS_MAX, Voter};
 
-/// Most sets of voters. A change has two.
+/// Maximum number of sets of voters. During a change of voters there are two (Raft's joint consensus).
 const SETS_MAX: usize = 8;
 
 impl Wire for Voter {

@@ -17,7 +17,7 @@ use crate::ring::view::{Disk, DiskState, Member, MemberState, Unsteady};
 /// Longest `host:port` or URL of a member, in bytes.
 const ADDRESS_BYTES_MAX: usize = 1024;
 
-/// Encodes and decodes foca's packets. Each item follows its length.
+/// Encodes and decodes foca's packets. Each header and each member is preceded by its length.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct GossipCodec;
 
@@ -69,7 +69,7 @@ impl proto::MemberList {
     }
 }
 
-/// The caller and the time are added before the call.
+/// Leaves out the caller and the time, which the gossip driver adds before the call.
 impl From<Exchange> for proto::MemberList {
     fn from(exchange: Exchange) -> Self {
         Self {
@@ -293,21 +293,21 @@ impl Wire for foca::Message<Identity> {
         Ok(match proto {
             Kind::Ping(probe_number) => Self::Ping(number(probe_number)?),
             Kind::Ack(probe_number) => Self::Ack(number(probe_number)?),
-            Kind::PingRequest(it) => Self::PingReq {
-                target: required(it.member)?,
-                probe_number: number(it.number)?,
+            Kind::PingRequest(probe) => Self::PingReq {
+                target: required(probe.member)?,
+                probe_number: number(probe.number)?,
             },
-            Kind::IndirectPing(it) => Self::IndirectPing {
-                origin: required(it.member)?,
-                probe_number: number(it.number)?,
+            Kind::IndirectPing(probe) => Self::IndirectPing {
+                origin: required(probe.member)?,
+                probe_number: number(probe.number)?,
             },
-            Kind::IndirectAck(it) => Self::IndirectAck {
-                target: required(it.member)?,
-                probe_number: number(it.number)?,
+            Kind::IndirectAck(probe) => Self::IndirectAck {
+                target: required(probe.member)?,
+                probe_number: number(probe.number)?,
             },
-            Kind::ForwardedAck(it) => Self::ForwardedAck {
-                origin: required(it.member)?,
-                probe_number: number(it.number)?,
+            Kind::ForwardedAck(probe) => Self::ForwardedAck {
+                origin: required(probe.member)?,
+                probe_number: number(probe.number)?,
             },
             Kind::Gossip(_) => Self::Gossip,
             Kind::Announce(_) => Self::Announce,

@@ -1,4 +1,4 @@
-//! The requests of operators.
+//! The conversions of the requests with which operators inspect a node.
 
 use super::field::{number, required};
 use super::proto::inspection::{Kind, Rooms, Tail};
@@ -20,10 +20,10 @@ impl Wire for Inspection {
                 limit: limit.into(),
                 part: part.into(),
             }),
-            Self::Tail(it) => Kind::Tail(Tail {
-                id: it.id,
-                subject: Some(it.subject.into_proto()),
-                has_bodies: it.has_bodies,
+            Self::Tail(tail) => Kind::Tail(Tail {
+                id: tail.id,
+                subject: Some(tail.subject.into_proto()),
+                has_bodies: tail.has_bodies,
             }),
             Self::Stats(since_ms) => Kind::StatsSinceMs(since_ms),
             Self::Settings => Kind::Settings(proto::Empty {}),
@@ -37,15 +37,15 @@ impl Wire for Inspection {
         let kind = proto.kind.ok_or(WireError::UnknownKind("inspection"))?;
         Ok(match kind {
             Kind::Subject(subject) => Self::Subject(Wire::from_proto(subject)?),
-            Kind::Rooms(it) => Self::Rooms {
-                prefix: it.prefix,
-                limit: number(it.limit)?,
-                part: number(it.part)?,
+            Kind::Rooms(rooms) => Self::Rooms {
+                prefix: rooms.prefix,
+                limit: number(rooms.limit)?,
+                part: number(rooms.part)?,
             },
-            Kind::Tail(it) => Self::Tail(TailRequest {
-                id: it.id,
-                subject: required(it.subject)?,
-                has_bodies: it.has_bodies,
+            Kind::Tail(tail) => Self::Tail(TailRequest {
+                id: tail.id,
+                subject: required(tail.subject)?,
+                has_bodies: tail.has_bodies,
             }),
             Kind::StatsSinceMs(since_ms) => Self::Stats(number(since_ms)?),
             Kind::Settings(_) => Self::Settings,

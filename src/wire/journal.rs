@@ -42,10 +42,10 @@ impl Wire for Changes {
             partition: PartitionId::from_proto(proto.partition)?,
             place: match proto.checkpoint {
                 None => Place::Journal { after },
-                Some(it) => Place::Checkpoint {
+                Some(checkpoint) => Place::Checkpoint {
                     after,
-                    part: it.part,
-                    is_last: it.is_last,
+                    part: checkpoint.part,
+                    is_last: checkpoint.is_last,
                 },
             },
             all: list(proto.changes, change)?,
@@ -94,13 +94,13 @@ impl Wire for Change {
                 committed: number(apply.committed)?,
             },
             Kind::Kept(kept) => Self::Kept(Vec::from_proto(kept.operations)?),
-            Kind::Add(it) => Self::Add {
-                now: number(it.now_ms)?,
-                chunk: required(it.chunk)?,
+            Kind::Add(add) => Self::Add {
+                now: number(add.now_ms)?,
+                chunk: required(add.chunk)?,
             },
-            Kind::Part(it) => Self::Part {
-                now: number(it.now_ms)?,
-                chunk: required(it.chunk)?,
+            Kind::Part(part) => Self::Part {
+                now: number(part.now_ms)?,
+                chunk: required(part.chunk)?,
             },
             Kind::End(_) => Self::End,
         })

@@ -166,7 +166,7 @@ impl Wire for Request {
                 session: Bytes::copy_from_slice(&session),
                 command: command.into(),
             }),
-            Self::Announce(it) => Kind::Announce(it.into_proto()),
+            Self::Announce(announcement) => Kind::Announce(announcement.into_proto()),
             Self::Remove {
                 remove,
                 not_after_ms,
@@ -187,7 +187,7 @@ impl Wire for Request {
             Self::Reindex(partitions) => Kind::Reindex(proto::Reindex {
                 partitions: partitions.into_proto(),
             }),
-            Self::Inspect(it) => Kind::Inspect(it.into_proto()),
+            Self::Inspect(inspection) => Kind::Inspect(inspection.into_proto()),
             Self::Clock => Kind::Clock(proto::Empty {}),
             Self::TrimFeed(trim) => Kind::TrimFeed(trim.into_proto()),
             Self::Evict(eviction) => Kind::Evict(eviction.into_proto()),
@@ -209,63 +209,72 @@ impl Wire for Request {
         Ok(match proto {
             Kind::Envelope(envelope) => Self::Envelope(Wire::from_proto(envelope)?),
             Kind::Append(append) => Self::Append(Wire::from_proto(append)?),
-            Kind::Replication(it) => {
-                let kind = it.kind.ok_or(WireError::UnknownKind("replication"))?;
+            Kind::Replication(replication) => {
+                let kind = replication
+                    .kind
+                    .ok_or(WireError::UnknownKind("replication"))?;
                 Self::Replica(
-                    PartitionId::from_proto(it.partition)?,
+                    PartitionId::from_proto(replication.partition)?,
                     Box::new(Wire::from_proto(kind)?),
                 )
             }
             Kind::Deliver(delivery) => Self::Deliver(Wire::from_proto(delivery)?),
-            Kind::Ack(it) => Self::Ack(UserId::from_proto(it.user)?, required(it.through)?),
-            Kind::Broadcast(it) => {
-                let messages = it.messages.ok_or(WireError::Missing("messages"))?;
+            Kind::Ack(ack) => Self::Ack(UserId::from_proto(ack.user)?, required(ack.through)?),
+            Kind::Broadcast(broadcast) => {
+                let messages = broadcast.messages.ok_or(WireError::Missing("messages"))?;
                 Self::Broadcast(read_transient(messages, Recipient::Everyone)?)
             }
             Kind::Register(registration) => Self::Register(Wire::from_proto(registration)?),
-            Kind::Unregister(it) => Self::Unregister(required(it.stream)?, SessionId(it.session)),
-            Kind::Members(it) => Self::Members {
-                room: RoomName::from_proto(it.room)?,
-                extent: match (it.whole, it.is_released) {
+            Kind::Unregister(unregister) => {
+                Self::Unregister(required(unregister.stream)?, SessionId(unregister.session))
+            }
+            Kind::Members(report) => Self::Members {
+                room: RoomName::from_proto(report.room)?,
+                extent: match (report.whole, report.is_released) {
                     (false, _) => Extent::Changes,
                     (true, false) => Extent::Whole,
                     (true, true) => Extent::Released,
                 },
-                members: Vec::from_proto(it.users)?,
+                members: Vec::from_proto(report.users)?,
             },
-            Kind::Clients(it) => Self::Clients(Shared::new(Wire::from_proto(it)?)),
-            Kind::Watch(it) => Self::Watch {
-                key: required(it.stream)?,
-                ends: it.ends,
+            Kind::Clients(changes) => Self::Clients(Shared::new(Wire::from_proto(changes)?)),
+            Kind::Watch(watch) => Self::Watch {
+                key: required(watch.stream)?,
+                ends: watch.ends,
             },
-            Kind::Presence(it) => Self::Presence {
-                key: required(it.stream)?,
-                count: number(it.count)?,
-                who: optional(it.change)?,
+            Kind::Presence(presence) => Self::Presence {
+                key: required(presence.stream)?,
+                count: number(presence.count)?,
+                who: optional(presence.change)?,
             },
             Kind::Ask(question) => Self::Ask(Wire::from_proto(question)?),
-            Kind::Replace(it) => Self::Replace(UserId::from_proto(it.user)?, SessionId(it.session)),
-            Kind::Order(it) => Self::Order(Box::new(Wire::from_proto(it)?)),
-            Kind::Compact(it) => Self::Compact(it.number.map(number).transpose()?),
-            Kind::Command(it) => {
-                let session = it.session[..].try_into();
+            Kind::Replace(replace) => Self::Replace(
+                UserId::from_proto(replace.user)?,
+                SessionId(replace.session),
+            ),
+            Kind::Order(order) => Self::Order(Box::new(Wire::from_proto(order)?)),
+            Kind::Compact(compact) => Self::Compact(compact.number.map(number).transpose()?),
+            Kind::Command(command) => {
+                let session = command.session[..].try_into();
                 let session = session.map_err(|_| WireError::Invalid("name of a session"))?;
-                Self::Command(session, it.command[..].into())
+                Self::Command(session, command.command[..].into())
             }
-            Kind::Announce(it) => Self::Announce(Box::new(Wire::from_proto(it)?)),
+            Kind::Announce(announcement) => {
+                Self::Announce(Box::new(Wire::from_proto(announcement)?))
+            }
             Kind::Remove(request) => Self::Remove {
                 remove: Wire::from_proto(request.kind.ok_or(WireError::UnknownKind("removal"))?)?,
                 not_after_ms: number(request.not_after_ms)?,
             },
-            Kind::SentMarks(it) => Self::SentMarks(Vec::from_proto(it.marks)?),
+            Kind::SentMarks(sent) => Self::SentMarks(Vec::from_proto(sent.marks)?),
             Kind::Save(cursor) => Self::Save(Wire::from_proto(cursor)?),
-            Kind::Restore(it) => Self::Restore(
-                Wire::from_proto(it.partition)?,
-                Vec::from_proto(it.streams)?,
+            Kind::Restore(restore) => Self::Restore(
+                Wire::from_proto(restore.partition)?,
+                Vec::from_proto(restore.streams)?,
             ),
             Kind::Steps(steps) => Self::Steps(Wire::from_proto(steps)?),
-            Kind::Reindex(it) => Self::Reindex(Vec::from_proto(it.partitions)?),
-            Kind::Inspect(it) => Self::Inspect(Wire::from_proto(it)?),
+            Kind::Reindex(reindex) => Self::Reindex(Vec::from_proto(reindex.partitions)?),
+            Kind::Inspect(inspection) => Self::Inspect(Wire::from_proto(inspection)?),
             Kind::Clock(_) => Self::Clock,
             Kind::TrimFeed(trim) => Self::TrimFeed(Wire::from_proto(trim)?),
             Kind::Evict(eviction) => Self::Evict(Wire::from_proto(eviction)?),
@@ -274,8 +283,8 @@ impl Wire for Request {
                 last_election: number(routing.last_election)?,
                 ring: Digest(routing.ring),
             }),
-            Kind::UnderReplicated(it) => {
-                Self::UnderReplicated(number(it.streams)?, Digest(it.ring))
+            Kind::UnderReplicated(report) => {
+                Self::UnderReplicated(number(report.streams)?, Digest(report.ring))
             }
         })
     }
@@ -310,15 +319,17 @@ impl Wire for Envelope {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let to: StreamKey = required(proto.to)?;
         let payload = match proto.payload.ok_or(WireError::UnknownKind("payload"))? {
-            envelope::Payload::Messages(it) => {
-                Contents::Messages(read_transient(it, Recipient::Stream(to.clone()))?)
+            envelope::Payload::Messages(messages) => {
+                Contents::Messages(read_transient(messages, Recipient::Stream(to.clone()))?)
             }
-            envelope::Payload::Clients(it) => Contents::Clients(Shared::new(Wire::from_proto(it)?)),
-            envelope::Payload::Delivered(it) => {
-                ensure(is_request_id(&it.id), "message id")?;
+            envelope::Payload::Clients(changes) => {
+                Contents::Clients(Shared::new(Wire::from_proto(changes)?))
+            }
+            envelope::Payload::Delivered(delivered) => {
+                ensure(is_request_id(&delivered.id), "message id")?;
                 Contents::Delivered {
-                    id: it.id.into(),
-                    user: UserId::from_proto(it.user)?,
+                    id: delivered.id.into(),
+                    user: UserId::from_proto(delivered.user)?,
                 }
             }
         };
@@ -346,11 +357,11 @@ fn write_transient(messages: &Shared<TransientMessages>) -> proto::TransientMess
     }
 
     let text = Bytes::from_owner(Text(messages.clone()));
-    let items = messages.messages().map(|it| transient_messages::Item {
-        id: text.slice_ref(it.id.as_bytes()),
-        body: text.slice_ref(it.body.as_bytes()),
-        meta: write_meta(it.meta, &text),
-        session: it.meta.session.map(|session| session.0),
+    let items = messages.messages().map(|message| transient_messages::Item {
+        id: text.slice_ref(message.id.as_bytes()),
+        body: text.slice_ref(message.body.as_bytes()),
+        meta: write_meta(message.meta, &text),
+        session: message.meta.session.map(|session| session.0),
     });
     proto::TransientMessages {
         sender: messages.from.clone().into_proto(),
@@ -370,7 +381,10 @@ fn read_transient(
     )?;
     let mut messages =
         TransientMessages::new(UserId::from_proto(proto.sender)?, to, number(proto.ts_ms)?);
-    let bytes = proto.items.iter().map(|it| it.id.len() + it.body.len());
+    let bytes = proto
+        .items
+        .iter()
+        .map(|item| item.id.len() + item.body.len());
     messages.reserve(proto.items.len(), bytes.sum());
     for item in &proto.items {
         let id = text(&item.id)?;
@@ -529,7 +543,7 @@ impl Wire for Delivery {
             after: Some(self.after.into_proto()),
             position: Some(self.position.into_proto()),
             messages: self.messages.into_proto(),
-            members: self.members.map(|it| it.into_proto()),
+            members: self.members.map(|news| news.into_proto()),
         }
     }
 
@@ -696,7 +710,7 @@ impl Wire for Question {
                 at: at.map(Wire::into_proto),
                 latest,
                 reads_archive,
-                reader: reader.map(|it| it.into_proto()),
+                reader: reader.map(|reader| reader.into_proto()),
             }),
             Self::Clients { key, bytes_max } => question::Kind::Clients(question::Clients {
                 stream: Some(key.into_proto()),
@@ -714,37 +728,37 @@ impl Wire for Question {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(
             match proto.kind.ok_or(WireError::UnknownKind("question"))? {
-                question::Kind::Online(it) => Self::Online(Vec::from_proto(it.users)?),
+                question::Kind::Online(online) => Self::Online(Vec::from_proto(online.users)?),
                 question::Kind::Sessions(user) => Self::Sessions(UserId::from_proto(user)?),
                 question::Kind::Node(_) => Self::Node,
-                question::Kind::Rooms(it) => Self::Rooms {
-                    pattern: optional(it.pattern)?,
-                    part: it.part,
+                question::Kind::Rooms(rooms) => Self::Rooms {
+                    pattern: optional(rooms.pattern)?,
+                    part: rooms.part,
                 },
-                question::Kind::History(it) => Self::History {
-                    key: required(it.stream)?,
-                    at: optional(it.at)?,
-                    latest: it.latest,
-                    reads_archive: it.reads_archive,
-                    reader: optional(it.reader)?.map(Box::new),
+                question::Kind::History(history) => Self::History {
+                    key: required(history.stream)?,
+                    at: optional(history.at)?,
+                    latest: history.latest,
+                    reads_archive: history.reads_archive,
+                    reader: optional(history.reader)?.map(Box::new),
                 },
-                question::Kind::Membership(it) => Self::Membership {
-                    room: RoomName::from_proto(it.room)?,
-                    user: UserId::from_proto(it.user)?,
-                    not_before: Wire::from_proto(it.not_before)?,
+                question::Kind::Membership(membership) => Self::Membership {
+                    room: RoomName::from_proto(membership.room)?,
+                    user: UserId::from_proto(membership.user)?,
+                    not_before: Wire::from_proto(membership.not_before)?,
                 },
-                question::Kind::IndexNames(it) => Self::IndexNames {
-                    user: UserId::from_proto(it.user)?,
-                    after: optional(it.after)?,
+                question::Kind::IndexNames(index) => Self::IndexNames {
+                    user: UserId::from_proto(index.user)?,
+                    after: optional(index.after)?,
                 },
-                question::Kind::Clients(it) => Self::Clients {
-                    key: required(it.stream)?,
-                    bytes_max: it.bytes_max,
+                question::Kind::Clients(clients) => Self::Clients {
+                    key: required(clients.stream)?,
+                    bytes_max: clients.bytes_max,
                 },
-                question::Kind::Roster(it) => Self::Roster {
-                    room: RoomName::from_proto(it.room)?,
-                    after: optional(it.after)?,
-                    max: it.max,
+                question::Kind::Roster(roster) => Self::Roster {
+                    room: RoomName::from_proto(roster.room)?,
+                    after: optional(roster.after)?,
+                    max: roster.max,
                 },
             },
         )
@@ -781,16 +795,16 @@ impl Wire for Remove {
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(match proto {
-            remove::Kind::Mark(it) => Self::Mark {
-                stream: required(it.stream)?,
-                key: required(it.key)?,
-                above: Wire::from_proto(it.above)?,
-                id: optional(it.id)?,
+            remove::Kind::Mark(mark) => Self::Mark {
+                stream: required(mark.stream)?,
+                key: required(mark.key)?,
+                above: Wire::from_proto(mark.above)?,
+                id: optional(mark.id)?,
             },
-            remove::Kind::Search(it) => Self::Search {
-                mark: required(it.mark)?,
-                spares_newer: it.spares_newer,
-                from: it.from,
+            remove::Kind::Search(search) => Self::Search {
+                mark: required(search.mark)?,
+                spares_newer: search.spares_newer,
+                from: search.from,
             },
         })
     }
@@ -968,18 +982,20 @@ impl Wire for Answer {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(match proto {
             reply::Answer::None(_) => Self::None,
-            reply::Answer::Online(it) => Self::Online(list(it.online, Ok)?),
-            reply::Answer::Appended(it) => Self::Appended {
-                copies: number(it.copies)?,
-                outcomes: Vec::from_proto(it.outcomes)?,
-                positions: Vec::from_proto(it.positions)?,
+            reply::Answer::Online(answer) => Self::Online(list(answer.online, Ok)?),
+            reply::Answer::Appended(appended) => Self::Appended {
+                copies: number(appended.copies)?,
+                outcomes: Vec::from_proto(appended.outcomes)?,
+                positions: Vec::from_proto(appended.positions)?,
             },
-            reply::Answer::Registered(it) => Self::Registered {
-                position: required(it.position)?,
-                recovered: it.recovered,
-                checks_members: it.checks_members,
+            reply::Answer::Registered(registered) => Self::Registered {
+                position: required(registered.position)?,
+                recovered: registered.recovered,
+                checks_members: registered.checks_members,
             },
-            reply::Answer::Membership(it) => Self::Membership(Box::new(Wire::from_proto(it)?)),
+            reply::Answer::Membership(check) => {
+                Self::Membership(Box::new(Wire::from_proto(check)?))
+            }
             reply::Answer::IndexNames(page) => Self::IndexNames(Wire::from_proto(page)?),
             reply::Answer::Sessions(report) => Self::Sessions(Wire::from_proto(report)?),
             reply::Answer::Closed(sessions) => Self::Closed(number(sessions)?),
@@ -990,14 +1006,14 @@ impl Wire for Answer {
             reply::Answer::History(history) => Self::History(Box::new(Wire::from_proto(history)?)),
             reply::Answer::Page(page) => Self::Page(Box::new(Wire::from_proto(page)?)),
             reply::Answer::Saved(part) => Self::Saved(Box::new(Wire::from_proto(part)?)),
-            reply::Answer::Steps(it) => Self::Steps(Vec::from_proto(it.results)?),
+            reply::Answer::Steps(steps) => Self::Steps(Vec::from_proto(steps.results)?),
             reply::Answer::Restored(skipped) => Self::Restored(Wire::from_proto(skipped)?),
             reply::Answer::Clients(clients) => Self::Clients(Wire::from_proto(clients)?),
             reply::Answer::Roster(page) => Self::Roster(Wire::from_proto(page)?),
-            reply::Answer::Removed(it) => Self::Removed {
-                messages: number(it.messages)?,
-                next: it.next,
-                version: Wire::from_proto(it.version)?,
+            reply::Answer::Removed(removed) => Self::Removed {
+                messages: number(removed.messages)?,
+                next: removed.next,
+                version: Wire::from_proto(removed.version)?,
             },
         })
     }

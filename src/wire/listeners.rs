@@ -63,11 +63,11 @@ impl Wire for MemberCheck {
         Ok(match proto.kind.ok_or(WireError::UnknownKind("check"))? {
             member_check::Kind::Unknown(_) => Self::Unknown,
             member_check::Kind::Removed(_) => Self::Removed,
-            member_check::Kind::Member(it) => Self::Member {
-                grant: required(it.grant)?,
-                start: required(it.start)?,
-                has_gap: it.has_gap,
-                now: required(it.now)?,
+            member_check::Kind::Member(member) => Self::Member {
+                grant: required(member.grant)?,
+                start: required(member.start)?,
+                has_gap: member.has_gap,
+                now: required(member.now)?,
             },
         })
     }
@@ -104,7 +104,10 @@ impl Wire for MemberNews {
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let changes: Vec<MemberEvent> = Vec::from_proto(proto.changes)?;
-        ensure(changes.is_sorted_by_key(|it| it.offset), "order of changes")?;
+        ensure(
+            changes.is_sorted_by_key(|change| change.offset),
+            "order of changes",
+        )?;
         Ok(Self {
             changes,
             is_for_all: proto.is_for_all,
@@ -154,7 +157,7 @@ impl Wire for Announcement {
         proto::Announcement {
             user: self.user.into_proto(),
             room: self.room.into_proto(),
-            may_write: self.rights.map(|it| it == Rights::ReadWrite),
+            may_write: self.rights.map(|rights| rights == Rights::ReadWrite),
             version: self.version.into_proto(),
         }
     }

@@ -1,8 +1,8 @@
 //! Converts between the types that a node works with and the protobuf messages that it sends and writes to disk.
 //!
-//! The messages are declared in `proto/ringpost/{peer,store,disk,backup,map}/v1`, and prost generates [`proto`] from them. Each file
-//! there has its conversions in one file here. Protobuf only knows the types of fields, so [`Wire::from_proto`] checks all
-//! else that the rest of the node relies on: required fields, names, bounds and orders.
+//! The messages are declared in `proto/ringpost/{peer,store,disk,backup,map}/v1`, and prost generates [`proto`]
+//! from them. Each file there has its conversions in one file here. Protobuf checks only the types of fields, so
+//! [`Wire::from_proto`] checks everything else that the node relies on: required fields, names, bounds and orders.
 
 mod backup;
 mod changes;
@@ -42,7 +42,7 @@ pub mod proto {
     pub use self::peer::v1::*;
     pub use self::store::v1::*;
 
-    /// The partition map. Its names are apart, because Raft and replication have the same words for different things.
+    /// The partition map. It has a module of its own, because Raft and replication use the same words for different things.
     pub mod map {
         pub use self::v1::*;
 
@@ -77,7 +77,7 @@ pub mod proto {
 /// The version of the protocol between nodes. Each change of its messages raises it, and a node refuses peers with another one.
 pub const PROTOCOL_VERSION: u32 = 33;
 
-/// A value from a peer or from the disk is refused. Nothing of it was used, and the same bytes would be refused again.
+/// Why a value from a peer or from the disk is refused. Nothing of it was used, and the same bytes would be refused again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// The bytes are not the expected protobuf message.
@@ -117,8 +117,8 @@ pub trait Wire: Sized {
     /// Converts to the protobuf form. The bodies of messages are shared with it, not copied.
     fn into_proto(self) -> Self::Proto;
 
-    /// Checks and converts the protobuf form. The result has no slice of it, because a slice would hold the whole received
-    /// buffer in memory for as long as a message is stored or queued.
+    /// Checks and converts the protobuf form. The result copies what it needs, because a slice
+    /// would hold the whole received buffer in memory for as long as a message is stored or queued.
     ///
     /// # Errors
     /// If the value breaks a rule of `proto/`.
@@ -140,7 +140,7 @@ pub trait Wire: Sized {
     where
         Self::Proto: prost::Message + Default,
     {
-        // From a plain slice prost would copy each `bytes` field on its own.
+        // Copy once into `Bytes`. From a plain slice prost would copy each `bytes` field separately.
         Self::from_proto(Self::Proto::decode(Bytes::copy_from_slice(bytes))?)
     }
 }

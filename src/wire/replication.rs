@@ -22,7 +22,7 @@ impl Wire for ReplicaMessage {
             } => Kind::Append(replication::Append {
                 attempt,
                 before,
-                // Mostly 0, which takes no space.
+                // Send the distance instead of the offset. It is mostly 0, which takes no space in protobuf.
                 uncommitted: before.saturating_sub(committed),
                 operations: operations.into_proto(),
             }),
@@ -193,7 +193,8 @@ impl Wire for Follow {
     }
 }
 
-/// Returns true if a history has an epoch for every end of a copy, so that the copy can take operations.
+/// Returns true if a history's first epoch begins at offset 1. Then it has an epoch
+/// for wherever a copy ends, and the copy can take operations.
 fn begins_at_one(history: &History) -> bool {
     history.0.first().is_some_and(|root| root.first == 1)
 }
@@ -259,7 +260,7 @@ impl Wire for SnapshotChunk {
             content: required(proto.content)?,
             is_last: proto.is_last,
         };
-        // The next operation would otherwise put its message after one with a higher offset.
+        // Without this check, the next operation could put its message behind one with a higher offset.
         let mut streams = chunk.content.streams.iter();
         ensure(
             streams.all(|state| state.through <= chunk.end),

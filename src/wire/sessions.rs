@@ -68,16 +68,16 @@ impl Wire for SessionAction {
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(match proto {
-            Action::Close(it) => Self::Close(optional(it.custom)?),
-            Action::Subscribe(it) => Self::Subscribe(Box::new(Wire::from_proto(it)?)),
-            Action::Unsubscribe(it) => Self::Unsubscribe {
-                room: optional(it.room)?,
-                nonce: it.nonce,
+            Action::Close(close) => Self::Close(optional(close.custom)?),
+            Action::Subscribe(terms) => Self::Subscribe(Box::new(Wire::from_proto(terms)?)),
+            Action::Unsubscribe(unsubscribe) => Self::Unsubscribe {
+                room: optional(unsubscribe.room)?,
+                nonce: unsubscribe.nonce,
             },
             Action::Expire(_) => Self::Expire,
-            Action::Renew(it) => Self::Renew {
-                expires_at: it.expires_at_ms.map(number).transpose()?,
-                info: it.info.map(info).transpose()?,
+            Action::Renew(renew) => Self::Renew {
+                expires_at: renew.expires_at_ms.map(number).transpose()?,
+                info: renew.info.map(info).transpose()?,
             },
         })
     }
@@ -152,7 +152,7 @@ fn json(text: String) -> Result<Box<str>, WireError> {
     Ok(text.into())
 }
 
-/// Reads what others see beside a client.
+/// Reads the `info` of a client, a JSON value that other clients see.
 fn info(text: String) -> Result<Arc<str>, WireError> {
     ensure(text.len() <= Meta::TEXT_BYTES_MAX, "info")?;
     json(text).map(Into::into)

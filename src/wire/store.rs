@@ -19,7 +19,7 @@ use crate::store::{
     SnapshotMeta, StreamHash, StreamState, Timeline,
 };
 
-/// Returns true if these offsets rise, and are between 1 and `end`.
+/// Returns true if these offsets rise strictly, and are between 1 and `end`.
 pub(super) fn is_rising(offsets: impl Iterator<Item = Offset>, end: Offset) -> bool {
     let all = std::iter::once(0).chain(offsets).chain([end + 1]);
     all.is_sorted_by(|one, next| one < next)
@@ -50,6 +50,7 @@ impl Wire for Message {
     type Proto = proto::Message;
 
     fn into_proto(self) -> Self::Proto {
+        // The sender, the id, the meta and the body are consecutive parts of one text. The fields are slices of it, not copies.
         let mut text = Bytes::from_owner(Arc::<[u8]>::from(Arc::clone(self.text())));
         let (meta, body) = self.meta_and_body();
         proto::Message {
@@ -80,11 +81,13 @@ impl Wire for Message {
     }
 }
 
-/// Converts what a message carries beside its session, unless that is nothing. Its texts are parts of `text`, and are not copied.
+/// Converts the [`Meta`] of a message except its session. Returns `None` if there
+/// is nothing else. Its texts are slices of `text`, and are not copied.
 pub(super) fn write_meta(meta: Meta<'_>, text: &Bytes) -> Option<Box<proto::Meta>> {
     let changes = meta.state.is_some() || meta.change.is_some();
     (meta.is_unsigned || meta.text_bytes() > 0 || changes).then(|| {
-        let [session_info, room_info, tags] = meta.texts().map(|it| text.slice_ref(it.as_bytes()));
+        let [session_info, room_info, tags] =
+            meta.texts().map(|part| text.slice_ref(part.as_bytes()));
         Box::new(proto::Meta {
             session_info,
             room_info,
@@ -96,7 +99,7 @@ pub(super) fn write_meta(meta: Meta<'_>, text: &Bytes) -> Option<Box<proto::Meta
     })
 }
 
-/// Reads what a message carries.
+/// Reads the [`Meta`] of a message.
 pub(super) fn read_meta(
     session: Option<u64>,
     proto: Option<&proto::Meta>,
@@ -297,7 +300,7 @@ impl Wire for Operation {
     fn into_proto(self) -> Self::Proto {
         let feed = write_feed_change(&self);
         let plain = match self {
-            Self::Reported(it) => it.operation.clone(),
+            Self::Reported(reported) => reported.operation.clone(),
             plain => plain,
         };
         let kind = match plain {
@@ -406,75 +409,75 @@ impl Wire for Operation {
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let plain = match proto.kind.ok_or(WireError::UnknownKind("operation"))? {
-            operation::Kind::Append(it) => Self::Append {
-                stream: required(it.stream)?,
-                key: required(it.key)?,
-                message: required(it.message)?,
-                version: Wire::from_proto(it.version)?,
-                age_ms: number(it.age_ms)?,
-                is_restored: it.is_restored,
+            operation::Kind::Append(append) => Self::Append {
+                stream: required(append.stream)?,
+                key: required(append.key)?,
+                message: required(append.message)?,
+                version: Wire::from_proto(append.version)?,
+                age_ms: number(append.age_ms)?,
+                is_restored: append.is_restored,
                 count: Count {
-                    number: number(it.number)?,
-                    is_read: it.is_read,
+                    number: number(append.number)?,
+                    is_read: append.is_read,
                 },
             },
-            operation::Kind::Settle(it) => Self::Settle {
-                consumer: Wire::from_proto(it.consumer)?,
-                stream: required(it.stream)?,
-                offsets: list(it.offsets, number)?,
+            operation::Kind::Settle(settle) => Self::Settle {
+                consumer: Wire::from_proto(settle.consumer)?,
+                stream: required(settle.stream)?,
+                offsets: list(settle.offsets, number)?,
             },
             operation::Kind::Notified(notified) => Self::Notified {
                 inbox: required(notified.inbox)?,
                 is_notified: notified.is_notified,
             },
-            operation::Kind::Recount(it) => Self::Recount {
-                stream: required(it.stream)?,
+            operation::Kind::Recount(recount) => Self::Recount {
+                stream: required(recount.stream)?,
                 recount: Recount {
-                    dropped: Vec::from_proto(it.dropped)?,
-                    uncounted: Vec::from_proto(it.uncounted)?,
-                    stored_from: number(it.stored_from)?,
+                    dropped: Vec::from_proto(recount.dropped)?,
+                    uncounted: Vec::from_proto(recount.uncounted)?,
+                    stored_from: number(recount.stored_from)?,
                 },
             },
-            operation::Kind::Change(it) => Self::Change {
-                stream: required(it.stream)?,
-                key: optional(it.key)?,
-                target: number(it.target)?,
-                after: number(it.after)?,
-                change: read_change_message(it.change)?,
-                version: Wire::from_proto(it.version)?,
+            operation::Kind::Change(change) => Self::Change {
+                stream: required(change.stream)?,
+                key: optional(change.key)?,
+                target: number(change.target)?,
+                after: number(change.after)?,
+                change: read_change_message(change.change)?,
+                version: Wire::from_proto(change.version)?,
             },
-            operation::Kind::Fold(it) => Self::Fold {
-                stream: required(it.stream)?,
-                target: number(it.target)?,
-                through: number(it.through)?,
+            operation::Kind::Fold(fold) => Self::Fold {
+                stream: required(fold.stream)?,
+                target: number(fold.target)?,
+                through: number(fold.through)?,
             },
-            operation::Kind::Read(it) => Self::Read {
-                stream: required(it.stream)?,
-                through: number(it.through)?,
+            operation::Kind::Read(read) => Self::Read {
+                stream: required(read.stream)?,
+                through: number(read.through)?,
             },
-            operation::Kind::Drop(it) => Self::Drop {
-                stream: required(it.stream)?,
-                through: number(it.through)?,
+            operation::Kind::Drop(drop) => Self::Drop {
+                stream: required(drop.stream)?,
+                through: number(drop.through)?,
             },
-            operation::Kind::Evict(it) => Self::Evict {
-                stream: required(it.stream)?,
-                offsets: list(it.offsets, number)?,
+            operation::Kind::Evict(evict) => Self::Evict {
+                stream: required(evict.stream)?,
+                offsets: list(evict.offsets, number)?,
             },
             operation::Kind::SkipTo(offset) => Self::SkipTo(number(offset)?),
             operation::Kind::RememberId(id) => Self::RememberId(Wire::from_proto(id)?),
             operation::Kind::ForgetIds(through) => Self::ForgetIds(number(through)?),
             operation::Kind::ForgetFloors(through) => Self::ForgetFloors(number(through)?),
-            operation::Kind::Put(it) => Self::Put {
-                stream: required(it.stream)?,
-                key: required(it.key)?,
-                state: required(it.state)?,
-                through: number(it.through)?,
+            operation::Kind::Put(put) => Self::Put {
+                stream: required(put.stream)?,
+                key: required(put.key)?,
+                state: required(put.state)?,
+                through: number(put.through)?,
             },
             operation::Kind::ForgetMarks(through) => Self::ForgetMarks(number(through)?),
             operation::Kind::ForgetEpochs(through) => Self::ForgetEpochs(number(through)?),
-            operation::Kind::Age(it) => Self::Age {
-                by_ms: number(it.by_ms)?,
-                longest_ms: number(it.longest_ms)?,
+            operation::Kind::Age(age) => Self::Age {
+                by_ms: number(age.by_ms)?,
+                longest_ms: number(age.longest_ms)?,
             },
             operation::Kind::Barrier(_) => Self::Barrier,
         };
@@ -489,6 +492,7 @@ impl Wire for StreamState {
     type Proto = proto::StreamState;
 
     fn into_proto(self) -> Self::Proto {
+        // `unchanged` is sent as the distances between its offsets, which are shorter varints.
         let before = std::iter::once(&self.after).chain(&self.unchanged);
         let pairs = self.unchanged.iter().zip(before);
         proto::StreamState {
@@ -628,12 +632,15 @@ impl Wire for SnapshotMeta {
             proto.archive_events,
             proto.reader_events,
         ];
-        ensure(feed.iter().all(|it| it.is_sorted()), "order of events")?;
+        ensure(
+            feed.iter().all(|offsets| offsets.is_sorted()),
+            "order of events",
+        )?;
         Ok(Self {
             feed,
             streams: Vec::from_proto(proto.streams)?,
-            floors: list(proto.floors, |it| {
-                Ok((StreamHash(it.stream), number(it.offset)?))
+            floors: list(proto.floors, |floor| {
+                Ok((StreamHash(floor.stream), number(floor.offset)?))
             })?,
             horizon: number(proto.horizon)?,
             clock: Wire::from_proto(proto.clock)?,
@@ -672,8 +679,8 @@ impl Wire for Timeline {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        let points = list(proto, |it| {
-            let (age_ms, offset) = (number(it.age_ms)?, number(it.offset)?);
+        let points = list(proto, |point| {
+            let (age_ms, offset) = (number(point.age_ms)?, number(point.offset)?);
             Ok(Point { age_ms, offset })
         })?;
         let is_in_order =

@@ -137,7 +137,7 @@ fn the_meta_of_a_message_survives_the_journal_and_a_backup() {
 fn only_a_gap_is_a_change_without_clients() {
     let gap = ClientChanges::gap(inbox("bob"));
     assert_eq!(decode(&encoded(&gap)), Ok(gap.clone()));
-    assert!(forged(gap, |it| it.is_gap = false).is_err());
+    assert!(forged(gap, |proto| proto.is_gap = false).is_err());
 }
 
 #[test]
@@ -285,7 +285,7 @@ fn stored_bodies_do_not_keep_the_received_buffer() {
     let received = encoded(&envelope());
     let envelope: Envelope = decode(&received).unwrap();
     assert!(
-        matches!(&envelope.payload, Contents::Messages(it) if !lies_in(it.text().as_bytes(), &received)),
+        matches!(&envelope.payload, Contents::Messages(messages) if !lies_in(messages.text().as_bytes(), &received)),
         "transient messages do not keep it either"
     );
 }
@@ -320,23 +320,23 @@ fn a_replicated_message_is_little_larger_than_the_message_itself() {
 #[test]
 fn invalid_requests_are_refused() {
     let with = |change: fn(&mut proto::TransientMessages)| {
-        forged(envelope(), |it| match &mut it.payload {
+        forged(envelope(), |proto| match &mut proto.payload {
             Some(proto::envelope::Payload::Messages(messages)) => change(messages),
             other => panic!("{other:?}"),
         })
     };
     assert!(with(|_| {}).is_ok());
-    assert!(with(|it| it.items.clear()).is_err());
-    assert!(with(|it| it.items = vec![it.items[0].clone(); 1024]).is_ok());
-    assert!(with(|it| it.items = vec![it.items[0].clone(); 1025]).is_err());
-    assert!(with(|it| it.items[1].body = Bytes::new()).is_err());
-    assert!(with(|it| it.sender.clear()).is_err());
-    assert!(with(|it| it.items[1].id = Bytes::new()).is_err());
-    assert!(with(|it| it.items[1].body = Bytes::from_static(b"\xff")).is_err());
+    assert!(with(|messages| messages.items.clear()).is_err());
+    assert!(with(|messages| messages.items = vec![messages.items[0].clone(); 1024]).is_ok());
+    assert!(with(|messages| messages.items = vec![messages.items[0].clone(); 1025]).is_err());
+    assert!(with(|messages| messages.items[1].body = Bytes::new()).is_err());
+    assert!(with(|messages| messages.sender.clear()).is_err());
+    assert!(with(|messages| messages.items[1].id = Bytes::new()).is_err());
+    assert!(with(|messages| messages.items[1].body = Bytes::from_static(b"\xff")).is_err());
 
-    assert!(forged(envelope(), |it| it.payload = None).is_err());
-    assert!(forged(envelope(), |it| it.hops = 256).is_err());
-    assert!(forged(envelope(), |it| it.to = None).is_err());
+    assert!(forged(envelope(), |proto| proto.payload = None).is_err());
+    assert!(forged(envelope(), |proto| proto.hops = 256).is_err());
+    assert!(forged(envelope(), |proto| proto.to = None).is_err());
 
     let append = Append {
         to: inbox("bob"),
@@ -347,19 +347,19 @@ fn invalid_requests_are_refused() {
         trace: None,
     };
     assert!(changed(append.clone(), |_| {}).is_ok());
-    assert!(changed(append.clone(), |it| it.messages.clear()).is_err());
-    assert!(forged(append, |it| it.traceparent = Some("00-1".into())).is_err());
+    assert!(changed(append.clone(), |append| append.messages.clear()).is_err());
+    assert!(forged(append, |proto| proto.traceparent = Some("00-1".into())).is_err());
 
     let with = |change: fn(&mut Delivery)| changed(delivery(), change);
     assert!(with(|_| {}).is_ok());
-    assert!(with(|it| it.messages.reverse()).is_err());
-    assert!(with(|it| it.messages[0].0 = 0).is_err());
-    assert!(with(|it| it.position = position(19)).is_err());
+    assert!(with(|delivery| delivery.messages.reverse()).is_err());
+    assert!(with(|delivery| delivery.messages[0].0 = 0).is_err());
+    assert!(with(|delivery| delivery.position = position(19)).is_err());
 
     let with = |change: fn(&mut Registration)| changed(registration(), change);
     assert!(with(|_| {}).is_ok());
-    assert!(with(|it| it.since_ms = 1 << 53).is_err());
-    assert!(with(|it| it.leaving_ms = u64::MAX).is_err());
+    assert!(with(|registration| registration.since_ms = 1 << 53).is_err());
+    assert!(with(|registration| registration.leaving_ms = u64::MAX).is_err());
 
     let remove = |partition| {
         let message = ReplicaMessage::Drop(order());
@@ -404,18 +404,18 @@ fn invalid_names_are_refused() {
     assert!(message("alice", "").is_err() && message("alice", &"m".repeat(65)).is_err());
     assert!(message("alice\n", "m").is_err());
     let valid = self::message;
-    assert!(forged(valid(), |it| it.sender = Bytes::new()).is_err());
-    assert!(forged(valid(), |it| it.id = vec![b'm'; 70_000].into()).is_err());
-    assert!(forged(valid(), |it| it.body = Bytes::from_static(b"\xff")).is_err());
+    assert!(forged(valid(), |proto| proto.sender = Bytes::new()).is_err());
+    assert!(forged(valid(), |proto| proto.id = vec![b'm'; 70_000].into()).is_err());
+    assert!(forged(valid(), |proto| proto.body = Bytes::from_static(b"\xff")).is_err());
 }
 
 #[test]
 fn invalid_copies_are_refused() {
     let with = |change: fn(&mut StreamState)| changed(stream(), change);
     assert!(with(|_| {}).is_ok());
-    assert!(with(|it| it.read = 1 << 53).is_err());
+    assert!(with(|state| state.read = 1 << 53).is_err());
     assert!(
-        with(|it| it.last = 19).is_err(),
+        with(|state| state.last = 19).is_err(),
         "`last` is below the last offset"
     );
     assert!(with(|state| state.entries.clear()).is_ok());
@@ -428,19 +428,21 @@ fn invalid_copies_are_refused() {
         })
         .is_err()
     );
-    assert!(with(|it| it.entries.reverse()).is_err());
+    assert!(with(|state| state.entries.reverse()).is_err());
     assert!(with(|state| state.unchanged = vec![19, 19]).is_err());
     assert!(with(|state| state.unchanged = vec![20]).is_err());
     assert!(with(|state| state.unchanged = vec![23]).is_err());
     assert!(
-        with(|it| it.entries[0] = Entry::new(0, 7, message(), super::examples::VERSION, false))
-            .is_err()
+        with(
+            |state| state.entries[0] = Entry::new(0, 7, message(), super::examples::VERSION, false)
+        )
+        .is_err()
     );
 
     let with = |change: fn(&mut SnapshotMeta)| changed(meta(), change);
     assert!(with(|_| {}).is_ok());
-    assert!(with(|it| it.horizon = 1 << 53).is_err());
-    assert!(with(|it| it.floors[0].0 = StreamHash(u64::MAX)).is_ok());
+    assert!(with(|meta| meta.horizon = 1 << 53).is_err());
+    assert!(with(|meta| meta.floors[0].0 = StreamHash(u64::MAX)).is_ok());
 
     let with = |change: fn(&mut Follow)| changed(follow(), change);
     assert!(with(|_| {}).is_ok());
@@ -452,11 +454,11 @@ fn invalid_copies_are_refused() {
 
     let with = |change: fn(&mut CopyExtent)| changed(extent(), change);
     assert!(with(|_| {}).is_ok());
-    assert!(with(|it| it.tail = 1 << 53).is_err());
-    assert!(with(|it| it.history.0[1].first = 9).is_err());
-    assert!(with(|it| it.history.0[1].last = 7).is_err());
-    assert!(with(|it| it.history.0.reverse()).is_err());
-    assert!(with(|it| it.history.0[0].id = EpochId::ZERO).is_err());
+    assert!(with(|extent| extent.tail = 1 << 53).is_err());
+    assert!(with(|extent| extent.history.0[1].first = 9).is_err());
+    assert!(with(|extent| extent.history.0[1].last = 7).is_err());
+    assert!(with(|extent| extent.history.0.reverse()).is_err());
+    assert!(with(|extent| extent.history.0[0].id = EpochId::ZERO).is_err());
 }
 
 #[test]
@@ -596,19 +598,19 @@ fn invalid_members_are_refused() {
         changed(Identity::new(member), |_| {})
     };
     assert!(with(|_| {}).is_ok());
-    assert!(with(|it| it.weight = 0).is_err());
-    assert!(with(|it| it.weight = 65).is_err());
-    assert!(with(|it| it.replicas = 0).is_err());
-    assert!(with(|it| it.replicas = 6).is_err());
-    assert!(with(|it| it.generation = Generation(1 << 53)).is_err());
-    assert!(with(|it| it.url = "x".repeat(1025).into()).is_err());
-    assert!(with(|it| it.url = "ws://n1\r\nSet-Cookie: a=b".into()).is_err());
-    assert!(with(|it| it.peer = "n1:7101\u{1b}[2J".into()).is_err());
-    let in_zone = with(|it| it.zone = crate::id::ZoneName::new("eu-1a").ok()).unwrap();
+    assert!(with(|member| member.weight = 0).is_err());
+    assert!(with(|member| member.weight = 65).is_err());
+    assert!(with(|member| member.replicas = 0).is_err());
+    assert!(with(|member| member.replicas = 6).is_err());
+    assert!(with(|member| member.generation = Generation(1 << 53)).is_err());
+    assert!(with(|member| member.url = "x".repeat(1025).into()).is_err());
+    assert!(with(|member| member.url = "ws://n1\r\nSet-Cookie: a=b".into()).is_err());
+    assert!(with(|member| member.peer = "n1:7101\u{1b}[2J".into()).is_err());
+    let in_zone = with(|member| member.zone = crate::id::ZoneName::new("eu-1a").ok()).unwrap();
     assert_eq!(in_zone.zone.as_ref().unwrap().as_str(), "eu-1a");
-    assert!(forged(in_zone, |it| it.zone = "eu\n1a".into()).is_err());
-    assert!(forged(record(), |it| it.liveness = 0).is_err());
-    assert!(forged(record(), |it| it.incarnation = 1 << 16).is_err());
+    assert!(forged(in_zone, |proto| proto.zone = "eu\n1a".into()).is_err());
+    assert!(forged(record(), |proto| proto.liveness = 0).is_err());
+    assert!(forged(record(), |proto| proto.incarnation = 1 << 16).is_err());
     assert!(GossipCodec.decode_header(&b"\xff\xff\xff\x7f"[..]).is_err());
 }
 

@@ -21,9 +21,9 @@ pub struct HistoryReader {
     is_reversed: bool,
     /// Number of messages that are still wanted.
     left: u32,
-    /// The caller must learn of a gap. Offsets cannot show it, because they have gaps anyway.
+    /// If true, missing messages are an error. The caller cannot see them from the offsets, which have gaps anyway.
     is_strict: bool,
-    /// The caller goes on from a position, so it may have messages that have changed since.
+    /// The caller continues from a position, so it needs the changes to the messages that it already has.
     with_changes: bool,
     messages: Vec<StoredMessage>,
     bytes: usize,
@@ -74,11 +74,14 @@ impl HistoryReader {
             return Err(HistoryError::Unrecoverable);
         }
         let all = page.messages.iter();
-        self.bytes += all.clone().map(|it| it.message.size()).sum::<usize>();
+        self.bytes += all
+            .clone()
+            .map(|stored| stored.message.size())
+            .sum::<usize>();
         if self.is_reversed {
             self.top.get_or_insert(page.top);
             self.messages.extend(all.rev().cloned());
-            self.at = page.messages.first().map(|it| it.position);
+            self.at = page.messages.first().map(|stored| stored.position);
         } else {
             self.top = Some(page.top);
             self.messages.extend(all.cloned());
@@ -94,8 +97,8 @@ impl HistoryReader {
         &self.messages
     }
 
-    /// Returns the end of the stream when the newest messages were read. Backwards that was the first page: the reply lacks
-    /// what has come since.
+    /// Returns the end of the stream at the time when the newest messages were read. When
+    /// reading backwards, that was the first page; the reply lacks what has arrived since.
     pub fn top(&self) -> Position {
         self.top.unwrap_or(Position::START)
     }

@@ -8,15 +8,17 @@ use crate::store::ChangeKind;
 
 /// Returns the tags of a message or a change. docs/centrifugo.md lists them.
 ///
-/// A message of a user has its `id`. What Centrifugo's API has published has only the tags that were given, as long as it
-/// does not change.
+/// A user's message gets the tag `id`. A publication from Centrifugo's API has only
+/// the tags that were given, unless it is changed.
 pub fn tags_of(message: &Message<'_>) -> BTreeMap<String, String> {
     let Message { id, from, meta, .. } = *message;
-    let is_append = meta.change.is_some_and(|it| it.kind == ChangeKind::Append);
+    let is_append = meta
+        .change
+        .is_some_and(|change| change.kind == ChangeKind::Append);
     let mut tags = BTreeMap::<String, String>::new();
     if !meta.tags.is_empty() {
         tags = serde_json::from_str(meta.tags).unwrap_or_default();
-        // A backup may have let such names in.
+        // Such names are refused in requests, but a restored backup may contain them.
         tags.retain(|name, _| !name.starts_with(RESERVED_PREFIX));
     } else if !meta.is_unsigned && !is_append {
         let id = meta.change.map_or(id, |change| change.target);

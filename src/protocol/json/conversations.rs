@@ -43,10 +43,10 @@ struct MemberObject<'a> {
 impl<'a> MemberList<'a> {
     /// Describes a page of this room.
     pub fn new(room: &'a RoomName, page: &'a MemberPage) -> Self {
-        let members = page.members.iter().map(|it| MemberObject {
-            user: it.user.as_str(),
-            rights: name_of(it.rights),
-            read: it.read.into(),
+        let members = page.members.iter().map(|member| MemberObject {
+            user: member.user.as_str(),
+            rights: name_of(member.rights),
+            read: member.read.into(),
         });
         Self {
             room: room.as_str(),
@@ -95,16 +95,19 @@ impl Serialize for RoomObject<'_> {
             #[serde(skip_serializing_if = "Option::is_none")]
             last: Option<MessageObject<'a>>,
         }
-        let Self(it) = self;
-        let stream = StreamKey::Room(it.room.clone());
+        let Self(conversation) = self;
+        let stream = StreamKey::Room(conversation.room.clone());
         let room = Listed {
-            room: it.room.as_str(),
-            rights: name_of(it.rights),
-            unread: it.unread,
-            read: it.read.into(),
-            top: it.top.into(),
-            start: it.start.map(Into::into),
-            last: it.last.as_ref().map(|last| last.view(&stream).into()),
+            room: conversation.room.as_str(),
+            rights: name_of(conversation.rights),
+            unread: conversation.unread,
+            read: conversation.read.into(),
+            top: conversation.top.into(),
+            start: conversation.start.map(Into::into),
+            last: conversation
+                .last
+                .as_ref()
+                .map(|last| last.view(&stream).into()),
         };
         room.serialize(serializer)
     }
@@ -146,7 +149,7 @@ fn options(fields: &Fields<'_>) -> Result<MemberOptions, Refusal> {
     if fields.get("rights")?.is_some() {
         let name = fields.string("rights")?;
         let mut all = [Rights::ReadWrite, Rights::Read].into_iter();
-        let rights = all.find(|it| name_of(*it) == name);
+        let rights = all.find(|rights| name_of(*rights) == name);
         options.rights = Some(rights.ok_or_else(|| bad("`rights` must be \"rw\" or \"r\""))?);
     }
     options.history = fields.flag("history")?;

@@ -20,15 +20,17 @@ use crate::websocket::frame;
 /// The name of this format in a [`Shared`](crate::protocol::Shared) value.
 const FORMAT: &str = "json";
 
-/// Returns the frames for a client, one after the other. There are none for what only other protocols tell.
+/// Returns the frames for a client, one after the other. The result is empty for things that only other protocols express.
 pub fn encode(outgoing: &Outgoing) -> Bytes {
     match outgoing {
-        Outgoing::Stored(stored) => stored.encoded(FORMAT, |it| messages(it.messages(), it.size())),
-        Outgoing::Transient(transient) => {
-            transient.encoded(FORMAT, |it| messages(it.messages(), it.size()))
+        Outgoing::Stored(stored) => {
+            stored.encoded(FORMAT, |batch| messages(batch.messages(), batch.size()))
         }
-        Outgoing::Reply(it) => reply(it),
-        Outgoing::Event(it) => it.encoded(FORMAT, event),
+        Outgoing::Transient(transient) => {
+            transient.encoded(FORMAT, |batch| messages(batch.messages(), batch.size()))
+        }
+        Outgoing::Reply(answer) => reply(answer),
+        Outgoing::Event(shared) => shared.encoded(FORMAT, event),
         Outgoing::Raw(_) => Bytes::new(),
         Outgoing::Ping => frame::ping(b""),
         Outgoing::Pong(payload) => frame::pong(payload),
@@ -101,7 +103,7 @@ fn reply(reply: &Reply) -> Bytes {
             }
             object(Object::Presence { id, online })
         }
-        // This protocol does not ask for them.
+        // This protocol has no request for clients, so it never gets this reply.
         Reply::Clients { .. } => Bytes::new(),
         Reply::RoomPresence { id, room, page } => {
             let page = Roster::new(room, page);
@@ -182,10 +184,10 @@ fn event(event: &Event) -> Bytes {
                 left: name(false).as_slice(),
             })
         }
-        Event::Subscribed(it) => object(Object::Subscribed {
-            room: it.terms.room.as_str(),
-            start: it.start.into(),
-            data: it.terms.data.as_deref().map(CheckedJson),
+        Event::Subscribed(subscribed) => object(Object::Subscribed {
+            room: subscribed.terms.room.as_str(),
+            start: subscribed.start.into(),
+            data: subscribed.terms.data.as_deref().map(CheckedJson),
         }),
         Event::Unsubscribed { room, user } => {
             let (room, user) = (room.as_str(), user.as_str());

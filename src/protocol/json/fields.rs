@@ -41,7 +41,8 @@ impl<'a> Fields<'a> {
         Ok(fields)
     }
 
-    /// The JSON of a field, which may be there only once. Inlined, because a comparison with a constant name is fast.
+    /// Returns the JSON of a field, and fails if the field occurs twice. Inlined,
+    /// because a comparison with a constant name is fast.
     #[inline]
     pub fn get(&self, name: &str) -> Result<Option<&'a str>, Refusal> {
         let mut found = None;

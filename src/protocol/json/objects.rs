@@ -22,7 +22,8 @@ pub fn write(out: &mut Vec<u8>, object: &impl Serialize) {
     (object.serialize(&mut serializer)).expect("writing to a Vec cannot fail");
 }
 
-/// Compact JSON in which bytes are written as they are. `RawValue` would parse each body again.
+/// A formatter for compact JSON that writes byte arrays unchanged, which is how
+/// [`CheckedJson`] gets into the output. `RawValue` would parse each body again.
 struct BytesVerbatim;
 
 impl serde_json::ser::Formatter for BytesVerbatim {
@@ -249,6 +250,7 @@ impl<'a> From<Message<'a>> for StreamObject<'a> {
                 text: CheckedJson(message.body),
             });
         }
+        // The change has its own position. The message inside it gets the position at which it was first stored.
         let offset = change.offset;
         let target = Message {
             position: message.position.map(|at| Position { offset, ..at }),
@@ -458,7 +460,11 @@ impl<'a> History<'a> {
     pub fn new(stream: &'a StreamKey, page: &'a Messages) -> Self {
         Self {
             start: (page.position, page.recovered).into(),
-            messages: (page.messages.iter().map(|it| it.view(stream).into())).collect(),
+            messages: (page
+                .messages
+                .iter()
+                .map(|stored| stored.view(stream).into()))
+            .collect(),
             more: page.more,
             top: page.top.into(),
         }

@@ -42,7 +42,8 @@ pub(crate) fn parse_read<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>
     read(id, &fields_of(text).map_err(|invalid| invalid.refusal)?)
 }
 
-/// Returns the fields of a backend's message with this `type`. `echo` concerns the sending session, and a backend has none.
+/// Returns the fields that a backend's message with this `type` may have. `echo` is
+/// accepted but has no effect, because a backend has no session.
 fn backend_fields(kind: &str) -> Result<&'static [&'static str], Refusal> {
     Ok(match kind {
         "send" => &[
@@ -78,7 +79,10 @@ pub(crate) fn parse_of_backend(text: &str) -> BackendMessage<'_> {
     let message = fields_of(text).and_then(|fields| {
         let to = fields.required("to").ok();
         let to = to.and_then(|to| Fields::of(to).ok()).unwrap_or_default();
-        users = to.required("users").ok().filter(|it| it.starts_with('['));
+        users = to
+            .required("users")
+            .ok()
+            .filter(|json| json.starts_with('['));
         let read = || {
             id(&fields)?;
             let kind = fields.get("type")?.map(|_| fields.string("type"));
@@ -148,7 +152,7 @@ fn request<'a>(
     })
 }
 
-/// The id of the request, if it can name an answer.
+/// Returns the id of the request, if it is valid and so can be used in the answer.
 fn id<'a>(fields: &Fields<'a>) -> Result<Cow<'a, str>, Refusal> {
     let rule = || format!("`id` must be a string of 1 to {REQUEST_ID_BYTES_MAX} bytes");
     let id = fields.string("id").ok().filter(|id| is_request_id(id));
@@ -315,7 +319,10 @@ fn history<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Refusal> {
         ..Page::default()
     };
     if let Some(limit) = fields.get("limit")? {
-        let limit = limit.parse().ok().filter(|it| *it <= PAGE_MESSAGES_MAX);
+        let limit = limit
+            .parse()
+            .ok()
+            .filter(|limit| *limit <= PAGE_MESSAGES_MAX);
         let rule = || bad(format!("`limit` must be 0 to {PAGE_MESSAGES_MAX}"));
         page.limit = limit.ok_or_else(rule)?;
     }
@@ -354,7 +361,10 @@ fn members<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Refusal> {
 /// Reads the `limit` of a page of rooms or members.
 fn entries(fields: &Fields<'_>) -> Result<Option<u32>, Refusal> {
     let check = |raw: &str| {
-        let limit = raw.parse().ok().filter(|it| (1..=ENTRIES_MAX).contains(it));
+        let limit = raw
+            .parse()
+            .ok()
+            .filter(|limit| (1..=ENTRIES_MAX).contains(limit));
         limit.ok_or_else(|| bad(format!("`limit` must be 1 to {ENTRIES_MAX}")))
     };
     fields.get("limit")?.map(check).transpose()

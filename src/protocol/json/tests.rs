@@ -605,7 +605,7 @@ fn the_users_of_a_room_are_requested_in_pages() {
 #[test]
 fn a_page_of_history_is_before_or_after_a_position() {
     let page = |text: &str| match read(text) {
-        Ok(Request::History { room, page, .. }) => (room.map(|it| it.to_string()), page),
+        Ok(Request::History { room, page, .. }) => (room.map(|room| room.to_string()), page),
         other => panic!("{text}: {other:?}"),
     };
     let latest = Page::default();
@@ -648,7 +648,7 @@ fn user(name: &str) -> UserId {
 /// Returns the texts of the frames for a client, one in each line.
 fn text(outgoing: impl Into<Outgoing>) -> String {
     let frames = encode(&outgoing.into());
-    let texts = frame::each(&frames).map(|it| String::from_utf8_lossy(frame::parts(it).1));
+    let texts = frame::each(&frames).map(|bytes| String::from_utf8_lossy(frame::parts(bytes).1));
     texts.collect::<Vec<_>>().join("\n")
 }
 

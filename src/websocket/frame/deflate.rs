@@ -16,7 +16,8 @@ use crate::util::lock::locked;
 
 /// First byte of a header: the message is compressed.
 pub(super) const COMPRESSED: u8 = 0x40;
-/// Shorter payloads are not compressed, in bytes. They fit into one packet, and save the least for the processor time.
+/// Payloads shorter than this many bytes are not compressed. They fit into one
+/// packet anyway, and save the least for the processor time.
 const COMPRESS_MIN: usize = 1024;
 /// Level of compression. On JSON of 1 KiB to 64 KiB, level 1 takes half the time, and its output is a third larger. Level 6
 /// takes up to twice the time, and its output is 5 % smaller.
@@ -25,11 +26,12 @@ const LEVEL: i32 = 2;
 pub(super) const TAIL: [u8; 4] = [0, 0, 0xff, 0xff];
 /// Minimum space for the first part of an inflated message, in bytes.
 const INFLATED_MIN: usize = 1024;
-/// The time of messages with more blocks than this is limited. Compressors make one for each 10 KB or each fragment.
+/// Inflating a message with more blocks than this is subject to a time limit. Usual
+/// compressors make one block for each 10 KB or each fragment.
 const BLOCKS_UNTIMED: usize = 64;
-/// Maximum size of the remembered frames before compression, in bytes. A message is compressed again for members who get it
-/// after so many bytes of other messages. A thread compresses about 70 MB in a second.
-const REMEMBERED_BYTES: usize = 2 * 1024 * 1024;
+/// Maximum size of the cached frames before compression, in bytes. A message is compressed again for a member
+/// who gets it after this many bytes of other messages. For scale, a thread compresses about 70 MB in a second.
+const CACHE_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 thread_local! {
     static DEFLATE: RefCell<zlib_rs::Deflate> =
@@ -48,7 +50,8 @@ impl Deflate {
     /// Largest window, as a power of two (RFC 7692, 7.1.2).
     pub const WINDOW_BITS_MAX: u8 = 15;
 
-    /// Returns whether the client may get this frame compressed: it must not look back beyond the client's window.
+    /// Returns whether to compress this frame for the client. It must be a large enough message.
+    /// If the client's window is smaller than ours, the whole payload must fit into it.
     pub fn allows(self, frame: &[u8]) -> bool {
         let (opcode, payload) = parts(frame);
         matches!(opcode, Some(OpCode::Text | OpCode::Binary))
@@ -57,7 +60,7 @@ impl Deflate {
     }
 }
 
-/// Compresses frames, each once for all sessions that get it. So it remembers the latest shared ones.
+/// Compresses frames. It caches the latest shared ones, so that a frame is compressed once for all sessions that get it.
 #[derive(Debug, Default)]
 pub struct Compressor(Mutex<VecDeque<Compressed>>);
 
@@ -65,25 +68,25 @@ pub struct Compressor(Mutex<VecDeque<Compressed>>);
 struct Compressed {
     hash: u64,
     frame: Bytes,
-    smaller: Smaller,
+    smaller: CompressedForm,
 }
 
-/// The compressed form, once it is there; `None` if it would not be smaller.
-type Smaller = Arc<OnceLock<Option<Bytes>>>;
+/// The compressed form of a frame, set by the first session that needs it. `None` if it would not be smaller.
+type CompressedForm = Arc<OnceLock<Option<Bytes>>>;
 
 impl Compressor {
     /// Returns the compressed form of a message's frame, or `None` if it would not be smaller. It is remembered if other
     /// sessions may get the same frame.
     pub fn compress(&self, frame: &Bytes, is_shared: bool) -> Option<Bytes> {
-        match self.remembered(frame, is_shared) {
-            // Without the lock, so that only those who want the same frame wait.
+        match self.cached(frame, is_shared) {
+            // Compress outside the lock, so that only sessions that want the same frame have to wait.
             Some(smaller) => smaller.get_or_init(|| compress(frame)).clone(),
             None => compress(frame),
         }
     }
 
     /// Returns the entry of a frame. Makes one if there is none and the frame is shared.
-    fn remembered(&self, frame: &Bytes, is_shared: bool) -> Option<Smaller> {
+    fn cached(&self, frame: &Bytes, is_shared: bool) -> Option<CompressedForm> {
         let (hash, mut bytes) = (xxh3_64(frame), frame.len());
         let mut frames = locked(&self.0);
         for known in &*frames {
@@ -95,7 +98,7 @@ impl Compressor {
         if !is_shared {
             return None;
         }
-        let smaller = Smaller::default();
+        let smaller = CompressedForm::default();
         // The newest is first.
         frames.push_front(Compressed {
             hash,
@@ -103,7 +106,7 @@ impl Compressor {
             frame: Bytes::copy_from_slice(frame),
             smaller: Arc::clone(&smaller),
         });
-        while bytes > REMEMBERED_BYTES && frames.len() > 1 {
+        while bytes > CACHE_BYTES_MAX && frames.len() > 1 {
             bytes -= frames.pop_back().map_or(0, |oldest| oldest.frame.len());
         }
         Some(smaller)
@@ -118,7 +121,7 @@ fn compress(frame: &[u8]) -> Option<Bytes> {
         deflate.reset();
         let flushed = deflate.compress(payload, &mut bytes, DeflateFlush::SyncFlush);
         let size = usize::try_from(deflate.total_out()).ok()?;
-        // A full output may lack its end.
+        // If the output fills the buffer, it may be cut off, and it is not smaller anyway.
         (flushed == Ok(Status::Ok) && size < payload.len()).then_some(size)
     })?;
     let mut smaller = Vec::from(encoder::frame(opcode?, &bytes[..compressed - TAIL.len()]));
@@ -126,7 +129,8 @@ fn compress(frame: &[u8]) -> Option<Bytes> {
     Some(smaller.into())
 }
 
-/// Maximum size of a compressed message, if the inflated one may have `bytes_max` bytes. What does not shrink grows a little.
+/// Returns the maximum size of a compressed message that inflates to `bytes_max`
+/// bytes. Data that cannot be compressed grows a little.
 pub(super) const fn deflated_bytes_max(bytes_max: usize) -> usize {
     bytes_max.saturating_add(bytes_max / 1024 + 64)
 }
@@ -134,7 +138,8 @@ pub(super) const fn deflated_bytes_max(bytes_max: usize) -> usize {
 impl Deflated {
     /// Inflates the message to at most `bytes_max` bytes. Returns [`Event::Text`] or [`Event::Binary`].
     ///
-    /// A message of 64 KB may consist of 2,600 small blocks with large tables, and take 20 ms. `is_late` can end that.
+    /// A hostile message of 64 KB can consist of 2,600 small blocks with large tables, and take 20
+    /// ms. So after [`BLOCKS_UNTIMED`] blocks, inflating fails as soon as `is_late` returns true.
     pub fn inflate(
         &self,
         bytes_max: usize,
@@ -150,7 +155,7 @@ impl Deflated {
                 }
                 if filled == message.len() {
                     let size = INFLATED_MIN.max(4 * input.len()).max(2 * filled);
-                    // Space for a byte too much shows that a message is too large.
+                    // Allow one byte more than the limit: if it gets filled, the message is too large.
                     message.resize(size.min(bytes_max.saturating_add(1)), 0);
                 }
                 let before = (state.total_in(), state.total_out());
@@ -175,6 +180,7 @@ impl Deflated {
         };
         INFLATE.with_borrow_mut(|state| {
             state.reset(false);
+            // The tail must add no output. If it does, the payload ended in the middle of a block.
             if read(state, &self.payload)? < read(state, &TAIL)? {
                 return Err(Violation::protocol("incomplete compression"));
             }
@@ -296,13 +302,13 @@ mod tests {
             at(number, true);
         }
         assert_ne!(at(0, true), first.as_ptr());
-        assert_eq!(locked(&compressor.0).len(), REMEMBERED_BYTES / 40_004);
+        assert_eq!(locked(&compressor.0).len(), CACHE_BYTES_MAX / 40_004);
     }
 
     #[test]
     fn a_message_larger_than_the_cache_is_cached() {
         let compressor = Compressor::default();
-        let large = frame::text(&vec![b'a'; 2 * REMEMBERED_BYTES]);
+        let large = frame::text(&vec![b'a'; 2 * CACHE_BYTES_MAX]);
         let all = [(); 2].map(|()| compressor.compress(&large, true).expect("compressible"));
         assert_eq!(all[0].as_ptr(), all[1].as_ptr());
     }

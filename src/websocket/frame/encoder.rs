@@ -17,7 +17,7 @@ pub fn append_binary(bytes: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
 
 fn append(bytes: &mut Vec<u8>, opcode: OpCode, write: impl FnOnce(&mut Vec<u8>)) {
     let start = bytes.len();
-    // Nearly all headers of messages have this size.
+    // Reserve a header of 4 bytes, which nearly all messages have. The payload is moved below if the header has another size.
     bytes.extend_from_slice(&[0; 4]);
     write(bytes);
     let payload = start + 4..bytes.len();
@@ -31,7 +31,7 @@ fn append(bytes: &mut Vec<u8>, opcode: OpCode, write: impl FnOnce(&mut Vec<u8>))
     bytes[start..start + size].copy_from_slice(&head[..size]);
 }
 
-/// Divides frames without masks that follow each other.
+/// Splits a buffer of consecutive unmasked frames into the single frames.
 pub fn each(mut frames: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let head = head_size(frames.first_chunk::<2>()?);

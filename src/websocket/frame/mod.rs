@@ -30,7 +30,8 @@ pub use self::header::{CLOSE_REASON_BYTES_MAX, CONTROL_BYTES_MAX, HEAD_BYTES_MAX
 
 // ---- decoder ------------------------------------------------------------------------------------
 
-/// A strict decoder of the frames of one client, in pieces of any size. Owns no heap memory between messages.
+/// A strict decoder for the frames of one client. It accepts the input in pieces of
+/// any size, and owns no heap memory between messages.
 #[derive(Debug, Default)]
 pub struct Decoder {
     /// Messages may be compressed.
@@ -38,10 +39,12 @@ pub struct Decoder {
     /// The incomplete header, and the number of its bytes so far.
     head: [u8; HEAD_BYTES_MAX + MASK_BYTES],
     filled: u8,
+    /// The frame whose payload is being read.
     frame: Option<Frame>,
-    /// The data message between two of its fragments. Control frames may come there.
+    /// The unfinished data message, between two of its fragments. Control frames may arrive there.
     data: Option<PartialMessage>,
-    /// Frames that have begun. An event may have thousands. The caller takes them.
+    /// Number of frames that have begun. The caller resets it when it charges their
+    /// cost, because one event may consist of thousands.
     pub frames: u32,
 }
 
@@ -88,7 +91,7 @@ impl Decoder {
         self.decode_with_first(limits, limits, input)
     }
 
-    /// Like [`Self::decode`], with other limits up to the end of the first message in `input`.
+    /// Like [`Self::decode`], but the limits `first` apply until the first message in `input` has ended, and `later` after it.
     pub fn decode_with_first(
         &mut self,
         first: &FrameLimits,
@@ -144,7 +147,7 @@ impl Decoder {
     /// Adds bytes to the header, and begins its frame when it is complete. Returns the number of consumed bytes.
     fn read_head(&mut self, limits: &FrameLimits, input: &[u8]) -> Result<usize, Violation> {
         if let (0, Some(&head)) = (self.filled, input.first_chunk()) {
-            // The header is complete, whatever its size is.
+            // Fast path: the input is at least as long as the longest header.
             self.head = head;
             let mask_at = head_size(&head);
             self.begin_frame(limits, mask_at)?;
@@ -179,9 +182,9 @@ impl Decoder {
             127 => (long, 1 << 16),
             short => (u64::from(short), 0),
         };
-        let goes_on = opcode == OpCode::Continuation;
+        let is_continuation = opcode == OpCode::Continuation;
         let is_deflated = self.takes_deflated && first & RSV == COMPRESSED;
-        let broken = if first & RSV != 0 && (!is_deflated || goes_on || is_control) {
+        let broken = if first & RSV != 0 && (!is_deflated || is_continuation || is_control) {
             Some("reserved bit set without an extension")
         } else if !is_masked {
             Some("clients must mask frames")
@@ -193,9 +196,9 @@ impl Decoder {
             Some("fragmented control frame")
         } else if is_control && length > CONTROL_BYTES_MAX as u64 {
             Some("control frame over 125 bytes")
-        } else if goes_on && self.data.is_none() {
+        } else if is_continuation && self.data.is_none() {
             Some("continuation without a message to continue")
-        } else if !goes_on && !is_control && self.data.is_some() {
+        } else if !is_continuation && !is_control && self.data.is_some() {
             Some("new message inside an unfinished one")
         } else {
             None
@@ -204,7 +207,7 @@ impl Decoder {
             return Err(Violation::protocol(reason));
         }
         let remaining = usize::try_from(length).map_err(|_| TOO_LARGE)?;
-        let begun = self.data.take_if(|_| goes_on);
+        let begun = self.data.take_if(|_| is_continuation);
         let mut message = begun.unwrap_or(PartialMessage {
             opcode,
             is_deflated,
@@ -245,8 +248,8 @@ impl PartialMessage {
         self.opcode == OpCode::Text && !self.is_deflated
     }
 
-    /// Appends unmasked bytes. The buffer grows with them and not with the length in a header, which would cost the
-    /// sender nothing. Text is checked at once; only the last chunk must end with a whole character.
+    /// Appends unmasked bytes. The buffer grows with the bytes that arrive, not with the length in the header: announcing a
+    /// huge length costs an attacker nothing. Text is validated at once; only the last chunk must end with a whole character.
     fn append(&mut self, chunk: &[u8], is_last: bool, bytes_max: usize) -> Result<(), Violation> {
         let length = self.bytes.len();
         if self.bytes.capacity() - length < chunk.len() {

@@ -269,7 +269,9 @@ fn only_close_codes_that_may_be_sent_are_accepted() {
             || (3000..=4999).contains(&code);
         let mut stream = frame(0x88, &code.to_be_bytes());
         let events = Decoder::of_client(false).decode(&LIMITS, &mut stream);
-        let outcome = events.into_iter().map(|event| event.map_err(|it| it.code));
+        let outcome = events
+            .into_iter()
+            .map(|event| event.map_err(|violation| violation.code));
         let expected = if valid {
             Ok(Event::Close(Some((code, String::new()))))
         } else {

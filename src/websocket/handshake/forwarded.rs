@@ -7,9 +7,9 @@ use ipnet::IpNet;
 
 use crate::util::networks::is_in;
 
-/// The client of a request on a connection from `from`. Each proxy appends the address of its caller to
-/// `X-Forwarded-For`, so the client is the rightmost address that is no trusted proxy. The client may have invented
-/// everything before it. The port is 0 if the header has none.
+/// Returns the client's address for a request on a connection from `from`. Each proxy appends the address
+/// of its caller to `X-Forwarded-For`, so the client is the rightmost address that is not a trusted
+/// proxy. Everything to the left of it may be forged by the client. The port is 0 if the header has none.
 pub fn client(proxies: &[IpNet], from: SocketAddr, headers: &HeaderMap) -> SocketAddr {
     let mut client = from;
     let lines = headers.get_all("x-forwarded-for").iter().rev();
@@ -29,7 +29,9 @@ pub fn client(proxies: &[IpNet], from: SocketAddr, headers: &HeaderMap) -> Socke
 /// Parses an IP address with or without a port, and IPv6 with or without brackets.
 fn address(entry: &[u8]) -> Option<SocketAddr> {
     let text = std::str::from_utf8(entry).ok()?;
-    let bare = text.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
+    let bare = text
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'));
     let ip = bare.unwrap_or(text).parse::<IpAddr>();
     let address = ip.map(|ip| SocketAddr::new(ip, 0));
     address.or_else(|_| text.parse()).ok()
@@ -44,7 +46,7 @@ mod tests {
 
     fn proxies() -> Vec<IpNet> {
         ["10.0.0.0/8", "fd00::/8"]
-            .map(|it| it.parse().unwrap())
+            .map(|network| network.parse().unwrap())
             .to_vec()
     }
 

@@ -73,7 +73,8 @@ pub(crate) fn set_headers<B>(response: &mut Response<B>, headers: &[(&'static st
 /// Checks a handshake (RFC 6455, 4.2.1), and picks the first offered subprotocol that is `supported`.
 pub fn check_upgrade(head: &Parts, supported: &[&'static str]) -> Result<Upgrade, Rejection> {
     let headers = &head.headers;
-    let has = |field, token| tokens(headers, field).any(|it| it.eq_ignore_ascii_case(token));
+    let has =
+        |field, token| tokens(headers, field).any(|element| element.eq_ignore_ascii_case(token));
     let has_body = headers.contains_key(TRANSFER_ENCODING)
         || (headers.get_all(CONTENT_LENGTH).iter()).any(|length| length != "0");
     let key = single(headers, SEC_WEBSOCKET_KEY).filter(|key| is_key(key));
@@ -92,7 +93,12 @@ pub fn check_upgrade(head: &Parts, supported: &[&'static str]) -> Result<Upgrade
         (426, "Sec-WebSocket-Version must be 13")
     } else if let Some(key) = key {
         let mut offered = tokens(headers, &SEC_WEBSOCKET_PROTOCOL);
-        let known = |name| supported.iter().copied().find(|it| *it == name);
+        let known = |name| {
+            supported
+                .iter()
+                .copied()
+                .find(|candidate| *candidate == name)
+        };
         return Ok(Upgrade {
             key: key.to_owned(),
             subprotocol: offered.find_map(known),
@@ -147,7 +153,7 @@ fn accept_deflate(offer: &str) -> Option<(Deflate, String)> {
         };
         match (name, value.map(window_bits)) {
             _ if seen.contains(&name) => return None,
-            // The client may use a smaller window than the largest. Any can be read.
+            // The client may compress with a smaller window. Our inflater reads any, so that needs no agreement.
             ("server_no_context_takeover" | "client_no_context_takeover", None)
             | ("client_max_window_bits", None | Some(Some(_))) => {}
             ("server_max_window_bits", Some(Some(bits))) => window = Some(bits),
@@ -169,10 +175,12 @@ fn window_bits(value: &str) -> Option<u8> {
     is_valid.then_some(bits)
 }
 
-/// Returns whether a text is the base64 of 16 bytes. Some clients use random letters, so unused bits have any value.
+/// Returns whether a text is the base64 of 16 bytes. The unused bits of the last
+/// digit are not checked, because some clients use random letters.
 fn is_key(text: &str) -> bool {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/');
-    (text.strip_suffix("==")).is_some_and(|it| it.len() == 22 && it.bytes().all(allowed))
+    (text.strip_suffix("=="))
+        .is_some_and(|digits| digits.len() == 22 && digits.bytes().all(allowed))
 }
 
 /// The `Host` field, if there is exactly one valid one.

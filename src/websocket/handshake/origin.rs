@@ -121,11 +121,12 @@ pub fn allowed<'a>(
     Ok(Some(text.to_owned()))
 }
 
-/// Returns whether a page of another origin has caused a request without an `Origin`, as with an image or a frame. Such a
-/// request has the visitor's cookies, too.
+/// Returns whether a page of another origin has caused a request that has no `Origin`,
+/// as an image or a frame does. Such a request still carries the visitor's cookies.
 pub fn is_concealed(headers: &HeaderMap) -> bool {
     let site = headers.get("sec-fetch-site");
-    !headers.contains_key(ORIGIN) && site.is_some_and(|it| it != "same-origin" && it != "none")
+    !headers.contains_key(ORIGIN)
+        && site.is_some_and(|site| site != "same-origin" && site != "none")
 }
 
 /// Splits `host`, `host:port` or `[v6]:port`, and normalizes the host. The port may be empty, as in RFC 3986.

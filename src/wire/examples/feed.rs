@@ -85,7 +85,7 @@ fn operations() -> Vec<Operation> {
     ];
     let all = joined
         .into_iter()
-        .chain(alone.map(|it| (Operation::Barrier, it)));
+        .chain(alone.map(|event| (Operation::Barrier, event)));
     let reported = all.map(|(operation, kind)| Reported {
         key: matches!(kind, EventKind::Changed(_)).then_some(MessageKey([2; 16])),
         ..Reported::new(operation, event(kind), Consumer::ALL.into())
