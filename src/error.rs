@@ -133,7 +133,7 @@ impl From<ErrorCode> for Refusal {
 
 /// The outcome of a request inside the cluster. Clients see it as a receipt or an [`ErrorCode`].
 ///
-/// All but `Done` and `Unknown` mean that nothing was done; a removal may be done in part.
+/// Every variant except `Done`, `Repeated` and `Unknown` means that nothing was done, although a removal may be done in part.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {

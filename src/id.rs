@@ -16,7 +16,7 @@ pub const NODE_ID_BYTES_MAX: usize = 64;
 pub const ANONYMOUS_PREFIX: &str = "~anon-";
 /// The sender of what backends publish by Centrifugo's server API. No user may have this id.
 pub const BACKEND_USER: &str = "$backend";
-/// Length of the account at the start of an anonymous client's id, in bytes.
+/// Length of the account at the start of an anonymous client's id, in bytes: the prefix and six digits of base 64.
 const ACCOUNT_BYTES: usize = ANONYMOUS_PREFIX.len() + 6;
 
 /// Error for an invalid id.
@@ -118,12 +118,13 @@ impl UserId {
     }
 }
 
-/// Returns the name under which a user counts in the limits for each user: the id itself, or for an anonymous client the
-/// part of the id that all clients of its address share. So each node can tell it from a stored message.
+/// Returns the name under which a user counts in the limits for each user. That is the id itself,
+/// or for an anonymous client the part of the id that all clients of its address share. Because
+/// the account is part of the id, any node can derive it from the sender of a stored message.
 pub(crate) fn account_of(user: &str) -> &str {
     let account = user.get(..ACCOUNT_BYTES);
     account
-        .filter(|it| it.starts_with(ANONYMOUS_PREFIX))
+        .filter(|account| account.starts_with(ANONYMOUS_PREFIX))
         .unwrap_or(user)
 }
 
@@ -177,7 +178,7 @@ impl From<&UserId> for StreamKey {
     }
 }
 
-/// Untrusted text for a log: quoted, escaped and cut. It has at most ten bytes for each character, and two dozen more.
+/// Displays untrusted text in a log: quoted, escaped and cut. The output has at most ten bytes for each character, plus two dozen.
 #[derive(Debug, Clone, Copy)]
 #[doc(hidden)]
 pub struct Shown<'a> {

@@ -80,7 +80,7 @@ impl IntoFuture for Sent {
         Box::pin(async move {
             let receipt = match self.receipt {
                 Ok(receipt) => receipt
-                    .map_ok(|it| it.receipt)
+                    .map_ok(|answer| answer.receipt)
                     .map_err(|_| ErrorCode::Unknown),
                 Err(refusal) => return refusal.into(),
             };
@@ -296,7 +296,7 @@ impl Handle {
         Room { handle, name }
     }
 
-    /// Waits for an answer. When the node ends, nothing is answered any more, and the result is the error `or`.
+    /// Waits for an answer. If the node stops first, no answer will come, so this returns the error `or`.
     pub(super) async fn unless_stopped<T, E: From<ErrorCode>>(
         &self,
         answer: impl Future<Output = Result<T, E>>,
@@ -363,8 +363,8 @@ impl Room {
         self.update_members(update).await
     }
 
-    /// Adds and removes members, and returns their number. The open sessions of these users have the change by then. A user
-    /// who is a member already gets the options that are given, and keeps the read position.
+    /// Adds and removes members, and returns the number of members. When it returns, the open sessions of these
+    /// users have the change. A user who is already a member gets the given options, and keeps the read position.
     ///
     /// # Errors
     /// Nothing has changed after [`ErrorCode::TooLarge`] (too many members, or too many rooms for a user),

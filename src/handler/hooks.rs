@@ -22,11 +22,11 @@ impl Program {
     /// Returns the hooks by which the session of `connection` calls the handler.
     pub(crate) fn bind(&self, connection: Connection) -> Arc<dyn Hooks> {
         match self {
-            Self::Requests(handler) => Arc::new(Bound {
+            Self::Requests(handler) => Arc::new(BoundHandler {
                 handler: Arc::clone(handler),
                 session: Session(connection),
             }),
-            Self::Frames(handler) => Arc::new(Bound {
+            Self::Frames(handler) => Arc::new(BoundHandler {
                 handler: Arc::clone(handler),
                 session: RawSession(connection),
             }),
@@ -35,13 +35,13 @@ impl Program {
 }
 
 /// A handler with the session that its calls are about.
-struct Bound<H: ?Sized, S> {
+struct BoundHandler<H: ?Sized, S> {
     handler: Arc<H>,
     session: S,
 }
 
 #[async_trait::async_trait]
-impl Hooks for Bound<dyn Handler, Session> {
+impl Hooks for BoundHandler<dyn Handler, Session> {
     async fn on_open(&self) {
         self.handler.on_open(&self.session).await;
     }
@@ -80,7 +80,7 @@ impl Hooks for Bound<dyn Handler, Session> {
 }
 
 #[async_trait::async_trait]
-impl Hooks for Bound<dyn RawHandler, RawSession> {
+impl Hooks for BoundHandler<dyn RawHandler, RawSession> {
     async fn on_open(&self) {
         self.handler.on_open(&self.session).await;
     }
@@ -100,7 +100,7 @@ impl Hooks for Bound<dyn RawHandler, RawSession> {
     }
 }
 
-/// Returns the error behind a close code. It is no error if the program has chosen the code.
+/// Returns the error that a close code stands for. A code that the program itself has chosen is not an error.
 fn error_of(connection: &Connection, code: u16) -> Option<SessionError> {
     SessionError::of(code).filter(|_| !connection.was_closed_by_program())
 }

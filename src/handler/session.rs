@@ -19,8 +19,8 @@ use crate::protocol::{Close, Outgoing, RawMessage as Message};
 use crate::router;
 use crate::util::lock::locked_ignoring_poison;
 
-/// A client's connection, the common part of [`Session`] and [`RawSession`]. Clones share the connection. After its end
-/// a connection can be kept, but does nothing.
+/// A client's connection, the common part of [`Session`] and [`RawSession`]. Clones share the
+/// connection. A program may keep one after the connection has ended; it then does nothing.
 #[derive(Clone)]
 pub struct Connection(Arc<Shared>);
 
@@ -63,7 +63,10 @@ impl Connection {
 
     /// The claims of the user's token; `None` if the node takes no tokens. Every call parses them again.
     pub fn claims(&self) -> Option<Arc<Claims>> {
-        self.0.session.claims().map(|it| Arc::new(it.to_map()))
+        self.0
+            .session
+            .claims()
+            .map(|claims| Arc::new(claims.to_map()))
     }
 
     /// The node's handle, for sending to others.
@@ -76,7 +79,8 @@ impl Connection {
         !self.0.session.outbox().is_closing()
     }
 
-    /// Stores a value with the session, one per type, and returns the previous one. The last clone drops the values.
+    /// Stores a value with the session, one per type, and returns the previous one. The
+    /// values are dropped with the last clone of the connection.
     pub fn insert<T: Any + Send + Sync>(&self, value: T) -> Option<Arc<T>> {
         locked_ignoring_poison(&self.0.values).insert(Arc::new(value))
     }
@@ -171,7 +175,8 @@ impl Deref for Session {
 pub struct RawSession(pub(crate) Connection);
 
 impl RawSession {
-    /// Queues a message for the client. Returns false if the session is closing, as if the client does not read (4413).
+    /// Queues a message for the client. Returns false if the session is closing, for
+    /// example because the client does not read (4413).
     pub fn send(&self, message: &Message) -> bool {
         self.0.0.session.push(Outgoing::Raw(message.clone()))
     }

@@ -12,8 +12,8 @@ pub trait Handler: Send + Sync + 'static {
     /// A session has started. Messages that are sent to the session here arrive after its `welcome`.
     async fn on_open(&self, session: &Session) {}
 
-    /// A client sends a message, or changes one, so that no edit bypasses a check. A handler that acts on messages looks
-    /// at [`Incoming::kind`]. Invalid requests are answered before.
+    /// A client sends a message, or changes one. Changes come here too, so that no edit bypasses a
+    /// check; [`Incoming::kind`] tells them apart. Invalid requests are refused before this call.
     async fn on_message(&self, session: &Session, message: Incoming) -> Verdict {
         Verdict::Pass
     }

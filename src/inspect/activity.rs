@@ -18,9 +18,9 @@ const FIXED_BYTES: usize = 200;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ActivityKind {
-    /// A stored message has its copies.
+    /// A stored message was replicated and accepted.
     Accepted,
-    /// A transient message has begun its way.
+    /// A transient message was sent on towards its recipients.
     Sent,
     /// A message, another request or a login has failed.
     Refused,
@@ -36,7 +36,7 @@ pub(crate) enum ActivityKind {
     Gap,
 }
 
-/// The facts of an [`Activity`], borrowed, so that they cost no allocation unless somebody wants them.
+/// The facts of an [`Activity`] in borrowed form. It is copied only if a tail or the recent activity keeps it.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Observation<'a> {
     /// The user of the client; `None` for a backend.
@@ -55,7 +55,7 @@ pub(crate) struct Observation<'a> {
 }
 
 impl<'a> Observation<'a> {
-    /// Adds what a message says.
+    /// Adds the fields of a message.
     pub fn with_message(self, message: &Message<'a>) -> Self {
         Self {
             from: Some(message.from),
@@ -67,7 +67,7 @@ impl<'a> Observation<'a> {
         }
     }
 
-    /// Adds what a request to send says.
+    /// Adds the fields of a request to send.
     pub fn with_send(self, from: &'a UserId, send: &'a SendRequest<'_>) -> Self {
         Self {
             from: Some(from.as_str()),
@@ -78,7 +78,7 @@ impl<'a> Observation<'a> {
         }
     }
 
-    /// Adds why it has failed.
+    /// Adds the reason for a refusal.
     pub fn with_refusal(self, code: ErrorCode, why: &'a str) -> Self {
         let (code, detail) = (Some(code), Some(why));
         Self {
@@ -96,25 +96,26 @@ impl<'a> Observation<'a> {
 
     /// Copies the facts. `at` is in milliseconds since the Unix epoch.
     pub fn to_activity(self, event: ActivityKind, node: &NodeId, at: u64) -> Activity {
-        let position = |it: Position| format!("{}:{}", it.epoch, it.offset).into();
+        let position =
+            |position: Position| format!("{}:{}", position.epoch, position.offset).into();
         Activity {
             at,
             node: node.as_str().into(),
             event,
-            user: self.user.map(|it| it.as_str().into()),
-            session: self.session.map(|it| it.to_string().into()),
+            user: self.user.map(|user| user.as_str().into()),
+            session: self.session.map(|session| session.to_string().into()),
             from: self.from.map(Into::into),
-            to: self.to.map(|it| match it {
+            to: self.to.map(|stream| match stream {
                 StreamKey::Inbox(user) => Addressee::User(user.as_str().into()),
                 StreamKey::Room(room) => Addressee::Room(room.as_str().into()),
             }),
             id: self.id.filter(|id| !id.is_empty()).map(Into::into),
             position: self.position.map(position),
-            code: self.code.map(|it| it.as_str().into()),
+            code: self.code.map(|code| code.as_str().into()),
             close_code: self.close_code,
-            detail: self.detail.map(|it| cut(it, DETAIL_BYTES_MAX)),
+            detail: self.detail.map(|detail| cut(detail, DETAIL_BYTES_MAX)),
             count: None,
-            body: self.body.map(|it| cut(it, BODY_BYTES_MAX)),
+            body: self.body.map(|body| cut(body, BODY_BYTES_MAX)),
         }
     }
 }
@@ -174,7 +175,7 @@ impl Activity {
         }
     }
 
-    /// Returns whether the same has happened to the same parties, for the same reason.
+    /// Returns whether `other` is the same kind of event, with the same parties and the same reason.
     pub(super) fn repeats(&self, other: &Self) -> bool {
         (self.event, self.close_code) == (other.event, other.close_code)
             && (&self.user, &self.from, &self.to) == (&other.user, &other.from, &other.to)
@@ -186,11 +187,11 @@ impl Activity {
         let to = (self.to.iter()).map(|(Addressee::User(name) | Addressee::Room(name))| name);
         let texts = [&self.user, &self.from, &self.id, &self.detail, &self.body];
         let texts = texts.into_iter().flatten().chain(to);
-        FIXED_BYTES + texts.map(|it| it.len()).sum::<usize>()
+        FIXED_BYTES + texts.map(|text| text.len()).sum::<usize>()
     }
 }
 
-/// Returns a text of up to `bytes_max` bytes as it is, and else its beginning and an ellipsis.
+/// Returns the text unchanged if it has at most `bytes_max` bytes, and otherwise its beginning and an ellipsis.
 pub(crate) fn cut(text: &str, bytes_max: usize) -> Box<str> {
     if text.len() <= bytes_max {
         return text.into();

@@ -1,4 +1,4 @@
-//! The last activity of some kinds, for an operator who asks afterwards.
+//! The recent refusals and closes of a node, for an operator who asks after they have happened.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -7,24 +7,26 @@ use super::activity::{Activity, ActivityKind};
 use crate::error::ErrorCode;
 use crate::id::StreamKey;
 
-/// Maximum number of entries; then the oldest goes. They take about 6 MB, and 20 MB with the longest names.
+/// Maximum number of entries; beyond it the oldest is dropped. They take about 6 MB, and 20 MB with the longest names.
 const ENTRIES_MAX: usize = 10_000;
-/// Maximum number of entries of one account; then its oldest goes. So one client cannot push out those of all others.
+/// Maximum number of entries of one account; beyond it the account's oldest is
+/// dropped. So one client cannot push out the entries of all others.
 const ACCOUNT_ENTRIES_MAX: usize = 16;
-/// Age at which an entry goes: the default of `--inbox-age`.
+/// An entry is dropped at this age, the default of `--inbox-age`.
 const AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
-/// Maximum number of closes in an answer, of refusals with `offline`, and of other refusals.
+/// Maximum number of entries in an answer. [`keep_latest`] applies it separately to
+/// closes, refusals with `offline`, and other refusals.
 const REPORTED_MAX: usize = 25;
 
 #[derive(Debug)]
 struct Entry {
     account: StreamKey,
     activity: Activity,
-    /// When it goes, as time since the start of the node.
+    /// When the entry expires, as time since the start of the node.
     until: Duration,
 }
 
-/// Activity in the order of its arrival. A repeat replaces the entry before it, and is counted.
+/// Activity in the order of its arrival. A repeat replaces the earlier entry, and raises its count.
 #[derive(Debug, Default)]
 pub(crate) struct RecentActivity {
     /// By their numbers.
@@ -35,11 +37,13 @@ pub(crate) struct RecentActivity {
 }
 
 impl RecentActivity {
-    /// Adds an activity. `account` is the party whose share it takes.
+    /// Adds an activity. It counts towards the share of `account`.
     pub fn push(&mut self, account: StreamKey, mut activity: Activity, now: Duration) {
         let own = self.accounts.get(&account).map_or(&[][..], Vec::as_slice);
         let earlier = |number: &u64| &self.entries[number].activity;
-        let replaced = if let Some(same) = own.iter().rfind(|it| activity.repeats(earlier(it))) {
+        let replaced = if let Some(same) =
+            own.iter().rfind(|number| activity.repeats(earlier(number)))
+        {
             activity.count = Some(earlier(same).count.unwrap_or(1) + activity.count.unwrap_or(1));
             Some(same)
         } else if own.len() >= ACCOUNT_ENTRIES_MAX {
@@ -65,8 +69,10 @@ impl RecentActivity {
 
     /// Returns the latest entries about a user or room, the oldest first. It visits all entries.
     pub fn about(&self, subject: &StreamKey) -> Vec<Activity> {
-        let all = self.entries.values().rev().map(|it| &it.activity);
-        let found = all.filter(|it| it.concerns(subject)).take(REPORTED_MAX);
+        let all = self.entries.values().rev().map(|entry| &entry.activity);
+        let found = all
+            .filter(|activity| activity.concerns(subject))
+            .take(REPORTED_MAX);
         let mut found: Vec<_> = found.cloned().collect();
         found.reverse();
         found
@@ -77,7 +83,7 @@ impl RecentActivity {
         let found = self
             .entries
             .iter()
-            .filter(|(_, it)| it.activity.concerns(subject));
+            .filter(|(_, entry)| entry.activity.concerns(subject));
         for number in found.map(|(number, _)| *number).collect::<Vec<_>>() {
             self.remove(number);
         }
@@ -96,7 +102,7 @@ impl RecentActivity {
         if let Some(entry) = self.entries.remove(&number)
             && let Some(own) = self.accounts.get_mut(&entry.account)
         {
-            own.retain(|it| *it != number);
+            own.retain(|other| *other != number);
             if own.is_empty() {
                 self.accounts.remove(&entry.account);
             }
@@ -104,16 +110,16 @@ impl RecentActivity {
     }
 }
 
-/// Sorts the entries of several sources by their time, and keeps the latest. Refusals, which others can cause, hide no close,
-/// and those with `offline`, which are routine, hide no other refusal.
+/// Sorts the entries of several sources by time, and keeps the latest [`REPORTED_MAX`] of each of three groups. With one limit
+/// for all, refusals, which other users can cause, could hide closes, and routine refusals with `offline` could hide the others.
 pub(crate) fn keep_latest(entries: &mut Vec<Activity>) {
-    entries.sort_by_key(|it| it.at);
+    entries.sort_by_key(|activity| activity.at);
     let (mut closes, mut offline, mut failures) = (0, 0, 0);
     entries.reverse();
-    entries.retain(|it| {
-        let count = if it.event == ActivityKind::Closed {
+    entries.retain(|activity| {
+        let count = if activity.event == ActivityKind::Closed {
             &mut closes
-        } else if it.code.as_deref() == Some(ErrorCode::Offline.as_str()) {
+        } else if activity.code.as_deref() == Some(ErrorCode::Offline.as_str()) {
             &mut offline
         } else {
             &mut failures
@@ -169,14 +175,14 @@ mod tests {
         entries.push(refusal(ErrorCode::InboxFull, 1));
         entries.push(seen.to_activity(ActivityKind::Closed, &node, 0));
         keep_latest(&mut entries);
-        let times: Vec<_> = entries.iter().map(|it| it.at).collect();
+        let times: Vec<_> = entries.iter().map(|activity| activity.at).collect();
         assert_eq!(times, (0..2).chain(75..100).collect::<Vec<_>>());
     }
 
     #[test]
     fn entries_go_when_they_are_too_many_too_old_or_forgotten() {
         let mut recent = RecentActivity::default();
-        let sizes = |it: &RecentActivity| [it.entries.len(), it.accounts.len()];
+        let sizes = |recent: &RecentActivity| [recent.entries.len(), recent.accounts.len()];
         (0..ENTRIES_MAX).for_each(|from| refuse(&mut recent, &from.to_string(), "bob", 0));
         refuse(&mut recent, "alice", "carol", 1);
         assert_eq!(sizes(&recent), [ENTRIES_MAX; 2]);

@@ -1,7 +1,7 @@
 //! What the node that serves an operator asks of each node, and the answers.
 //!
-//! The answers travel in the JSON that the operator gets. No node acts on them, and one that cannot read an answer names
-//! its sender as missing.
+//! The answers travel between nodes in the same JSON that the operator gets. No node
+//! acts on them. If an answer cannot be parsed, its node is reported as missing.
 
 use std::cmp::Reverse;
 use std::net::SocketAddr;
@@ -17,7 +17,8 @@ use crate::id::StreamKey;
 pub enum Inspection {
     /// Asks for the node's `SubjectReport` of a user or room.
     Subject(StreamKey),
-    /// Asks for a `RoomRanking` of the rooms that the node owns. It has parts, so that no answer takes long.
+    /// Asks for a `RoomRanking` of the rooms that the node owns. The rooms are ranked
+    /// in several parts, so that no single answer takes long.
     Rooms {
         /// The beginning of their names.
         prefix: String,
@@ -90,7 +91,7 @@ pub(crate) struct RoomState {
     pub members: usize,
     /// Messages in memory.
     pub stored: usize,
-    /// Those of them that came in the last minute.
+    /// Number of stored messages from the last minute.
     pub per_minute: usize,
     /// Time of the last one, in milliseconds since the Unix epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -117,7 +118,8 @@ impl RoomRanking {
 
     /// Sorts the rooms, the busiest first, and keeps `limit` of them.
     pub fn keep_busiest(&mut self, limit: u16) {
-        let load = |it: &RoomSummary| Reverse((it.state.per_minute, it.users, it.state.last_at));
+        let load =
+            |room: &RoomSummary| Reverse((room.state.per_minute, room.users, room.state.last_at));
         (self.rooms).sort_by(|a, b| (load(a), &a.room).cmp(&(load(b), &b.room)));
         self.rooms.truncate(limit.into());
     }

@@ -1,8 +1,9 @@
 //! Follows a user or a room on all nodes.
 //!
-//! The node that serves the operator polls every node. A poll takes what has been collected, and renews a lease. So a new
-//! node joins in by itself, and nothing is left behind when the operator or its node goes away. Each batch says how much
-//! has happened in all, by which a [`TailCursor`] finds what a full buffer or a lost answer has cost.
+//! The node that serves the operator polls every node. A poll takes what that node has collected, and
+//! renews the tail's lease there. So a new node is included at its first poll, and nothing is left behind
+//! when the operator or the serving node goes away. Each batch also has the total number of activities so
+//! far, from which a [`TailCursor`] finds how many were lost to a full buffer or a lost answer.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -87,7 +88,7 @@ impl Tails {
             ActivityKind::Delivered | ActivityKind::Dropped => BUFFER_BYTES_MAX / 2,
             _ => BUFFER_BYTES_MAX,
         };
-        for tail in (self.0.values_mut()).filter(|it| seen.concerns(&it.request.subject)) {
+        for tail in (self.0.values_mut()).filter(|tail| seen.concerns(&tail.request.subject)) {
             tail.batch.total += 1;
             if tail.bytes < bytes_max {
                 let body = seen.body.filter(|_| tail.request.has_bodies);
@@ -105,11 +106,11 @@ impl Tails {
 
     /// Returns the users and rooms that are followed.
     pub fn subjects(&self) -> Vec<StreamKey> {
-        (self.0.values().map(|it| it.request.subject.clone())).collect()
+        (self.0.values().map(|tail| tail.request.subject.clone())).collect()
     }
 }
 
-/// How far the polls of one node have come.
+/// The progress of a tail in the batches of one node.
 #[derive(Debug, Default)]
 pub(crate) struct TailCursor {
     /// [`TailBatch::since`] of the last answer.
@@ -119,7 +120,8 @@ pub(crate) struct TailCursor {
 }
 
 impl TailCursor {
-    /// Returns the activity in an answer of `node`, with a gap for all that may be missing. `None` stands for no answer.
+    /// Returns the activity in an answer of `node`, with a gap wherever something may
+    /// be missing. `batch` is `None` if the node did not answer.
     pub fn advance(
         &mut self,
         node: &NodeId,
@@ -142,12 +144,13 @@ impl TailCursor {
         };
         let since = self.since.replace(batch.since);
         let before = std::mem::replace(&mut self.total, batch.total);
+        // Another `since` means that the lease has expired and begun again, so `total` counts from zero.
         let expected = (batch.total).saturating_sub(if since == self.since { before } else { 0 });
         if let missing @ 1.. = expected.saturating_sub(batch.activity.len() as u64) {
             let detail = "more has happened than the tail has carried";
             batch.activity.push(gap(detail, Some(missing)));
         }
-        if was_silent || since.is_some_and(|it| it != batch.since) {
+        if was_silent || since.is_some_and(|since| since != batch.since) {
             batch.activity.push(gap("this node reports again", None));
         }
         batch.activity
@@ -211,7 +214,7 @@ mod tests {
             cursor.advance(&node(), poll(&mut tails, 0, 6), 0)[0].event,
             Gap
         );
-        let silent = [None, None].map(|it| cursor.advance(&node(), it, 0).len());
+        let silent = [None, None].map(|batch| cursor.advance(&node(), batch, 0).len());
         assert_eq!(silent, [1, 0]);
     }
 }

@@ -11,10 +11,11 @@ use crate::runtime::log_throttle::LogThrottle;
 
 /// Delay after a failed `accept`. The usual cause is a lack of file descriptors.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Connections that are accepted before all other tasks get to run. The kernel keeps the others, so that the handshakes of a
-/// crowd do not hold up messages.
+/// The task yields after accepting this many connections. The kernel queues the
+/// others meanwhile, so that a crowd of handshakes does not hold up messages.
 const AT_ONCE: u32 = 16;
 
+/// Passes each new connection to `take`, until `stop` is cancelled.
 pub(crate) async fn accept_all(
     listener: TcpListener,
     counters: &Counters,

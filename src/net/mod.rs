@@ -1,4 +1,4 @@
-//! What all listeners and connections share: accepting, TLS, and the budget for strangers.
+//! What all listeners and connections share: accepting, TLS, and the budget for connections that are not authenticated yet.
 
 #[cfg(feature = "server")]
 pub(crate) mod accept;

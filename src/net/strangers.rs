@@ -16,7 +16,7 @@ pub(crate) struct Strangers(Arc<Mutex<StrangerBudget<DropGuard>>>);
 pub(crate) struct Reservation {
     strangers: Strangers,
     id: u64,
-    /// Cancelled when the connection has to give way to others.
+    /// Cancelled when the connection is evicted to make room for others. It must then be closed.
     pub evicted: CancellationToken,
 }
 

@@ -35,7 +35,8 @@ pub fn poll_write_parts(
     Pin::new(socket).poll_write(cx, &joined[..size])
 }
 
-/// Settings named in the advice after a failed handshake: the flag for root certificates, and URL schemes without TLS.
+/// The texts for the advice after a failed TLS handshake: the flag that sets root
+/// certificates (`ca`), and the URL schemes without TLS (`plain`).
 pub(crate) struct Advice {
     pub ca: &'static str,
     pub plain: &'static str,
@@ -91,7 +92,7 @@ pub(crate) fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, &'static
     PrivateKeyDer::from_pem_slice(pem).map_err(|_| "it has no private key in PEM format")
 }
 
-/// Connects to a server. `roots` verify its certificate; `None`: plain TCP. An error has advice.
+/// Connects to a server, with TLS if there are `roots` to verify its certificate. The text of a TLS error includes advice.
 pub(crate) async fn dial(
     host: &str,
     port: u16,
@@ -106,6 +107,7 @@ pub(crate) async fn dial(
     };
     let name = ServerName::try_from(host.to_owned())
         .map_err(|_| io::Error::other("its name cannot be that of a certificate"))?;
+    // The first call reads the system's certificates from the disk, which blocks.
     let config = tokio::task::spawn_blocking(move || roots.config()).await?;
     let config = config.map_err(io::Error::other)?;
     let connected = TlsConnector::from(config).connect(name, stream).await;

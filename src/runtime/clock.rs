@@ -36,7 +36,9 @@ impl Clock for SystemClock {
 
     fn unix_us(&self) -> u64 {
         let since = SystemTime::now().duration_since(UNIX_EPOCH);
-        since.map_or(0, |it| u64::try_from(it.as_micros()).unwrap_or(u64::MAX))
+        since.map_or(0, |elapsed| {
+            u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX)
+        })
     }
 }
 
@@ -72,8 +74,8 @@ impl NodeClock {
         self.now().saturating_duration_since(then)
     }
 
-    /// Returns the time that the pure modules get: the time since the start of the node, plus 100 days, so that it exceeds
-    /// the age of any message.
+    /// Returns the time that the pure modules get: the time since the start of the node, plus 100
+    /// days. The offset exceeds the age of any message, so subtracting an age never goes below zero.
     pub fn since_start(&self) -> Duration {
         const EPOCH: Duration = Duration::from_secs(100 * 24 * 3600);
         EPOCH + self.since(self.started)

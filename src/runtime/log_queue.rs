@@ -1,7 +1,7 @@
-//! The lines of the log on their way to an output that may stand still, such as a pipe that nobody reads.
+//! A queue between the log and its output, which may block, such as a pipe that nobody reads.
 //!
-//! A thread of its own writes them. `tracing-appender` bounds lines instead of bytes, does not count failed writes, and
-//! prints to standard output when it cannot flush, which blocks if that is the same pipe.
+//! A separate thread writes the lines. We do not use `tracing-appender`: it bounds lines instead of bytes, does not
+//! count failed writes, and prints to standard output when it cannot flush, which blocks if that is the same pipe.
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,12 +13,13 @@ use crate::util::lock::locked_ignoring_poison;
 
 /// Most bytes that wait for the writer, beside those that it has taken. Further lines are dropped and counted.
 const BYTES_MAX: usize = 512 * 1024;
-/// Time that all threads together may wait for the writer in each [`WAIT_PERIOD`]. A thread waits only for an idle
-/// writer, which takes microseconds. So a line is usually written before its event shows, and before a crash.
+/// Time that all threads together may wait for the writer in each [`WAIT_PERIOD`]. A thread waits
+/// for its line only if the writer was idle, so the wait usually takes microseconds. The purpose
+/// is that a line is written before the effects of its event are seen, and before a crash.
 const WAIT_BUDGET: Duration = Duration::from_millis(25);
 const WAIT_PERIOD: Duration = Duration::from_secs(5);
 
-/// All nodes of a process share the log.
+/// Number of dropped lines. It is global because all nodes of a process share the log.
 static DROPPED: AtomicU64 = AtomicU64::new(0);
 
 /// Returns the number of lines that this process has dropped, because the output was too slow or has failed.
@@ -101,7 +102,7 @@ impl LogQueue {
     ) -> MutexGuard<'a, State> {
         let waited = self
             .is_idle
-            .wait_timeout_while(state, timeout, |it| it.is_busy);
+            .wait_timeout_while(state, timeout, |state| state.is_busy);
         waited.unwrap_or_else(PoisonError::into_inner).0
     }
 
@@ -109,7 +110,7 @@ impl LogQueue {
         let mut reported = dropped_lines();
         loop {
             let mut works = true;
-            // One write for each line: a pipe does not mix short writes of several processes.
+            // One write for each line, because a pipe keeps a short write in one piece even if several processes write to it.
             for line in self.take().split_inclusive(|byte| *byte == b'\n') {
                 works = output.write_all(line).is_ok();
                 DROPPED.fetch_add(u64::from(!works), Ordering::Relaxed);
@@ -132,7 +133,9 @@ impl LogQueue {
             state.is_busy = false;
             self.is_idle.notify_all();
         }
-        let state = self.has_lines.wait_while(state, |it| it.lines.is_empty());
+        let state = self
+            .has_lines
+            .wait_while(state, |state| state.lines.is_empty());
         std::mem::take(&mut state.unwrap_or_else(PoisonError::into_inner).lines)
     }
 }

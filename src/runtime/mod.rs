@@ -1,4 +1,4 @@
-//! What all tasks share: stopping together, the meaning of a panic, and a log that does not block.
+//! What all tasks share: the clock, random numbers, stopping together, the handling of panics, and a log that does not block.
 
 pub mod clock;
 pub mod log_queue;

@@ -1,4 +1,4 @@
-//! A small state that a task holds over a restart, without knowing the disk.
+//! Lets a task keep a small state across a restart without depending on the storage layer.
 
 /// One file in the data directory. Its functions block, and log and count their own errors.
 pub(crate) trait Saved: Send + Sync {

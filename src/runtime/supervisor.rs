@@ -14,10 +14,10 @@ use crate::id::NodeId;
 use crate::metrics::counters::Counters;
 use crate::util::lock::POISONED;
 
-/// What a panic carries.
+/// The payload of a panic.
 pub(crate) type Payload = Box<dyn Any + Send>;
 
-/// Learns of the panics of one node's tasks.
+/// Is told about the panics of one node's tasks, and halts the node if needed.
 #[derive(Debug)]
 pub(crate) struct Supervisor {
     node: NodeId,
@@ -55,6 +55,7 @@ impl Supervisor {
 
     /// Handles a panic in the task of a connection or a request.
     pub fn connection_panicked(&self, panic: &Payload) {
+        // The connection has met a poisoned lock, so the node's shared state is damaged.
         if message_of(panic) == POISONED {
             return self.fail("connection", panic);
         }
@@ -69,7 +70,7 @@ pub(crate) fn message_of(panic: &Payload) -> &str {
     text.unwrap_or("a panic without a message")
 }
 
-/// Returns the result of a task that works for this one. If that task has panicked, this one does, too.
+/// Returns the result of a joined task. If that task has panicked, resumes the panic in this one.
 pub(crate) fn propagate_panic<T>(
     joined: Result<T, tokio::task::JoinError>,
 ) -> Result<T, tokio::task::JoinError> {

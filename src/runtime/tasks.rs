@@ -65,7 +65,7 @@ impl Tasks {
         let task = Box::pin(task);
         let task = async move {
             tokio::select! {
-                // The task takes no further step after the end.
+                // Check the token first, so that the task is not polled again after the end.
                 biased;
                 () = end.cancelled() => {}
                 _ = task => {}

@@ -14,7 +14,8 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// The first pause is random, from `min` to `first`, so that clients that fail together do not retry together.
+    /// Creates a backoff whose first pause is random, from `min` to `first`, so that
+    /// clients that fail together do not retry together.
     pub fn spread(min: Duration, first: Duration, max: Duration) -> Self {
         Self {
             min,

@@ -1,8 +1,8 @@
 //! Reads foreign JSON into a tree, and has helpers for types that derive `Serialize`.
 //!
-//! Use [`parse_value`] instead of `serde_json::from_*::<Value>`. That takes an object whose first key is
-//! `$serde_json::private::RawValue` for an instruction: it parses the key's value as JSON text, or fails. Users choose
-//! keys, so valid JSON would be refused or read as something else.
+//! Use [`parse_value`] instead of `serde_json::from_*::<Value>`. The latter gives a special meaning to
+//! an object whose first key is `$serde_json::private::RawValue`: it parses the key's value as JSON
+//! text, or fails. Users choose the keys, so valid JSON would be refused or read as something else.
 
 use std::fmt;
 
@@ -40,8 +40,8 @@ impl<T: fmt::Display> Serialize for AsText<T> {
 
 /// Serializes foreign JSON byte for byte, in a document that this node signs.
 ///
-/// The text is checked again, because links and the disk do not check bodies. Any other text is logged as an error and
-/// becomes `null`, so it cannot add fields to the document around it.
+/// The text is checked again, because links and the disk do not check bodies. A text that is not JSON
+/// is logged as an error and becomes `null`, so it cannot inject fields into the document around it.
 pub(crate) struct Verbatim<'a>(pub &'a str);
 
 impl Serialize for Verbatim<'_> {

@@ -14,7 +14,7 @@ pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
         if std::thread::panicking() {
             return poisoned.into_inner();
         }
-        // Skips the panic hook: the log has the first panic, and thousands of sessions may follow.
+        // `resume_unwind` skips the panic hook. The log already has the first panic, and thousands of sessions may follow.
         resume_unwind(Box::new(POISONED))
     })
 }

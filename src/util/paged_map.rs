@@ -3,8 +3,8 @@
 /// Maximum number of entries in a page. An insertion moves half as many on average.
 const PAGE: usize = 128;
 
-/// A sorted map that wastes about a tenth of its memory. The nodes of a `BTreeMap` are half empty if keys come in their
-/// order, as they do from a snapshot, and its smallest node has eleven places.
+/// A sorted map that wastes only about a tenth of its memory. A `BTreeMap` wastes more: its nodes are half empty if the
+/// keys are inserted in order, as they are from a snapshot, and even its smallest node has room for eleven entries.
 ///
 /// *Invariant:* no page is empty, and the keys rise within and across pages.
 #[derive(Debug)]
@@ -26,34 +26,35 @@ impl<K: Ord, V> PagedMap<K, V> {
         let page = self.0.partition_point(|page| page[0].0 <= *key);
         let page = page.saturating_sub(1);
         let entries = self.0.get(page).map_or(&[][..], Vec::as_slice);
-        (page, entries.binary_search_by(|(it, _)| it.cmp(key)))
+        (page, entries.binary_search_by(|(other, _)| other.cmp(key)))
     }
 
     pub fn get(&self, key: &K) -> Option<&V> {
-        let (page, place) = self.find(key);
-        place.ok().map(|place| &self.0[page][place].1)
+        let (page, index) = self.find(key);
+        index.ok().map(|index| &self.0[page][index].1)
     }
 
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
-        let (page, place) = self.find(key);
-        place.ok().map(|place| &mut self.0[page][place].1)
+        let (page, index) = self.find(key);
+        index.ok().map(|index| &mut self.0[page][index].1)
     }
 
     /// Adds an entry. Returns the value that it replaces.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
-        let (page, place) = self.find(&key);
-        let place = match place {
-            Ok(place) => return Some(std::mem::replace(&mut self.0[page][place].1, value)),
-            Err(place) => place,
+        let (page, index) = self.find(&key);
+        let index = match index {
+            Ok(index) => return Some(std::mem::replace(&mut self.0[page][index].1, value)),
+            Err(index) => index,
         };
         let Some(entries) = self.0.get_mut(page) else {
             self.0 = vec![vec![(key, value)]];
             return None;
         };
+        // Grow by an eighth. `Vec` would double its capacity, and waste up to half of it.
         if entries.len() == entries.capacity() {
             entries.reserve_exact(1 + entries.len() / 8);
         }
-        entries.insert(place, (key, value));
+        entries.insert(index, (key, value));
         if entries.len() > PAGE {
             let second = entries.split_off(PAGE / 2);
             entries.shrink_to_fit();
@@ -74,8 +75,8 @@ impl<K: Ord, V> PagedMap<K, V> {
     /// Returns the entries in their order, from the first one or from the one that follows `after`.
     pub fn after(&self, after: Option<&K>) -> impl Iterator<Item = &(K, V)> + use<'_, K, V> {
         let (page, skipped) = match after.map(|key| self.find(key)) {
-            Some((page, Ok(place))) => (page, place + 1),
-            Some((page, Err(place))) => (page, place),
+            Some((page, Ok(index))) => (page, index + 1),
+            Some((page, Err(index))) => (page, index),
             None => (0, 0),
         };
         self.0[page..].iter().flatten().skip(skipped)

@@ -13,11 +13,13 @@ impl TraceContext {
     /// Reads a value; `None` if it is malformed. Fields of later versions are ignored, as the recommendation demands.
     pub fn parse(value: &str) -> Option<Self> {
         let (&(mut known), more) = value.as_bytes().split_first_chunk::<LENGTH>()?;
+        // The layout is `version-trace id-parent id-flags`, with 2, 32, 16 and 2 hexadecimal digits.
         let is_in_place = |(at, byte): (usize, &u8)| match at {
             2 | 35 | 52 => *byte == b'-',
             _ => byte.is_ascii_digit() || (b'a'..=b'f').contains(byte),
         };
         let is_zero = |part: &[u8]| part.iter().all(|byte| *byte == b'0');
+        // Version ff and ids of all zeros are invalid. Only versions after 00 may have more fields.
         let is_valid = known.iter().enumerate().all(is_in_place)
             && !known.starts_with(b"ff")
             && !is_zero(&known[3..35])
