@@ -20,7 +20,7 @@ const LIST: u32 = 50;
 
 fn quantiles(mut times: Vec<Duration>) -> String {
     times.sort_unstable();
-    let [median, high] = [50, 99].map(|it| times[times.len() * it / 100]);
+    let [median, high] = [50, 99].map(|percent| times[times.len() * percent / 100]);
     format!(
         "median {median:.1?}, 99 % {high:.1?}, most {:.1?}",
         times[times.len() - 1]
@@ -63,8 +63,10 @@ fn measure_load(name: &str, cluster: &Cluster, count: u32) {
 fn fill(sql: &mut Psql, count: u32) {
     sql.run("SET statement_timeout = 0; SET maintenance_work_mem = '1GB'");
     let indexes = sql.run("SELECT indexname, indexdef FROM pg_indexes WHERE tablename = 'ringpost_messages' AND indexname NOT LIKE '%pkey'");
-    let (names, definitions): (Vec<_>, Vec<_>) =
-        indexes.iter().filter_map(|it| it.split_once('|')).unzip();
+    let (names, definitions): (Vec<_>, Vec<_>) = indexes
+        .iter()
+        .filter_map(|line| line.split_once('|'))
+        .unzip();
     sql.run(&format!(
         r#"DROP INDEX {}; ALTER TABLE ringpost_messages DROP CONSTRAINT ringpost_messages_pkey;
         INSERT INTO ringpost_messages (stream, sender, id, body, ts, epoch, "offset", version, revision, key, first_version)

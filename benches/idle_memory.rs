@@ -115,7 +115,7 @@ impl Node {
         Ok(Self {
             process,
             address: address.to_owned(),
-            tls: certificate.map(|it| TlsConnector::from(Arc::clone(&it.client))),
+            tls: certificate.map(|certificate| TlsConnector::from(Arc::clone(&certificate.client))),
         })
     }
 

@@ -168,6 +168,8 @@ fn send(node: &Node, id: &str, users: impl Iterator<Item = String>) -> bool {
     answer.is_ok_and(|answer| {
         let receipts = answer.json();
         let receipts = receipts.as_array().expect("a list of receipts");
-        receipts.iter().all(|it| it["status"] == "accepted")
+        receipts
+            .iter()
+            .all(|receipt| receipt["status"] == "accepted")
     })
 }

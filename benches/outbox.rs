@@ -41,7 +41,9 @@ fn main() {
     let post = |body: &Value| drop(node.call_admin("POST", "/v1/send", &body.to_string()));
     let mut bob = Client::welcomed(&node.url("bob")).0;
     measure_latency("POST", singles, &mut bob, post);
-    measure_latency("INSERT and COMMIT", singles, &mut bob, |it| sql.insert(it));
+    measure_latency("INSERT and COMMIT", singles, &mut bob, |messages| {
+        sql.insert(messages);
+    });
 
     for rooms in [1000, 1] {
         let messages = |way: &str| -> Vec<Value> {

@@ -48,7 +48,8 @@ fn view() -> View {
 }
 
 fn message() -> Shared<TransientMessages> {
-    let [from, to] = ["user-654321", "user-123456"].map(|it| UserId::new(it).expect("a valid id"));
+    let [from, to] =
+        ["user-654321", "user-123456"].map(|name| UserId::new(name).expect("a valid id"));
     let mut message = TransientMessages::new(from, (&to).into(), 1_732_350_000_123);
     let body = r#"{"text":"hello there, this is a message of usual size"}"#;
     message.push("0d7f9a62-5b0e-4f0a-9d50-8f1f6a2f5d11", body);

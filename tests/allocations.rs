@@ -212,7 +212,7 @@ fn a_membership_and_its_index_entry_take_at_most_250_bytes_and_about_what_the_bu
     for number in 0..ROOMS {
         let name = RoomName::new(&format!("room-{}", 1000 + number)).expect("a valid name");
         let room = StreamKey::Room(name);
-        let places = (0..MEMBERS).map(|it| (number * MEMBERS + it) % USERS);
+        let places = (0..MEMBERS).map(|member| (number * MEMBERS + member) % USERS);
         let user = |place| UserId::new(&format!("user-{}", 10_000 + place)).expect("a valid id");
         let users: Vec<_> = places.map(user).collect();
         apply(number, &mut |copy| {
@@ -225,7 +225,10 @@ fn a_membership_and_its_index_entry_take_at_most_250_bytes_and_about_what_the_bu
         let mut changes = Vec::new();
         apply(number, &mut |copy| {
             changes.extend(copy.pending(copy.end()));
-            changes.iter().filter_map(|it| copy.settling(it)).collect()
+            changes
+                .iter()
+                .filter_map(|change| copy.settling(change))
+                .collect()
         });
         for change in &changes {
             let place = change.user.as_str()["user-".len()..].parse();
@@ -238,7 +241,7 @@ fn a_membership_and_its_index_entry_take_at_most_250_bytes_and_about_what_the_bu
         partition.expire_member_log(members.now + 60_000);
     }
     let [real, counted] =
-        [allocated() - before, budget.usage().total()].map(|it| it / (ROOMS * MEMBERS));
+        [allocated() - before, budget.usage().total()].map(|bytes| bytes / (ROOMS * MEMBERS));
     println!("a membership takes {real} bytes, and counts as {counted}");
     assert!(real <= 250 && real.abs_diff(counted) <= counted / 20);
 }

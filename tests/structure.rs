@@ -106,7 +106,7 @@ fn upward_imports(imports: &Imports) -> BTreeSet<String> {
         let ceiling = layer(if from == "client" { "router" } else { from });
         for to in targets
             .iter()
-            .map(|it| it.first().map_or("lib", String::as_str))
+            .map(|path| path.first().map_or("lib", String::as_str))
         {
             if to != from && layer(to).is_some() && layer(to) <= ceiling {
                 found.insert(format!("{} imports {to}", module.join("::")));
@@ -147,7 +147,10 @@ fn imports() -> Imports {
         let targets = paths(code)
             .into_iter()
             .filter_map(|path| resolve(module, &path, &sources));
-        imports.insert(module.clone(), targets.filter(|it| it != module).collect());
+        imports.insert(
+            module.clone(),
+            targets.filter(|target| target != module).collect(),
+        );
     }
     imports
 }

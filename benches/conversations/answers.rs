@@ -57,10 +57,14 @@ impl Load {
     /// If a word is refused, or a reader gets another text than was sent.
     fn run(self) -> Duration {
         let cluster = Cluster::of(3, &[]);
-        let rooms: Vec<_> = (0..self.rooms).map(|it| format!("room-{it}")).collect();
+        let rooms: Vec<_> = (0..self.rooms)
+            .map(|number| format!("room-{number}"))
+            .collect();
         let mut readers = Vec::new();
         for room in &rooms {
-            let members: Vec<_> = (0..READERS).map(|it| format!("{room}-{it}")).collect();
+            let members: Vec<_> = (0..READERS)
+                .map(|number| format!("{room}-{number}"))
+                .collect();
             backend::add_members(&cluster.nodes[0], room, &members);
             readers.extend((members.iter()).map(|user| Reader::connect(&cluster.nodes[0], user)));
             let mut first = backend::message("assistant", room, "answer", "");

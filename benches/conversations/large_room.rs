@@ -14,7 +14,9 @@ pub fn measure(scale: Scale) -> bool {
     let (rounds, messages) = scale.pick((7, 200), (1, 30));
     let cluster = Cluster::of(3, &[]);
     let node = &cluster.nodes[0];
-    let users: Vec<_> = (0..members).map(|it| format!("user-{it}")).collect();
+    let users: Vec<_> = (0..members)
+        .map(|number| format!("user-{number}"))
+        .collect();
     backend::add_members(node, "members", &users);
     let connect = |user: &String| {
         let (mut client, _) = Client::welcomed(&node.url(user));

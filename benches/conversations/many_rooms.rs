@@ -14,7 +14,14 @@ const CONNECT_MAX: Duration = Duration::from_millis(100);
 /// Returns a message with this id to each of the agent's rooms.
 fn to_each_room(rooms: usize, id: &str) -> Vec<Value> {
     let body = "x".repeat(128);
-    let message = |it| backend::message(&format!("user-{it}"), &format!("room-{it}"), id, &body);
+    let message = |number| {
+        backend::message(
+            &format!("user-{number}"),
+            &format!("room-{number}"),
+            id,
+            &body,
+        )
+    };
     (0..rooms).map(message).collect()
 }
 

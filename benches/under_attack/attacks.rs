@@ -169,7 +169,9 @@ fn fragments(to: SocketAddr, number: usize) -> io::Result<()> {
 
 /// Ten clients that do not read, and one that sends to them.
 fn deaf(to: SocketAddr, number: usize) -> io::Result<()> {
-    let deaf: Vec<String> = (0..10).map(|it| format!("deaf{number}x{it}")).collect();
+    let deaf: Vec<String> = (0..10)
+        .map(|index| format!("deaf{number}x{index}"))
+        .collect();
     let sessions: Result<Vec<_>, _> = deaf.iter().map(|user| open(FROM, to, user)).collect();
     let sessions = sessions?;
     let mut stream = open(FROM, to, &format!("writer{number}"))?;

@@ -195,7 +195,7 @@ fn be_user(number: u32, to: SocketAddr, seen: &Arc<Seen>, start: Instant) -> Res
             seen.received.fetch_add(1, Ordering::SeqCst);
             if message["offset"]
                 .as_u64()
-                .is_some_and(|it| it.is_multiple_of(50))
+                .is_some_and(|offset| offset.is_multiple_of(50))
             {
                 let ack = json!({"type": "ack", "stream": "inbox", "epoch": message["epoch"],
                     "offset": message["offset"]});

@@ -125,7 +125,9 @@ fn send(node: &Node, from: &str, recipients: &[Value], count: usize, bytes: usiz
     });
     let receipts: Vec<_> = receipts.collect();
     assert!(
-        receipts.iter().all(|it| it["status"] == "accepted"),
+        receipts
+            .iter()
+            .all(|receipt| receipt["status"] == "accepted"),
         "{receipts:?}"
     );
     receipts
@@ -141,7 +143,14 @@ fn stored(node: &Node, stream: &str) -> Vec<Value> {
             "",
         );
         let messages = page["messages"].as_array().expect("a list");
-        let content = |it: &Value| json!([it["from"], it["id"], it["body"], it["ts"]]);
+        let content = |message: &Value| {
+            json!([
+                message["from"],
+                message["id"],
+                message["body"],
+                message["ts"]
+            ])
+        };
         all.splice(..0, messages.iter().map(content));
         if page["more"] != true {
             return all;
@@ -190,7 +199,7 @@ fn three_nodes_are_restored_into_one_and_into_four_with_acks_rooms_and_removals(
         node.call_admin("GET", "/v1/users/bob", "")["inbox"]["waiting"] == 2
     });
     let streams = ["users/bob", "users/cy", "rooms/lobby"];
-    let all = |node: &Node| (content(node), streams.map(|it| stored(node, it)));
+    let all = |node: &Node| (content(node), streams.map(|stream| stored(node, stream)));
     let before = all(node);
     assert_eq!(before.1.each_ref().map(Vec::len), [4, 0, 4]);
 
@@ -360,7 +369,7 @@ fn a_backup_replaces_only_an_earlier_one_or_an_empty_file_and_follows_links() {
     assert!(
         path("fifo")
             .metadata()
-            .is_ok_and(|it| it.file_type().is_fifo())
+            .is_ok_and(|metadata| metadata.file_type().is_fifo())
     );
 
     // The links lead to nothing at first, and then to a backup.
@@ -422,7 +431,7 @@ fn start_without_waiting(node: &Node) -> Killed {
 fn wait_not_ready(node: &Node, why: &str) {
     wait_until(promised(3 * PATIENCE), why, || {
         let ready = http::call(node.admin, ("GET", "/readyz"), &[], b"");
-        ready.is_ok_and(|it| it.text().contains(why))
+        ready.is_ok_and(|response| response.text().contains(why))
     });
 }
 

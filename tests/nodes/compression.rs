@@ -78,7 +78,7 @@ fn large_messages_are_compressed_for_clients_that_can_read_them() {
     let accepted = members
         .each_ref()
         .map(|member| member.response_field(&EXTENSION.to_lowercase()));
-    assert!(accepted[0].is_some_and(|it| it.contains("server_no_context_takeover")));
+    assert!(accepted[0].is_some_and(|header| header.contains("server_no_context_takeover")));
     assert_eq!(accepted[3], None);
     let body = "a line that repeats itself. ".repeat(200);
     for (id, body) in [("large", &*body), ("small", "hello")] {

@@ -229,7 +229,7 @@ fn the_directory_and_its_files_are_private_also_if_they_were_not() {
         let modes = (mode(&directory), of_files);
         for (path, mode) in files
             .iter()
-            .map(|it| (it, 0o644))
+            .map(|path| (path, 0o644))
             .chain([(&directory, 0o755)])
         {
             fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("our own path");
@@ -322,8 +322,10 @@ fn a_compaction_that_one_node_is_asked_for_erases_removed_text_on_all_disks() {
         let directories = cluster
             .nodes
             .iter()
-            .map(|it| cluster.directory.join(&it.id));
-        directories.filter(|it| has_text(it, text)).count()
+            .map(|node| cluster.directory.join(&node.id));
+        directories
+            .filter(|directory| has_text(directory, text))
+            .count()
     };
     let call = |method: &str, target: &str| {
         let response = http::call(node.admin, (method, target), &[], b"").expect("an answer");

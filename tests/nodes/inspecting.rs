@@ -40,7 +40,7 @@ impl Tail {
     /// Waits for an event with these fields. Those of different nodes come in any order.
     #[track_caller]
     fn expect(&mut self, fields: &Value) {
-        while !self.seen.iter().any(|it| has(it, fields)) {
+        while !self.seen.iter().any(|activity| has(activity, fields)) {
             let line = self.lines.next();
             let line = line.unwrap_or_else(|| panic!("no {fields} in {:#?}", self.seen));
             self.seen.push(serde_json::from_str(&line).expect("JSON"));
@@ -157,7 +157,7 @@ fn one_command_says_afterwards_why_a_user_has_not_got_a_message() {
 fn the_rooms_of_all_nodes_are_listed_once_with_the_busiest_first() {
     let mut cluster = Cluster::of(3, &[]);
     let (rooms, node) = (
-        [0, 1, 2].map(|it| cluster.user_of(it, "chat")),
+        [0, 1, 2].map(|index| cluster.user_of(index, "chat")),
         &cluster.nodes[0],
     );
     let mut tail = Tail::open(node, &["--room", &rooms[1]]);
@@ -172,7 +172,7 @@ fn the_rooms_of_all_nodes_are_listed_once_with_the_busiest_first() {
     tail.expect(&json!({"event": "delivered", "user": "bob"}));
     let names = |list: &Value| -> Value {
         let rooms = list["rooms"].as_array().unwrap().iter();
-        rooms.map(|it| it["room"].clone()).collect()
+        rooms.map(|room| room["room"].clone()).collect()
     };
     wait_until(PATIENCE, "all rooms are listed", || {
         names(&node.get_admin("/v1/rooms").json())

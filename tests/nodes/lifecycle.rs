@@ -24,7 +24,7 @@ fn start_with_full_output(node: &Node) -> (Killed, UnixStream) {
     let mut command = node.command();
     command.stdout(OwnedFd::from(writer.try_clone().unwrap()));
     let process = Killed(command.stderr(OwnedFd::from(writer)).spawn().unwrap());
-    let is_ready = || http::get(node.admin, "/readyz").is_ok_and(|it| it.status == 200);
+    let is_ready = || http::get(node.admin, "/readyz").is_ok_and(|response| response.status == 200);
     wait_until(2 * PATIENCE, "the node is ready", is_ready);
     (process, reader)
 }
@@ -45,7 +45,13 @@ fn a_node_whose_output_is_not_read_serves_and_stops() {
         .arg(process.0.id().to_string())
         .status();
     assert!(killed.unwrap().success());
-    let has_ended = || process.0.try_wait().unwrap().is_some_and(|it| it.success());
+    let has_ended = || {
+        process
+            .0
+            .try_wait()
+            .unwrap()
+            .is_some_and(|status| status.success())
+    };
     wait_until(PATIENCE, "the node has ended", has_ended);
 }
 

@@ -99,9 +99,9 @@ impl Conversations {
         let nodes = cluster.nodes.iter();
         let urls: Vec<_> = nodes
             .clone()
-            .map(|it| format!("ws://{}", it.listen))
+            .map(|node| format!("ws://{}", node.listen))
             .collect();
-        let admins = nodes.map(|it| it.admin.to_string().parse().expect("an address"));
+        let admins = nodes.map(|node| node.admin.to_string().parse().expect("an address"));
         let not_before = Instant::now();
         let office = Arc::new(Office {
             admins: admins.collect(),
@@ -158,7 +158,10 @@ fn room_name(desk: usize, generation: usize) -> String {
 
 /// Returns the first number in the name of a user or a room.
 fn number_in(name: &str) -> usize {
-    let number = name.split('-').nth(1).and_then(|it| it.parse().ok());
+    let number = name
+        .split('-')
+        .nth(1)
+        .and_then(|digits| digits.parse().ok());
     number.expect("the name is one of ours")
 }
 
@@ -243,9 +246,15 @@ impl Office {
                     let what = Delivery::Changed(text.as_deref());
                     self.deliver(user, on, &message.stream, id, what);
                 }
-                Event::Appended(it) => {
-                    let id = step_of(&it.target);
-                    self.deliver(user, on, &it.stream, id, Delivery::Appended(&it.text));
+                Event::Appended(appended) => {
+                    let id = step_of(&appended.target);
+                    self.deliver(
+                        user,
+                        on,
+                        &appended.stream,
+                        id,
+                        Delivery::Appended(&appended.text),
+                    );
                 }
                 Event::Connected { .. } => {
                     (0..self.rooms.len()).for_each(|desk| self.room(desk).reconnected(user));
@@ -264,7 +273,7 @@ impl Office {
     fn note_gap(&self, user: User, name: &str) {
         let (mut room, mut ledger) = (self.room(number_in(name)), self.ledger.lock());
         let since = Instant::now().checked_sub(CATCH_UP_TIME);
-        if room.name == name && since.is_some_and(|it| ledger.had_fault_since(it)) {
+        if room.name == name && since.is_some_and(|since| ledger.had_fault_since(since)) {
             room.excuse_gap(user);
             ledger.findings.conversations.gaps += 1;
         }
@@ -299,7 +308,7 @@ impl Office {
         let node = &self.admins[rand::random_range(0..NODES)];
         let request = Request::builder().method(method).uri(path);
         let request = request.header("content-type", "application/json");
-        let body = body.map(|it| it.to_string()).unwrap_or_default();
+        let body = body.map(|body| body.to_string()).unwrap_or_default();
         let answer = http::send(node, request, None, body.into(), usize::MAX).await;
         let answer = answer.map_err(|error| Refusal {
             why: format!("{method} {path}: {error}"),
@@ -329,7 +338,11 @@ impl Office {
     async fn members(&self, room: &str) -> Result<Vec<User>, Refusal> {
         let path = format!("/v1/rooms/{room}/members");
         let page: Members = self.call("GET", &path, None).await?;
-        let mut users: Vec<_> = page.members.iter().map(|it| number_in(&it.user)).collect();
+        let mut users: Vec<_> = page
+            .members
+            .iter()
+            .map(|member| number_in(&member.user))
+            .collect();
         users.sort_unstable();
         Ok(users)
     }
@@ -346,7 +359,10 @@ impl Office {
             let path = format!("/v1/rooms/{room}/messages?limit=1000{before}");
             let Page { messages, more } = self.call("GET", &path, None).await?;
             all.splice(..0, messages.iter().map(shown));
-            match messages.first().and_then(|it| it.position.as_ref()) {
+            match messages
+                .first()
+                .and_then(|message| message.position.as_ref())
+            {
                 Some(first) if more => before = format!("&before={}:{}", first.epoch, first.offset),
                 _ => return Ok(all),
             }
@@ -513,7 +529,7 @@ impl Desk {
         let Some((last, later)) = page.messages.split_first() else {
             return Ok(());
         };
-        let later: Vec<_> = later.iter().map(|it| shown(it).id).collect();
+        let later: Vec<_> = later.iter().map(|message| shown(message).id).collect();
         // Before the request, which may fail and still count.
         self.room().read(user, &later);
         let position = last.position.as_ref().expect("the message is stored");
@@ -596,7 +612,13 @@ impl Desk {
                 let why = format!("{:?} are unavailable", page.unavailable);
                 return Err(Refusal { why });
             }
-            if page.unread != page.rooms.iter().map(|it| it.unread).sum::<u64>() {
+            if page.unread
+                != page
+                    .rooms
+                    .iter()
+                    .map(|conversation| conversation.unread)
+                    .sum::<u64>()
+            {
                 let example = format!("user {user} has a wrong sum: {page:?}");
                 let findings = &mut self.office.ledger.lock().findings;
                 findings.conversations.wrong_unread.add(example);
@@ -604,11 +626,11 @@ impl Desk {
             let own = page
                 .rooms
                 .into_iter()
-                .filter(|it| number_in(&it.room) == self.number);
-            let own = own.map(|it| {
-                let unread = usize::try_from(it.unread).unwrap_or(usize::MAX);
-                let last = it.last.as_ref().map(shown);
-                (it.room, Listed { unread, last })
+                .filter(|conversation| number_in(&conversation.room) == self.number);
+            let own = own.map(|conversation| {
+                let unread = usize::try_from(conversation.unread).unwrap_or(usize::MAX);
+                let last = conversation.last.as_ref().map(shown);
+                (conversation.room, Listed { unread, last })
             });
             found.lists.push(own.collect());
         }

@@ -153,12 +153,13 @@ fn wait_settled(nodes: &[&Node]) {
         let members = views
             .iter()
             .flatten()
-            .filter_map(|it| it.0["members"].as_array());
+            .filter_map(|view| view.0["members"].as_array());
         let mut members = members.flatten();
-        let is_ready =
-            |node: &&Node| http::get(node.admin, "/readyz").is_ok_and(|it| it.status == 200);
+        let is_ready = |node: &&Node| {
+            http::get(node.admin, "/readyz").is_ok_and(|response| response.status == 200)
+        };
         if agree(&views, &ids)
-            && members.all(|it| it["under_replicated"] == 0 && it["state"] != "suspect")
+            && members.all(|member| member["under_replicated"] == 0 && member["state"] != "suspect")
             && nodes.iter().all(is_ready)
         {
             return;

@@ -118,9 +118,9 @@ mod tests {
             &faults.map(fault).collect::<Vec<_>>(),
             60 * MINUTE,
         );
-        assert!(all.iter().all(|it| it.values.is_some()));
+        assert!(all.iter().all(|comparison| comparison.values.is_some()));
         let grown = all.into_iter().filter(Comparison::has_grown);
-        grown.map(|it| it.name).collect()
+        grown.map(|comparison| comparison.name).collect()
     }
 
     #[test]

@@ -245,7 +245,7 @@ impl Ledger {
             missing: (1 << to.readers().len()) - 1,
             may_be_removed: self
                 .removing
-                .is_some_and(|it| message.scopes().contains(&it)),
+                .is_some_and(|scope| message.scopes().contains(&scope)),
             is_at_webhook: false,
             is_archived: false,
         };
@@ -337,7 +337,7 @@ impl Ledger {
         let marks = message
             .scopes()
             .into_iter()
-            .filter_map(|it| self.marks.get(&it));
+            .filter_map(|scope| self.marks.get(&scope));
         let marks = marks.filter(|mark| is_accepted && number < mark.below);
         marks.map(|mark| mark.answered).min()
     }
@@ -371,7 +371,10 @@ impl Ledger {
 
     /// Returns the scopes of all removals that were answered after this time, or ever.
     pub fn removals_since(&self, time: Option<Instant>) -> Vec<Scope> {
-        let marks = self.marks.iter().filter(|(_, it)| Some(it.answered) > time);
+        let marks = self
+            .marks
+            .iter()
+            .filter(|(_, mark)| Some(mark.answered) > time);
         marks.map(|(scope, _)| *scope).collect()
     }
 

@@ -123,7 +123,10 @@ impl Load {
     /// Connects a user for each message of a second, and waits until all are in their rooms.
     pub fn connect(cluster: &Cluster, rate: u32) -> Self {
         let names = Arc::new(Names::spread_over(cluster, (rate as usize).max(60)));
-        let urls = cluster.nodes.iter().map(|it| format!("ws://{}", it.listen));
+        let urls = cluster
+            .nodes
+            .iter()
+            .map(|node| format!("ws://{}", node.listen));
         let users = Arc::new(Users {
             names: Arc::clone(&names),
             urls: urls.collect(),
@@ -301,12 +304,12 @@ impl Users {
         while let Some(event) = client.next().await {
             let (mut ledger, now) = (self.ledger.lock(), Instant::now());
             match event {
-                Event::Message(it) => {
-                    assert_eq!(it.body.len(), BODY_BYTES, "{it:?}");
-                    let to = it
+                Event::Message(received) => {
+                    assert_eq!(received.body.len(), BODY_BYTES, "{received:?}");
+                    let to = received
                         .room()
                         .map_or(Stream::Inbox(user), |_| Stream::room_of(user));
-                    ledger.deliver(message(&it.from, &it.id, to), user, on, now);
+                    ledger.deliver(message(&received.from, &received.id, to), user, on, now);
                 }
                 Event::RoomGap { .. } => ledger.tell_gap(user, now),
                 Event::Ended(error) => ledger.refuse(now, &format!("user {user}: {error}")),

@@ -130,7 +130,7 @@ fn is_of_other(ports: [u16; 2], pid: u32) -> bool {
         let mut files = files
             .flatten()
             .flatten()
-            .flat_map(|it| it.path().read_link());
+            .flat_map(|file| file.path().read_link());
         !files.any(|file| file.as_os_str() == socket.as_str())
     })
 }

@@ -107,7 +107,8 @@ impl Remover {
             }
             let messages = page["messages"].as_array().expect("a list");
             for stored in messages {
-                let [from, id] = ["from", "id"].map(|it| stored[it].as_str().expect("a text"));
+                let [from, id] =
+                    ["from", "id"].map(|field| stored[field].as_str().expect("a text"));
                 ledger.find_stored(message(from, id, stream), asked, "the history");
             }
             let Some(first) = messages.first().filter(|_| page["more"] == true) else {

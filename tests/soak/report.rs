@@ -146,7 +146,10 @@ impl Report {
     }
 
     fn add_growth(&mut self, samples: &[Sample], faults: &[Fault], duration: Duration) {
-        let full = samples.iter().find(|it| it.is_full).map(|it| it.at);
+        let full = samples
+            .iter()
+            .find(|sample| sample.is_full)
+            .map(|sample| sample.at);
         let is_judged = duration >= FULL_RUN || full.is_some_and(|at| at <= duration / 3);
         if let Some(minutes) = full.map(|at| at.as_secs_f64() / 60.0) {
             self.line(&format!(

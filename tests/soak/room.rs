@@ -181,22 +181,25 @@ impl Room {
     /// Chooses the next action at random. Members come from `users`, which are more than [`MEMBERS_MIN`].
     pub fn choose(&mut self, users: &[User], now: Instant) -> Action {
         let random = &mut rand::rng();
-        let is_fresh = |it: &Step| now < self.messages[it].changed.start + CANCEL_TIME.start / 2;
+        let is_fresh =
+            |step: &Step| now < self.messages[step].changed.start + CANCEL_TIME.start / 2;
         // The assistant abandons an answer that a fault has held up, and some others.
-        self.answer = (self.answer).filter(|it| is_fresh(it) && !rand::random_ratio(1, 50));
-        let others = users.iter().filter(|it| !self.members.contains_key(it));
+        self.answer = (self.answer).filter(|step| is_fresh(step) && !rand::random_ratio(1, 50));
+        let others = users.iter().filter(|user| !self.members.contains_key(user));
         let add = others.choose(random).copied().map(Action::Add);
         if self.members.len() < MEMBERS_MIN {
             return add.expect("there are enough users");
         }
         let member = *self.members.keys().choose(random).expect("it has members");
-        let changeable = self.messages.iter().filter(|(id, it)| {
+        let changeable = self.messages.iter().filter(|(id, stored)| {
             let is_own =
-                it.author == Author::User(member) && **id >= self.members[&member].sees_from;
-            it.shown.text.is_some()
-                && (is_own || it.author == Author::Assistant && rand::random_ratio(1, 10))
+                stored.author == Author::User(member) && **id >= self.members[&member].sees_from;
+            stored.shown.text.is_some()
+                && (is_own || stored.author == Author::Assistant && rand::random_ratio(1, 10))
         });
-        let old = changeable.choose(random).map(|(id, it)| (it.author, *id));
+        let old = changeable
+            .choose(random)
+            .map(|(id, stored)| (stored.author, *id));
         let action = match (rand::random_range(0..100), self.answer) {
             (0..4, _) => add,
             (4..8, _) => (self.members.len() > MEMBERS_MIN).then_some(Action::Remove(member)),
@@ -244,7 +247,10 @@ impl Room {
             }
             Action::Remove(user) => {
                 self.members.remove(&user);
-                let steps = self.allowed.get_mut(&user).and_then(|it| it.last_mut());
+                let steps = self
+                    .allowed
+                    .get_mut(&user)
+                    .and_then(|periods| periods.last_mut());
                 steps.expect("the user was added").end = step;
             }
             Action::Send(user) => {
@@ -322,8 +328,11 @@ impl Room {
 
     /// Returns the time of the receipt for the delete of a message.
     pub fn deleted_at(&self, id: Step) -> Option<Instant> {
-        let stored = self.messages.get(&id).filter(|it| it.shown.text.is_none());
-        stored.map(|it| it.changed.end)
+        let stored = self
+            .messages
+            .get(&id)
+            .filter(|stored| stored.shown.text.is_none());
+        stored.map(|stored| stored.changed.end)
     }
 
     /// Records that the client of a user has reconnected. Where it has no position yet, it begins at the read position.
@@ -346,7 +355,11 @@ impl Room {
     pub fn deliver(&mut self, user: User, id: Step, what: Delivery<'_>, checks: &mut Checks) {
         checks.deliveries += 1;
         let text = what.text();
-        if let Some(member) = self.members.get_mut(&user).filter(|it| it.added < id) {
+        if let Some(member) = self
+            .members
+            .get_mut(&user)
+            .filter(|member| member.added < id)
+        {
             let shown = member.screen.entry(id).or_default();
             match what {
                 Delivery::Appended(text) => shown.get_or_insert_default().push_str(text),
@@ -361,7 +374,7 @@ impl Room {
         if !allowed
             .into_iter()
             .flatten()
-            .any(|it| it.contains(&id) && it.contains(&written))
+            .any(|period| period.contains(&id) && period.contains(&written))
         {
             let name = &self.name;
             checks.leaked.add(format!(
@@ -374,7 +387,7 @@ impl Room {
     fn owed(&self) -> impl Iterator<Item = (User, &Member, &Shown)> {
         self.members.iter().flat_map(|(&user, member)| {
             let messages = self.messages.range(member.owed_from.unwrap_or(Step::MAX)..);
-            messages.map(move |(_, it)| (user, member, &it.shown))
+            messages.map(move |(_, stored)| (user, member, &stored.shown))
         })
     }
 
@@ -510,7 +523,7 @@ impl Room {
             (Some(found), Some(member)) => (found, member),
             (None, None) => return,
             (found, member) => {
-                let added = member.map(|it| it.added);
+                let added = member.map(|member| member.added);
                 let example = format!("{name}: user {user}, added in {added:?}, lists {found:?}");
                 return checks.wrong_members.add(example);
             }
@@ -525,7 +538,7 @@ impl Room {
             checks.wrong_unread.add(example);
         }
         // The state may change by itself between two requests.
-        let content = |it: &Shown| (it.id, it.text.clone());
+        let content = |shown: &Shown| (shown.id, shown.text.clone());
         let is_right = match last {
             Some(last) if last.id < member.sees_from => found.last.is_none(),
             _ => found.last.as_ref().map(content) == last.map(content),

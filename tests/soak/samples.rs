@@ -97,7 +97,8 @@ impl Sampler {
                 }
                 sample.memory[index] = metric("process_resident_memory_bytes ").map(mib);
                 sample.disk[index] = Some(mib(space_of(directory)));
-                let marks = metric("ringpost_removal_marks ").and_then(|it| it.try_into().ok());
+                let marks =
+                    metric("ringpost_removal_marks ").and_then(|count| count.try_into().ok());
                 sample.marks[index] = marks.map(|count| real(count) / 1000.0);
                 sample.is_full |= metric("ringpost_history_evicted_total ") > Some(0);
             }
@@ -147,8 +148,8 @@ fn print_new_violations(at: Duration, before: &Findings, now: &Findings) {
 fn space_of(directory: &Path) -> u64 {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let sizes = entries.map(|entry| match entry.metadata() {
-        Ok(it) if it.is_dir() => space_of(&entry.path()),
-        Ok(it) => it.blocks() * 512,
+        Ok(metadata) if metadata.is_dir() => space_of(&entry.path()),
+        Ok(metadata) => metadata.blocks() * 512,
         Err(_) => 0,
     });
     sizes.sum()

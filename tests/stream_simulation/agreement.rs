@@ -102,7 +102,8 @@ impl World {
         }
         let is_small = self.processes().any(|process| {
             let members = process.standing.map.members.values();
-            process.standing.holder.is_some() && members.filter(|it| !it.is_leaving).count() < 3
+            process.standing.holder.is_some()
+                && members.filter(|member| !member.is_leaving).count() < 3
         });
         let small_until = &mut self.agreement.small_until;
         *small_until = if is_small {

@@ -38,7 +38,12 @@ fn read_pages(
             page.read_rows(served, sent, rows, false);
         }
         let (records, more) = page.messages();
-        ids.extend(records.iter().rev().map(|it| it.message.id().to_owned()));
+        ids.extend(
+            records
+                .iter()
+                .rev()
+                .map(|record| record.message.id().to_owned()),
+        );
         if !more || ids.len() > 2 * rows.len() + 10_000 {
             return ids;
         }
@@ -58,14 +63,14 @@ impl World {
                 panic!("no client asks for the latest messages");
             };
             let (stream, id) = (&lookup.stream, lookup.target.id());
-            let unarchived = process.router.read_served(stream, |it, _| {
-                let mut records = it.copy.unarchived(stream, it.committed);
-                records.find(|it| it.message.id() == id).cloned()
+            let unarchived = process.router.read_served(stream, |served, _| {
+                let mut records = served.copy.unarchived(stream, served.committed);
+                records.find(|record| record.message.id() == id).cloned()
             });
             let row = archive
                 .streams
                 .get(stream)
-                .and_then(|it| it.messages.get(id));
+                .and_then(|archived| archived.messages.get(id));
             let target = match unarchived {
                 Err(_) => Err(Outcome::Busy),
                 Ok(Some(record)) => Ok(record),
@@ -85,8 +90,12 @@ impl World {
     pub fn check_archive_pages(&mut self) {
         for (stream, told) in &self.backends[Consumer::Archive as usize].streams {
             let mut rows: Vec<_> = told.messages.values().cloned().collect();
-            rows.sort_unstable_by_key(|it| Reverse(it.sort_key()));
-            for process in self.machines.iter().filter_map(|it| it.process.as_ref()) {
+            rows.sort_unstable_by_key(|row| Reverse(row.sort_key()));
+            for process in self
+                .machines
+                .iter()
+                .filter_map(|machine| machine.process.as_ref())
+            {
                 let read = process.router.read_served(stream, |served, sent| {
                     [3, 100_000].map(|count| read_pages(stream, (served, sent), &rows, count))
                 });
@@ -106,7 +115,7 @@ impl World {
                     .map(|id| {
                         told.messages
                             .get(id?)
-                            .map(|it| (id, it.position, it.version))
+                            .map(|record| (id, record.position, record.version))
                     });
                     return self.ledger.fail(format!(
                         "pages of {stream:?} have {found:?} for {right:?}, after {last:?}"

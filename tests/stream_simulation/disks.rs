@@ -41,7 +41,7 @@ impl Disk {
 impl World {
     /// Schedules a write if changes wait for one. They are lost if the node ends before it.
     pub fn begin_sync(&mut self, pid: Pid) {
-        let waits = |it: &Arc<Journal>| it.count() > it.written();
+        let waits = |journal: &Arc<Journal>| journal.count() > journal.written();
         if let Some(process) = self.process_mut(pid)
             && process.journal.as_ref().is_some_and(waits)
             && !std::mem::replace(&mut process.is_syncing, true)

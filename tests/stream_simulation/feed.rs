@@ -121,8 +121,8 @@ impl Told {
     fn differs(&self, consumer: Consumer, key: &StreamKey, copy: &PartitionLog) -> Option<String> {
         for entry in copy.messages(key) {
             let (stored, told) = (entry.as_of(u64::MAX), self.messages.get(entry.message.id()));
-            let is_same = |it: &MessageRecord| {
-                (it.message.state(), it.message.body()) == (stored.state(), stored.body())
+            let is_same = |record: &MessageRecord| {
+                (record.message.state(), record.message.body()) == (stored.state(), stored.body())
             };
             if !told.is_some_and(|told| entry.is_open() || is_same(told)) {
                 return Some(format!("has {told:?} for {entry:?}"));
@@ -146,9 +146,9 @@ impl Told {
             if let Value::Member(member) = state.value {
                 let mut unread = copy
                     .messages(key)
-                    .filter(|it| it.offset > member.read && it.number > member.count);
-                let has_unread =
-                    unread.any(|it| it.version >= member.since && !it.message.is_deleted());
+                    .filter(|entry| entry.offset > member.read && entry.number > member.count);
+                let has_unread = unread
+                    .any(|entry| entry.version >= member.since && !entry.message.is_deleted());
                 if has_unread && !(member.is_notified && self.notified.contains(user)) {
                     return Some(format!("lacks `unread` for {user}: {state:?}"));
                 }
@@ -164,14 +164,14 @@ impl Told {
             matches!(name, Key::Messages | Key::MessagesFrom(_) | Key::Sent)
                 && self.removals.get(name) < Some(&mark.version)
         });
-        lacking.map(|it| format!("lacks the removal {it:?}"))
+        lacking.map(|removal| format!("lacks the removal {removal:?}"))
     }
 }
 
 impl World {
     /// Gives a node the answers of the consumers, and these its next batches.
     pub fn send_feed(&mut self, pid: Pid) {
-        for consumer in CONSUMERS.map(|it| it as usize) {
+        for consumer in CONSUMERS.map(|consumer| consumer as usize) {
             let is_stormy = self.scenario.has_feed && !self.calm;
             if is_stormy && self.rng.random_ratio(1, 800) {
                 self.backends[consumer].away_until =
@@ -237,8 +237,8 @@ impl World {
     pub fn is_in_gap(&mut self, consumer: usize, stream: Target, since: u64) -> bool {
         let key = stream.key();
         let covers = self.backends[consumer].gaps.iter().any(|event| {
-            matches!(&event.kind, EventKind::Gap(it) if self.time_of(it.until) + 2000 >= since)
-                && event.only_stream().is_none_or(|it| *it == key)
+            matches!(&event.kind, EventKind::Gap(gap) if self.time_of(gap.until) + 2000 >= since)
+                && event.only_stream().is_none_or(|only| *only == key)
         });
         self.excuse(Excuse::EventInGap, covers)
     }
@@ -248,10 +248,14 @@ impl World {
         if !self.scenario.has_feed {
             return;
         }
-        for process in self.machines.iter().filter_map(|it| it.process.as_ref()) {
+        for process in self
+            .machines
+            .iter()
+            .filter_map(|machine| machine.process.as_ref())
+        {
             if CONSUMERS
                 .iter()
-                .any(|it| process.router.feed_lag(*it).is_some())
+                .any(|consumer| process.router.feed_lag(*consumer).is_some())
             {
                 return self
                     .ledger
@@ -267,11 +271,15 @@ impl World {
 
     /// Describes an accepted message that a consumer lacks. The stream may have dropped it long ago.
     fn untold(&mut self, consumer: Consumer) -> Option<String> {
-        let accepted = self.ledger.messages.iter().filter(|it| it.accepted);
-        let accepted = accepted.map(|it| (it.to, it.id.clone(), it.made_at));
+        let accepted = self
+            .ledger
+            .messages
+            .iter()
+            .filter(|message| message.accepted);
+        let accepted = accepted.map(|message| (message.to, message.id.clone(), message.made_at));
         for (stream, id, since) in accepted.chain(self.chat.accepted()).collect::<Vec<_>>() {
             let told = self.backends[consumer as usize].streams.get(&stream.key());
-            if told.is_some_and(|it| it.messages.contains_key(&id)) {
+            if told.is_some_and(|told| told.messages.contains_key(&id)) {
                 self.chat.checks.events += 1;
                 continue;
             }

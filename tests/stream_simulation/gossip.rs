@@ -200,7 +200,9 @@ impl World {
         process.known.insert(machine, record);
         self.publish(pid);
         let running = self.machines[machine].process.as_ref();
-        if !record.down && running.is_none_or(|it| it.me().generation != record.generation) {
+        if !record.down
+            && running.is_none_or(|process| process.me().generation != record.generation)
+        {
             // News of a dead node that came late: the others have to notice its death again.
             self.after(SECOND, Event::Detect(machine));
         }

@@ -195,7 +195,7 @@ impl World {
         let client_side = tasks.run(|| ClientSide::start(Arc::clone(&router)));
         self.machines[number].process = Some(Process {
             pid,
-            senders: feed::CONSUMERS.map(|it| feed::Sender::new(&router, it)),
+            senders: feed::CONSUMERS.map(|consumer| feed::Sender::new(&router, consumer)),
             router,
             client_side: client_side.expect("the secret can be read"),
             tasks,

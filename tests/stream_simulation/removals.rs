@@ -80,7 +80,7 @@ impl World {
     pub fn remove(&mut self, via: Pid, scope: Scope) {
         self.trace.say(format_args!("== {via:?} removes {scope:?}"));
         let messages = self.ledger.messages.iter().enumerate();
-        let doomed = messages.filter(|(_, it)| it.accepted && scope.covers(it));
+        let doomed = messages.filter(|(_, message)| message.accepted && scope.covers(message));
         self.removals.push(Removal {
             scope,
             via,
@@ -98,13 +98,13 @@ impl World {
     pub fn continue_removal(&mut self, index: usize) {
         let members = self
             .process(self.removals[index].via)
-            .map(|it| it.known.clone());
+            .map(|process| process.known.clone());
         let removal = &mut self.removals[index];
         // Each step may have set marks.
         let messages = self.ledger.messages.iter_mut();
         messages
-            .filter(|it| removal.scope.covers(it))
-            .for_each(|it| it.removable = true);
+            .filter(|message| removal.scope.covers(message))
+            .for_each(|message| message.removable = true);
         let Some(members) = members.filter(|_| self.now < removal.began + DEADLINE) else {
             return;
         };
@@ -113,7 +113,7 @@ impl World {
         if removal
             .answers
             .iter()
-            .any(|it| it.is_empty() && !it.is_terminated())
+            .any(|answer| answer.is_empty() && !answer.is_terminated())
         {
             return self.after(STEP, Event::Removal(index));
         }

@@ -65,7 +65,11 @@ impl World {
     /// Checks that history has given way on every node whose memory is short.
     pub fn check_memory(&mut self) {
         let limit = self.scenario.memory;
-        for process in self.machines.iter().filter_map(|it| it.process.as_ref()) {
+        for process in self
+            .machines
+            .iter()
+            .filter_map(|machine| machine.process.as_ref())
+        {
             let usage = process.router.memory();
             // The last messages may have come after the last eviction.
             if usage.total() > limit && usage.history > limit / 8 {
@@ -145,7 +149,11 @@ impl World {
         let all: BTreeSet<_> = self.processes().map(zone).collect();
         let mut partitions = self.processes().next()?.router.partitions();
         partitions.find_map(|id| {
-            let has_copy = |it: &&Process| it.router.look_at(id, |it| it.copy().is_some());
+            let has_copy = |process: &&Process| {
+                process
+                    .router
+                    .look_at(id, |partition| partition.copy().is_some())
+            };
             let zones: BTreeSet<_> = self.processes().filter(has_copy).map(zone).collect();
             let is_narrow = zones.len() < all.len().min(self.scenario.replicas);
             is_narrow.then(|| format!("{id:?} has copies only in the zones {zones:?}"))

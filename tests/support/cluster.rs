@@ -197,7 +197,9 @@ impl Cluster {
                 return Some(format!("{} does not answer", node.id));
             };
             let members = view.0["members"].as_array().expect("a list");
-            let lacking = members.iter().find(|it| it["under_replicated"] != 0)?;
+            let lacking = members
+                .iter()
+                .find(|member| member["under_replicated"] != 0)?;
             Some(format!("{} sees missing copies: {lacking}", node.id))
         })
     }

@@ -20,7 +20,9 @@ pub fn closes(clients: Vec<Client>, within: Duration) -> Vec<(Duration, Option<u
         });
         let clients: Vec<_> = clients.collect();
         let closed = clients.into_iter().map(ScopedJoinHandle::join);
-        closed.map(|it| it.expect("the client is closed")).collect()
+        closed
+            .map(|joined| joined.expect("the client is closed"))
+            .collect()
     });
     closes.sort_unstable();
     closes

@@ -29,9 +29,9 @@ pub struct Postgres {
 fn programs() -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten();
-    let of_debian = versions.flatten().map(|it| it.path().join("bin"));
+    let of_debian = versions.flatten().map(|version| version.path().join("bin"));
     let mut all = std::env::split_paths(&path).chain(of_debian);
-    all.find(|it| it.join("initdb").is_file() && it.join("psql").is_file())
+    all.find(|folder| folder.join("initdb").is_file() && folder.join("psql").is_file())
 }
 
 impl Postgres {
@@ -255,8 +255,9 @@ pub fn relay_of(cluster: &Cluster) -> usize {
     let mut relay = None;
     wait_until(3 * PATIENCE, "a node sends the outbox", || {
         let mut nodes = cluster.nodes.iter();
-        relay = nodes
-            .position(|it| it.is_started() && it.metric("ringpost_postgres_outbox_relay") == 1);
+        relay = nodes.position(|node| {
+            node.is_started() && node.metric("ringpost_postgres_outbox_relay") == 1
+        });
         relay.is_some()
     });
     relay.expect("the wait has ended")
@@ -292,7 +293,7 @@ pub fn wait_archived(cluster: &Cluster) {
     wait_until(6 * PATIENCE, "the archive has everything", || {
         let is_empty = cluster
             .running()
-            .all(|it| it.reading("ringpost_archive_lag_seconds") <= 0.0);
+            .all(|node| node.reading("ringpost_archive_lag_seconds") <= 0.0);
         // An event has no lag in its first millisecond.
         std::mem::replace(&mut was_empty, is_empty) && is_empty
     });

@@ -78,8 +78,8 @@ fn messages_go_through_the_third_node_while_the_frames_between_two_are_dropped()
             let relayed = wait_until(promised(NOTICED), "both links are relayed", || {
                 metrics("ringpost_links_relayed") == [Some(1); 2]
             });
-            let enough =
-                metrics("ringpost_accepted_total").map(|count| count.map(|it| it + MEANWHILE));
+            let enough = metrics("ringpost_accepted_total")
+                .map(|count| count.map(|count| count + MEANWHILE));
             wait_until(3 * PATIENCE, "both nodes accept messages", || {
                 let accepted = metrics("ringpost_accepted_total");
                 accepted[0] >= enough[0] && accepted[1] >= enough[1]

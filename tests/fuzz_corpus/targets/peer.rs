@@ -147,7 +147,7 @@ impl Node {
         };
         match kind & 0xf {
             0..=4 => {
-                let mut batch = Requests::decode(bytes).map_or(Vec::new(), |it| it.items);
+                let mut batch = Requests::decode(bytes).map_or(Vec::new(), |batch| batch.items);
                 for (_, request) in &mut batch {
                     // The decoder checks partitions against the number that a node has.
                     if let Request::Replica(partition, _)
@@ -162,7 +162,7 @@ impl Node {
             5..=7 => {
                 let topology = self.router.topology();
                 if let Some(link) = topology.link(&peer.node) {
-                    for reply in Replies::decode(bytes).map_or(Vec::new(), |it| it.items) {
+                    for reply in Replies::decode(bytes).map_or(Vec::new(), |batch| batch.items) {
                         self.router.link_reply(link, reply);
                     }
                 }
@@ -316,7 +316,10 @@ impl Node {
                 };
                 let is_last = taken.is_last;
                 session.outbox().written(taken.bytes);
-                let bytes: usize = taken.into_outgoing().map(|it| encode(&it).len()).sum();
+                let bytes: usize = taken
+                    .into_outgoing()
+                    .map(|outgoing| encode(&outgoing).len())
+                    .sum();
                 assert!(bytes <= 2 * OUTBOUND_BYTES_MAX);
                 if session.take_delivery_paused() {
                     router.resume_delivery(session);

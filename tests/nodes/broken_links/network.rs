@@ -70,7 +70,9 @@ impl Network {
     /// Starts these nodes.
     pub fn start(&self, cluster: &mut Cluster, nodes: &[usize]) {
         cluster.start_in_order(nodes);
-        let pids = nodes.iter().map(|&it| (cluster.nodes[it].pid(), it));
+        let pids = nodes
+            .iter()
+            .map(|&index| (cluster.nodes[index].pid(), index));
         self.state.send_modify(|state| state.nodes.extend(pids));
     }
 
@@ -163,5 +165,5 @@ fn socket_at_other_end(stream: &TcpStream) -> Option<String> {
 fn has_socket(pid: u32, socket: &str) -> bool {
     let files = fs::read_dir(format!("/proc/{pid}/fd"));
     let mut files = files.into_iter().flatten().flatten();
-    files.any(|file| fs::read_link(file.path()).is_ok_and(|it| it.as_os_str() == socket))
+    files.any(|file| fs::read_link(file.path()).is_ok_and(|link| link.as_os_str() == socket))
 }

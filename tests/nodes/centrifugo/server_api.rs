@@ -196,7 +196,7 @@ fn a_node_considered_dead_carries_out_only_the_unsubscribes_that_it_has_missed()
     order(&cluster.nodes[0], "unsubscribe", "secret");
     cluster.nodes[2].signal(Signal::Continue);
     // Missed orders are repeated in their order, so an error about the other room would come first.
-    let removed = bob.find(3 * PATIENCE, |it| it["code"] == "not_allowed");
+    let removed = bob.find(3 * PATIENCE, |message| message["code"] == "not_allowed");
     assert_eq!(removed.expect("an error")["room"], "secret");
 }
 
@@ -246,7 +246,7 @@ fn an_unsubscribe_ends_the_presence_that_only_members_may_watch() {
     // One error is about the room, and one about its presence.
     for _ in 0..2 {
         assert!(
-            bob.find(PATIENCE, |it| it["code"] == "not_allowed")
+            bob.find(PATIENCE, |message| message["code"] == "not_allowed")
                 .is_some()
         );
     }
@@ -266,8 +266,8 @@ fn a_chat_with_personal_channels_gets_each_broadcast_once_and_recovers() {
     };
     let nodes = &sandbox.cluster.nodes;
     let setup = json!({
-        "backends": nodes.iter().map(|it| format!("http://{}/api", it.admin)).collect::<Vec<_>>(),
-        "clients": nodes.iter().map(|it| format!("ws://{}/connection/websocket", it.listen)).collect::<Vec<_>>(),
+        "backends": nodes.iter().map(|node| format!("http://{}/api", node.admin)).collect::<Vec<_>>(),
+        "clients": nodes.iter().map(|node| format!("ws://{}/connection/websocket", node.listen)).collect::<Vec<_>>(),
         "tokens": {"1": tokens("1"), "2": tokens("2")},
     });
     sandbox.write("setup.json", &setup.to_string());

@@ -28,7 +28,7 @@ fn commands() -> Vec<String> {
     let names = names.filter(|name| *name != "help").map(str::to_owned);
     let names: Vec<_> = names.collect();
     for name in ["serve", "health", "completions", "man"] {
-        assert!(names.iter().any(|it| it == name), "{name}: {names:?}");
+        assert!(names.iter().any(|known| known == name), "{name}: {names:?}");
     }
     names
 }

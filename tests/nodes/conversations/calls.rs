@@ -45,7 +45,7 @@ pub(super) fn send(node: &Node, from: &str, room: &str, id: &str) {
 /// Returns one field of each entry of a list.
 fn each(list: &Value, field: &str) -> Value {
     let entries = list.as_array().expect("a list").iter();
-    entries.map(|it| it[field].clone()).collect()
+    entries.map(|entry| entry[field].clone()).collect()
 }
 
 #[track_caller]
@@ -157,7 +157,7 @@ fn a_change_that_breaks_a_limit_is_refused_as_a_whole() {
     let cluster = Cluster::of(2, &limits);
     cluster.wait_settled(4 * PATIENCE);
     let node = &cluster.nodes[0];
-    let users: Vec<_> = (0..1000).map(|it| format!("user{it}")).collect();
+    let users: Vec<_> = (0..1000).map(|number| format!("user{number}")).collect();
     assert_eq!(
         ok(node, "PATCH", "rooms/full/members", &json!({"add": users}))["count"],
         1000

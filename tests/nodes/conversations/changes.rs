@@ -25,7 +25,7 @@ fn ask(client: &mut Client, to: &Value, mut request: Value) -> String {
 
 /// Returns the next message or change.
 fn next(client: &mut Client) -> Value {
-    let found = client.find(PATIENCE, |it| it.get("stream").is_some());
+    let found = client.find(PATIENCE, |message| message.get("stream").is_some());
     found.expect("a message or a change")
 }
 
@@ -254,9 +254,11 @@ fn an_append_over_the_rate_or_the_size_leaves_no_hole() {
         let receipts: Vec<_> = (0..30)
             .filter_map(|_| ann.find(PATIENCE, |_| true))
             .collect();
-        let refused = receipts.iter().filter(|it| outcome(it) != "accepted");
+        let refused = receipts
+            .iter()
+            .filter(|receipt| outcome(receipt) != "accepted");
         refused
-            .filter_map(|it| it["id"].as_str()?.parse().ok())
+            .filter_map(|receipt| receipt["id"].as_str()?.parse().ok())
             .min()
     });
     let refused: usize = refused.expect("an append over the rate");

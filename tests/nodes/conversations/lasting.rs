@@ -19,7 +19,7 @@ fn content(node: &Node) -> Value {
     let page = node.call_admin("GET", "/v1/rooms/r/messages", "");
     let messages = page["messages"].as_array().expect("a list").iter();
     let messages: Vec<_> = messages
-        .map(|it| json!([it["body"], it["state"]]))
+        .map(|message| json!([message["body"], message["state"]]))
         .collect();
     let mut list = Value::Null;
     wait_until(PATIENCE, "bob's index has the room", || {
@@ -48,7 +48,7 @@ fn changes_survive_crashes_and_a_backup_and_old_texts_leave_the_files() {
     let (directory, file) = (old.directory.join("n1"), old.directory.join("backup"));
     let has_text = |text: &str| {
         let files = fs::read_dir(&directory).expect("the directory exists");
-        let mut contents = files.flatten().flat_map(|it| fs::read(it.path()));
+        let mut contents = files.flatten().flat_map(|file| fs::read(file.path()));
         contents.any(|bytes| String::from_utf8_lossy(&bytes).contains(text))
     };
     let node = &mut old.nodes[0];

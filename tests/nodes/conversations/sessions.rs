@@ -17,15 +17,15 @@ fn session_at(node: &Node, user: &str) -> Client {
 /// Returns the ids of the messages before the one with the id `end`.
 #[track_caller]
 fn ids_until_end(client: &mut Client) -> Vec<String> {
-    let next = || client.find(3 * PATIENCE, |it| it["type"] == "message");
-    let messages = std::iter::repeat_with(next).map(|it| it.expect("a message"));
-    let ids = messages.map(|it| it["id"].as_str().expect("an id").to_owned());
+    let next = || client.find(3 * PATIENCE, |message| message["type"] == "message");
+    let messages = std::iter::repeat_with(next).map(|message| message.expect("a message"));
+    let ids = messages.map(|message| message["id"].as_str().expect("an id").to_owned());
     ids.take_while(|id| id != "end").collect()
 }
 
 #[track_caller]
 fn event(client: &mut Client, kind: &str) -> Value {
-    let found = client.find(6 * PATIENCE, |it| it["type"] == kind);
+    let found = client.find(6 * PATIENCE, |message| message["type"] == kind);
     found.unwrap_or_else(|| panic!("no {kind}"))
 }
 
@@ -178,7 +178,7 @@ fn change_members_while_away(
     }
     let (node, id) = (&cluster.nodes[0], &cluster.nodes[2].id);
     wait_until(6 * PATIENCE, "the others go on alone", || {
-        (cluster.nodes[..2].iter()).all(|it| it.view().is_some_and(|view| !view.on_ring(id)))
+        (cluster.nodes[..2].iter()).all(|node| node.view().is_some_and(|view| !view.on_ring(id)))
     });
     ok(
         node,

@@ -94,7 +94,9 @@ fn rendered(values: &str, args: &[&str]) -> Option<String> {
 
 /// Renders all [`INSTALLATIONS`]. Returns none if helm is not installed.
 pub fn installations() -> Vec<Objects> {
-    let all = INSTALLATIONS.iter().map_while(|it| rendered(it, &[]));
+    let all = INSTALLATIONS
+        .iter()
+        .map_while(|installation| rendered(installation, &[]));
     all.map(|yaml| Objects::parse(&yaml)).collect()
 }
 
@@ -148,7 +150,7 @@ fn all_objects_match_the_schemas_of_kubernetes() {
     let mut all = read(PLAIN);
     for objects in installations() {
         // Kubernetes has no schema for the kinds of the Prometheus Operator.
-        let known = |it: &&serde_yaml_ng::Value| it["kind"] != "ServiceMonitor";
+        let known = |object: &&serde_yaml_ng::Value| object["kind"] != "ServiceMonitor";
         for object in objects.0.iter().filter(known) {
             all += "---\n";
             all += &serde_yaml_ng::to_string(object).unwrap();

@@ -25,7 +25,7 @@ pub fn instructions() -> Vec<(String, String)> {
 /// Returns the arguments of the last instruction with this name.
 pub fn instruction(name: &str) -> String {
     let all = instructions().into_iter();
-    let mut named = all.filter(|(it, _)| it == name);
+    let mut named = all.filter(|(instruction, _)| instruction == name);
     let (_, rest) = named.next_back().unwrap_or_else(|| panic!("no {name}"));
     rest
 }
@@ -111,7 +111,7 @@ fn included(macros: &[&str]) -> Vec<PathBuf> {
                 directories.push(path);
                 continue;
             }
-            if path.extension().is_none_or(|it| it != "rs") {
+            if path.extension().is_none_or(|extension| extension != "rs") {
                 continue;
             }
             let text = fs::read_to_string(&path).unwrap();
@@ -158,7 +158,7 @@ fn the_image_and_the_package_have_all_files_that_the_build_needs() {
     // Cargo needs the files of all targets in the manifest, even to build only one target. `cargo package` removes
     // targets without files from the manifest, so only the image needs this check.
     for kind in ["test", "bench", "example"] {
-        let targets = manifest.get(kind).and_then(|it| it.as_array());
+        let targets = manifest.get(kind).and_then(|targets| targets.as_array());
         for target in targets.into_iter().flatten() {
             let name = target["name"].as_str().unwrap();
             let folder = if kind == "bench" {
@@ -167,7 +167,9 @@ fn the_image_and_the_package_have_all_files_that_the_build_needs() {
                 format!("{kind}s")
             };
             let path = format!("{folder}/{name}.rs");
-            let there = copied.iter().any(|it| Path::new(&path).starts_with(it));
+            let there = copied
+                .iter()
+                .any(|prefix| Path::new(&path).starts_with(prefix));
             assert!(there, "{path} is not among {copied:?}");
         }
     }
@@ -181,7 +183,7 @@ fn the_image_and_the_package_have_all_files_that_the_build_needs() {
             vec![&copied, &packed]
         };
         for list in lists {
-            let there = list.iter().any(|it| path.starts_with(it));
+            let there = list.iter().any(|prefix| path.starts_with(prefix));
             assert!(there, "{} is not among {list:?}", path.display());
         }
     }

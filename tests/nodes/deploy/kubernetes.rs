@@ -73,7 +73,7 @@ impl Objects {
 
     pub fn find(&self, kind: &str, name: &str) -> Option<&Value> {
         let mut all = self.0.iter();
-        all.find(|it| it["kind"] == kind && it["metadata"]["name"] == name)
+        all.find(|object| object["kind"] == kind && object["metadata"]["name"] == name)
     }
 
     #[track_caller]
@@ -153,7 +153,7 @@ impl Objects {
         let container = self.container();
         let first = self.pod()["spec"]["initContainers"].get(0);
         let containers = first.into_iter().chain([container]);
-        for mount in containers.flat_map(|it| items(&it["volumeMounts"])) {
+        for mount in containers.flat_map(|container| items(&container["volumeMounts"])) {
             if mount["name"] == "data" {
                 let claims = items(&self.set()["volumeClaimTemplates"]);
                 assert_eq!(claims[0]["metadata"]["name"], "data");
@@ -181,7 +181,11 @@ impl Objects {
         }
         let mut variables: Variables = image::variables();
         let declared = items(&container["env"]);
-        let has_ipv6 = |it: &Value| it["value"].as_str().is_some_and(|it| it.contains("[::]"));
+        let has_ipv6 = |variable: &Value| {
+            variable["value"]
+                .as_str()
+                .is_some_and(|value| value.contains("[::]"))
+        };
         let ip = if declared.iter().any(has_ipv6) {
             "fd00::3"
         } else {
@@ -228,7 +232,7 @@ impl Objects {
             let (pod, rest) = rest.split_once('.').unwrap();
             let (service, rest) = rest.split_once('.').unwrap();
             assert_eq!((scheme, rest), ("ws", "chat.svc:7001"), "{url}");
-            assert!(self.pods().any(|it| it == pod), "{url}");
+            assert!(self.pods().any(|known| known == pod), "{url}");
             return self.object("Service", service);
         };
         let spec = &ingress["spec"];
@@ -271,7 +275,7 @@ fn every_pod_can_start_and_its_advertised_url_leads_to_it() {
             let service = objects.service_at(url);
             let name = text(&service["metadata"]["name"]);
             let selected = &service["spec"]["selector"]["statefulset.kubernetes.io/pod-name"];
-            let never = settings.get("redirect").and_then(|it| it.as_str()) == Some("never");
+            let never = settings.get("redirect").and_then(|value| value.as_str()) == Some("never");
             // Without redirects, the URL leads to all pods. With redirects, it must lead to this pod only.
             assert_eq!(name == "ringpost", never, "{url}");
             let alone = selected == pod.as_str()
@@ -345,7 +349,11 @@ fn ports_and_labels_agree_in_all_objects() {
         for spread in items(&pod["spec"]["topologySpreadConstraints"]) {
             assert!(selects(&spread["labelSelector"]["matchLabels"]));
         }
-        for service in objects.0.iter().filter(|it| it["kind"] == "Service") {
+        for service in objects
+            .0
+            .iter()
+            .filter(|object| object["kind"] == "Service")
+        {
             let spec = &service["spec"];
             let of_a_pod = spec["selector"]["statefulset.kubernetes.io/pod-name"].is_string();
             assert!(of_a_pod || selects(&spec["selector"]), "{service:?}");
@@ -407,7 +415,11 @@ fn the_image_overrides_no_setting_of_the_configuration_file() {
 #[test]
 fn backup_jobs_may_reach_the_nodes_and_are_not_taken_for_nodes() {
     for objects in installations() {
-        for job in objects.0.iter().filter(|it| it["kind"] == "CronJob") {
+        for job in objects
+            .0
+            .iter()
+            .filter(|object| object["kind"] == "CronJob")
+        {
             let pod = &job["spec"]["jobTemplate"]["spec"]["template"];
             let (labels, spec) = (&pod["metadata"]["labels"], &pod["spec"]);
             let name = "app.kubernetes.io/name";
@@ -429,10 +441,10 @@ fn backup_jobs_may_reach_the_nodes_and_are_not_taken_for_nodes() {
             for (_, path) in args.filter_map(|arg| text(arg).split_once("=/")) {
                 let (folder, file) = path.rsplit_once('/').unwrap();
                 let mut mounts = items(&container["volumeMounts"]).iter();
-                let mount = mounts.find(|it| it["mountPath"] == format!("/{folder}"));
+                let mount = mounts.find(|mount| mount["mountPath"] == format!("/{folder}"));
                 let mut volumes = items(&spec["volumes"]).iter();
                 let volume = volumes
-                    .find(|it| it["name"] == mount.unwrap()["name"])
+                    .find(|volume| volume["name"] == mount.unwrap()["name"])
                     .unwrap();
                 match volume["persistentVolumeClaim"]["claimName"].as_str() {
                     Some("mine") => {}

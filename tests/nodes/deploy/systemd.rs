@@ -53,7 +53,10 @@ fn the_unit_starts_a_node_that_can_drain_and_has_enough_files() {
     for pair in common.chain(own) {
         let (name, value) = pair.split_once('=').unwrap();
         if let Some(name) = value.strip_prefix("%d/") {
-            assert!(loaded.iter().any(|it| it == name), "{name}: {loaded:?}");
+            assert!(
+                loaded.iter().any(|credential| credential == name),
+                "{name}: {loaded:?}"
+            );
         }
         let value = value.replace("%i", "n1").replace("%d", directory.path());
         variables.insert(name.to_owned(), value);

@@ -172,7 +172,7 @@ fn a_handle_lists_and_closes_the_sessions_of_a_user() {
         assert!(
             sessions()
                 .iter()
-                .all(|it| it.node.as_str() == format!("n{}", node + 1))
+                .all(|session| session.node.as_str() == format!("n{}", node + 1))
         );
         assert_eq!(ring.runtime.block_on(handle.disconnect(&bob)), Ok(2));
         for client in [&mut phone, &mut laptop] {

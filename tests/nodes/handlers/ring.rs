@@ -75,7 +75,7 @@ impl Ring {
         let members = cluster["members"].as_array().unwrap();
         let alive = members.iter().filter(|member| member["state"] == "alive");
         // Each count stays above 0 until that node has settled its partitions and has reported this over its links.
-        let settled = members.iter().all(|it| it["under_replicated"] == 0);
+        let settled = members.iter().all(|member| member["under_replicated"] == 0);
         ready && alive.count() == count && settled
     }
 

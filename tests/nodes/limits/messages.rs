@@ -108,9 +108,9 @@ fn each_refused_message_of_one_write_is_answered() {
         let receipts: Vec<_> = (0..count).map(|_| client.expect("receipt")).collect();
         let answered = receipts
             .iter()
-            .map(|it| it["id"].as_str().unwrap().to_owned());
+            .map(|receipt| receipt["id"].as_str().unwrap().to_owned());
         assert_eq!(answered.collect::<BTreeSet<_>>(), ids);
-        let is_refused = |it: &&Value| it["error"]["code"] == "rate_limited";
+        let is_refused = |receipt: &&Value| receipt["error"]["code"] == "rate_limited";
         receipts.iter().filter(is_refused).count()
     };
     send_at_once(500);

@@ -26,7 +26,12 @@ fn after_a_burst_an_address_can_make_a_limited_number_of_handshakes_a_second() {
     let start = Instant::now();
     let before: Vec<_> = statuses(node, 30);
     let seconds = usize::try_from(start.elapsed().as_secs()).unwrap() + 1;
-    let of = |status| before.iter().filter(|it| **it == status).count();
+    let of = |status| {
+        before
+            .iter()
+            .filter(|answered| **answered == status)
+            .count()
+    };
     assert_eq!(before[..5], [101; 5], "{before:?}");
     assert!(of(101) <= 5 + seconds, "{before:?}");
     assert!(of(429) >= 3, "{before:?}");
@@ -85,7 +90,10 @@ fn a_node_answers_a_limited_number_of_lookups_a_second() {
     let node = &cluster.nodes[0];
     let answers: Vec<_> = (0..50).map(|_| node.get("/locate?user=a")).collect();
     assert!(answers[..5].iter().all(|answer| answer.status == 200));
-    let refused: Vec<_> = answers.iter().filter(|it| it.status == 429).collect();
+    let refused: Vec<_> = answers
+        .iter()
+        .filter(|answer| answer.status == 429)
+        .collect();
     assert!(!refused.is_empty());
     assert_eq!(refused[0].header("retry-after"), Some("1"));
     let counted = node.metric("ringpost_locates_over_rate_total");

@@ -159,7 +159,7 @@ fn every_counter_of_the_nodes_own_errors_has_an_alert() {
             .trim_end_matches("_total");
         let is_error = ["_errors", "_panics", "_stalls", "_dropped"]
             .iter()
-            .any(|it| short.ends_with(it));
+            .any(|suffix| short.ends_with(suffix));
         let is_excused = [&OF_CLIENTS[..], &COVERED, &INTENDED]
             .concat()
             .contains(&short);

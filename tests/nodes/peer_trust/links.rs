@@ -161,7 +161,7 @@ fn time_of_threads(node: &Node, name: &str) -> u64 {
     let threads = fs::read_dir(format!("/proc/{}/task", node.pid())).expect("the node runs");
     let time = |thread: fs::DirEntry| {
         let read = |file| fs::read_to_string(thread.path().join(file)).ok();
-        read("comm").filter(|it| it.trim_end() == name)?;
+        read("comm").filter(|command| command.trim_end() == name)?;
         read("schedstat")?.split(' ').next()?.parse::<u64>().ok()
     };
     threads.flatten().filter_map(time).sum()

@@ -104,14 +104,14 @@ fn invalid_records_are_dropped_and_valid_ones_are_used() {
         parts
     };
     let others = vec![
-        identity(&|it| it.weight = 0),
-        identity(&|it| it.weight = 65),
-        identity(&|it| it.generation = Generation(0)),
-        identity(&|it| it.generation = Generation(1 << 53)),
-        identity(&|it| it.generation = Generation((1 << 53) - 1)),
-        identity(&|it| it.url = "http://x".into()),
-        identity(&|it| it.peer = "0.0.0.0:1".into()),
-        identity(&|it| it.peer = "192.168.0.1:1".into()),
+        identity(&|member| member.weight = 0),
+        identity(&|member| member.weight = 65),
+        identity(&|member| member.generation = Generation(0)),
+        identity(&|member| member.generation = Generation(1 << 53)),
+        identity(&|member| member.generation = Generation((1 << 53) - 1)),
+        identity(&|member| member.url = "http://x".into()),
+        identity(&|member| member.peer = "0.0.0.0:1".into()),
+        identity(&|member| member.peer = "192.168.0.1:1".into()),
         Caller::identity("good"),
     ];
     let mut exchange = Caller::new("n9").exchange_with(Caller::identity("n9"), others);

@@ -48,7 +48,10 @@ fn history(client: &mut Client, limit: usize) -> Vec<Value> {
 }
 
 fn bodies(messages: &[Value]) -> Value {
-    messages.iter().map(|it| it["body"].clone()).collect()
+    messages
+        .iter()
+        .map(|message| message["body"].clone())
+        .collect()
 }
 
 fn change(client: &mut Client, kind: &str, id: &str, target: &str) -> String {

@@ -28,7 +28,7 @@ fn assert_stored(cluster: &Cluster, count: usize) {
             .get_admin(&format!("/v1/rooms/r{room}/messages?limit=1000"))
             .json();
         let messages = page["messages"].as_array().expect("a list").iter();
-        let bodies: Vec<_> = messages.map(|it| it["body"].clone()).collect();
+        let bodies: Vec<_> = messages.map(|message| message["body"].clone()).collect();
         assert_eq!(bodies, (room..count).step_by(ROOMS).collect::<Vec<_>>());
     }
 }

@@ -102,7 +102,7 @@ fn a_full_inbox_holds_up_only_its_own_messages_and_they_keep_their_order() {
     let mut bob = connect(&cluster, "bob");
     for id in ["1", "2", "both", "last"] {
         let next = bob
-            .find(3 * PATIENCE, |it| it["type"] == "message")
+            .find(3 * PATIENCE, |message| message["type"] == "message")
             .expect("a message");
         assert_eq!(next["id"], id);
         bob.ack(&next);
@@ -155,7 +155,7 @@ settings.configure(DATABASES={'default': {'ENGINE': 'django.db.backends.postgres
 
 #[test]
 fn the_example_for_node_sends_its_message() {
-    let Some(modules) = node_modules().filter(|it| it.join("pg").is_dir()) else {
+    let Some(modules) = node_modules().filter(|folder| folder.join("pg").is_dir()) else {
         return skipped("Node is not installed, or the package pg is not in RINGPOST_JS_TOOLS");
     };
     let mut program = Command::new("node");

@@ -29,7 +29,7 @@ fn post(nodes: &[SocketAddr], list: &Value) {
             &[],
             body.as_bytes(),
         );
-        answer.is_ok_and(|it| it.status == 200 && !it.text().contains("failed"))
+        answer.is_ok_and(|response| response.status == 200 && !response.text().contains("failed"))
     });
 }
 
@@ -66,7 +66,7 @@ fn each_accepted_message_has_one_row_and_one_event_after_crashes_of_everything()
     let first = Receiver::start((cluster.ip, 0).into(), |_| 204);
     let address = first.address;
     let mut cluster = hooked(database.as_outbox_of(cluster, "disable"), address, &flags);
-    let nodes: Vec<_> = cluster.nodes.iter().map(|it| it.admin).collect();
+    let nodes: Vec<_> = cluster.nodes.iter().map(|node| node.admin).collect();
     let (written, mut rows) = (&AtomicUsize::new(0), 0);
     let mut commit_rows = || {
         database.session().run(&format!(
@@ -119,12 +119,15 @@ fn each_accepted_message_has_one_row_and_one_event_after_crashes_of_everything()
         cluster
             .nodes
             .iter()
-            .all(|it| it.metric("ringpost_feed_bytes") == 0)
+            .all(|node| node.metric("ringpost_feed_bytes") == 0)
     });
     events.extend(second.events());
     // By stream: the ids of the messages in the order of their first arrival.
     let (mut told, mut ids) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
-    for event in events.iter().filter(|it| ids.insert(it["id"].to_string())) {
+    for event in events
+        .iter()
+        .filter(|event| ids.insert(event["id"].to_string()))
+    {
         let text = |name: &str| event[name].as_str().expect("a text");
         told.entry(text("stream"))
             .or_default()
@@ -135,7 +138,10 @@ fn each_accepted_message_has_one_row_and_one_event_after_crashes_of_everything()
         let numbers = 0..if stream == "room:shop" { rows } else { written };
         assert_eq!(
             told,
-            numbers.clone().map(|it| it.to_string()).collect::<Vec<_>>(),
+            numbers
+                .clone()
+                .map(|number| number.to_string())
+                .collect::<Vec<_>>(),
             "{stream}"
         );
         let row = |number: usize| match stream {

@@ -276,7 +276,7 @@ fn page(client: &mut Client, room: &str, page: &Value) -> (Vec<String>, bool) {
     let messages = answer["messages"].as_array().expect("a list");
     let ids = messages
         .iter()
-        .map(|it| it["id"].as_str().expect("an id").to_owned());
+        .map(|message| message["id"].as_str().expect("an id").to_owned());
     (ids.collect(), answer["more"] == true)
 }
 
@@ -287,7 +287,9 @@ fn history_is_read_page_by_page_at_any_node_and_after_a_crash() {
     let messages = history(&cluster, &room, 7);
     let at = |number: usize| json!({"epoch": messages[number - 1]["epoch"], "offset": messages[number - 1]["offset"]});
     let ids = |numbers: std::ops::RangeInclusive<usize>| {
-        numbers.map(|it| format!("m{it}")).collect::<Vec<_>>()
+        numbers
+            .map(|number| format!("m{number}"))
+            .collect::<Vec<_>>()
     };
     let read_all = |cluster: &Cluster, index: usize| {
         let mut reader = session_at(cluster, index, "reader");
@@ -326,7 +328,7 @@ fn history_is_read_page_by_page_at_any_node_and_after_a_crash() {
     );
     let answer = cluster.nodes[2].get_admin(&url).json();
     let found = answer["messages"].as_array().expect("a list").iter();
-    let found: Vec<_> = found.map(|it| it["id"].clone()).collect();
+    let found: Vec<_> = found.map(|message| message["id"].clone()).collect();
     assert_eq!(
         (found, &answer["more"]),
         (vec![json!("m1"), json!("m2")], &json!(false))

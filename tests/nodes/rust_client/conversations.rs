@@ -160,7 +160,7 @@ async fn a_growing_text_arrives_whole_although_both_sides_lose_their_connections
     assert_eq!(changed(&alice).await.state, Some(MessageState::Cancelled));
     let late = soon("a refusal", bot.append(&to, "b", "x", false)).await;
     assert!(
-        matches!(&late, Err(SendError::Failed(it)) if it.code == "closed"),
+        matches!(&late, Err(SendError::Failed(failure)) if failure.code == "closed"),
         "{late:?}"
     );
 }

@@ -84,7 +84,7 @@ async fn messages_to_a_room_reach_only_its_current_members() {
     let bodies: Vec<String> = stored
         .messages
         .iter()
-        .map(|it| it.json().unwrap())
+        .map(|message| message.json().unwrap())
         .collect();
     assert_eq!(bodies, ["quiet", "later"]);
     assert!(stored.more);

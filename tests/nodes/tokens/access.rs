@@ -186,7 +186,7 @@ fn a_new_token_changes_rights_at_once_and_ends_joins_that_it_does_not_allow() {
 #[track_caller]
 pub(super) fn assert_left(client: &mut Client, user: &str, room: &str, words: &str) {
     let mut next = || {
-        let next = client.find(PATIENCE, |it| it["type"] != "message");
+        let next = client.find(PATIENCE, |message| message["type"] != "message");
         next.expect("an event")
     };
     let (left, error) = (next(), next());
@@ -223,7 +223,7 @@ fn rules_have_priority_over_tokens_and_are_reloaded() {
     // The new rule ends Alice's membership and Bob's subscription.
     cluster.write_rules(&rule("nobody"));
     assert_left(&mut alice, "alice", "lobby", r#"join = \"nobody\""#);
-    let ended = bob.find(PATIENCE, |it| it["type"] == "error");
+    let ended = bob.find(PATIENCE, |message| message["type"] == "error");
     let message = ended.expect("the subscription ends")["message"].to_string();
     assert!(message.contains("see who is in"), "{message}");
     assert_refused(&join(&mut bob, "lobby"), r#"join = "nobody""#);

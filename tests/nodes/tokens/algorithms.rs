@@ -29,7 +29,7 @@ fn accepts_every_algorithm(cluster: &Cluster) {
     let tokens = fixture["tokens"].as_object().expect("tokens by algorithm");
     assert_eq!(tokens.len(), 13);
     let [alice, bob] =
-        [r#"{"sub":"alice"}"#, r#"{"sub":"bob"}"#].map(|it| URL_SAFE_NO_PAD.encode(it));
+        [r#"{"sub":"alice"}"#, r#"{"sub":"bob"}"#].map(|claims| URL_SAFE_NO_PAD.encode(claims));
     for (algorithm, token) in tokens {
         let token = token.as_str().expect("a token");
         assert_eq!(status(token), 200, "{algorithm}");

@@ -31,7 +31,7 @@ fn centrifuge(cluster: &Cluster, token: &str) -> (Client, Vec<String>) {
 
 fn command(client: &mut Client, command: &Value) -> Value {
     client.send_json(command);
-    let reply = client.find(PATIENCE, |it| it["id"] == command["id"]);
+    let reply = client.find(PATIENCE, |message| message["id"] == command["id"]);
     reply.expect("a reply")
 }
 
@@ -42,7 +42,9 @@ fn subscribe(issuer: &Issuer, channel: &str, exp: i64) -> Value {
 
 /// Waits for the end of a subscription, and returns its channel and the code.
 fn unsubscribed(client: &mut Client) -> (Value, Value) {
-    let push = client.find(PATIENCE, |it| it["push"]["unsubscribe"].is_object());
+    let push = client.find(PATIENCE, |message| {
+        message["push"]["unsubscribe"].is_object()
+    });
     let push = &push.expect("a subscription ends")["push"];
     (push["channel"].clone(), push["unsubscribe"]["code"].clone())
 }
@@ -80,7 +82,7 @@ fn a_subscription_token_opens_no_session_and_renews_none() {
     let node = &cluster.nodes[0];
     let of_channel = token(&issuer, "alice", &json!({"channel": "news"}));
     let refused = with_header(&url(node, ""), &of_channel).connect().err();
-    assert_eq!(refused.map(|it| it.status), Some(401));
+    assert_eq!(refused.map(|response| response.status), Some(401));
     let header = bearer(&of_channel);
     let located = http::get_with(node.listen, "/locate", &[("Authorization", &header)]);
     assert_eq!(located.expect("an answer").status, 401);
@@ -99,7 +101,9 @@ fn a_subscription_ends_with_its_token_although_an_unsubscribe_was_refused() {
         let subscribed = command(&mut alice, &subscribe(&issuer, "paid", exp));
         let leave = json!({"id": 6, "unsubscribe": {"channel": "paid"}});
         alice.send_text(&format!("{}{leave}", "{\"id\":2}\n".repeat(15)));
-        let refused = alice.find(PATIENCE, |it| it["id"] == 6).expect("a reply");
+        let refused = alice
+            .find(PATIENCE, |message| message["id"] == 6)
+            .expect("a reply");
         (alice, subscribed, refused)
     });
     assert!(subscribed["subscribe"].is_object(), "{subscribed}");
@@ -136,7 +140,7 @@ fn a_session_ends_with_its_token_while_one_answer_of_the_backend_is_missing() {
         let short = token(&issuer, "alice", &json!({"exp": exp}));
         alice.send_json(&json!({"type": "auth", "id": "short", "token": short}));
         keep_busy(&mut alice);
-        let renewed = alice.find(PATIENCE, |it| it["id"] == "short");
+        let renewed = alice.find(PATIENCE, |message| message["id"] == "short");
         (alice, renewed)
     });
     assert_eq!(renewed.expect("a reply")["status"], "accepted");
@@ -235,21 +239,28 @@ fn a_right_is_renewed_until_the_backend_refuses_it_while_clients_take_all_its_tu
     });
     wait_until(PATIENCE, "the right is renewed three times", || {
         let asked = asked.lock().expect("no thread has panicked");
-        asked.iter().filter(|it| it["room"] == "a").count() > 3
+        asked
+            .iter()
+            .filter(|question| question["room"] == "a")
+            .count()
+            > 3
     });
     assert_eq!(members(&cluster, "a"), 1);
     allows.store(false, Ordering::SeqCst);
     let errors = [(); 2].map(|()| {
         alice
-            .find(PATIENCE, |it| it["type"] == "error")
+            .find(PATIENCE, |message| message["type"] == "error")
             .expect("an error")
     });
     assert!(
-        errors.iter().all(|it| it["code"] == "not_allowed"),
+        errors.iter().all(|error| error["code"] == "not_allowed"),
         "{errors:?}"
     );
-    assert_eq!(errors.iter().filter(|it| it["room"] == "a").count(), 1);
-    let watched = errors.iter().find(|it| it["room"].is_null());
+    assert_eq!(
+        errors.iter().filter(|error| error["room"] == "a").count(),
+        1
+    );
+    let watched = errors.iter().find(|error| error["room"].is_null());
     assert_eq!(watched.expect("one")["presence"], json!({"room": "b"}));
     wait_until(PATIENCE, "the room is empty", || {
         members(&cluster, "a") == 0
@@ -271,7 +282,7 @@ fn new_tokens_of_other_users_hold_up_neither_renewals_nor_cached_answers() {
         let asked = asked.lock().expect("no thread has panicked");
         asked
             .iter()
-            .filter(|it| it["claims"]["team"] == team)
+            .filter(|question| question["claims"]["team"] == team)
             .count()
     };
     let auth = |client: &mut Client, user, claims: &Value| {
@@ -316,7 +327,11 @@ fn a_right_is_renewed_although_its_list_took_longer_than_its_time() {
     ask(&mut alice, json!({"type": "join", "rooms": rooms}));
     wait_until(PATIENCE, "the backend is asked again", || {
         let asked = asked.lock().expect("no thread has panicked");
-        asked.iter().filter(|it| it["room"] == "a").count() > 1
+        asked
+            .iter()
+            .filter(|question| question["room"] == "a")
+            .count()
+            > 1
     });
 }
 

@@ -236,8 +236,10 @@ fn of_centrifugo(cluster: &Cluster, cookie: &str, connect: &Value) -> (Client, V
 fn reply_of(client: &mut Client, id: u32) -> Value {
     loop {
         let text = client.text(PATIENCE).expect("a reply");
-        let mut replies = text.lines().map(|it| it.parse::<Value>().expect("JSON"));
-        if let Some(reply) = replies.find(|it| it["id"] == id) {
+        let mut replies = text
+            .lines()
+            .map(|line| line.parse::<Value>().expect("JSON"));
+        if let Some(reply) = replies.find(|reply| reply["id"] == id) {
             return reply;
         }
     }
@@ -397,7 +399,7 @@ fn the_anonymous_clients_of_one_network_have_the_sessions_of_one_user() {
     let node = &cluster.nodes[0];
     let from = |address| Handshake::to(&url(node, "")).header("X-Forwarded-For", address);
     let [first, _second, _other] =
-        ["2001:db8::1", "2001:db8::2", "2001:db8:1::1"].map(|it| welcomed(&from(it)).0);
+        ["2001:db8::1", "2001:db8::2", "2001:db8:1::1"].map(|address| welcomed(&from(address)).0);
     let mut third = from("2001:db8::3").connect().expect("a WebSocket");
     assert_eq!(third.read_to_close(PATIENCE).1, Some(1013));
     first.close();
@@ -416,7 +418,7 @@ fn a_subscription_to_presence_for_members_ends_when_the_session_leaves() {
     join(&mut alice, "club");
     assert_eq!(ask(&mut alice, watch)["type"], "presence");
     alice.send_json(&json!({"type": "leave", "id": "l", "room": "club"}));
-    let error = alice.find(PATIENCE, |it| it["type"] == "error");
+    let error = alice.find(PATIENCE, |message| message["type"] == "error");
     assert_eq!(error.expect("an error")["presence"]["room"], "club");
 }
 

@@ -76,7 +76,10 @@ impl Moderated {
             .get_admin("/v1/rooms/checked/messages")
             .json();
         let messages = page["messages"].as_array().expect("a list");
-        messages.iter().map(|it| it["body"].clone()).collect()
+        messages
+            .iter()
+            .map(|message| message["body"].clone())
+            .collect()
     }
 
     fn questions(&self) -> Vec<Value> {
@@ -127,7 +130,8 @@ fn the_backend_allows_refuses_or_replaces_messages_and_edits() {
 fn a_message_without_a_valid_answer_fails_with_retry_and_the_others_keep_their_order() {
     let mut chat = Moderated::start();
     let bodies = ["slow", "quick", "silence", "odd", "last"];
-    (chat.alice).send_texts(&bodies.map(|it| request(&json!({"id": it, "body": it})).to_string()));
+    (chat.alice)
+        .send_texts(&bodies.map(|text| request(&json!({"id": text, "body": text})).to_string()));
     for id in ["silence", "odd"] {
         let error = &chat.alice.reply_to(id, PATIENCE)["error"];
         assert!(

@@ -35,7 +35,7 @@ fn wait_for_keys(node: &Node) {
 /// Sends a command in Centrifugo's protocol, and returns its reply.
 fn command(client: &mut Client, id: u32, name: &str, fields: &Value) -> Value {
     client.send_json(&json!({"id": id, name: fields}));
-    (client.find(PATIENCE, |it| it["id"] == id)).expect("a reply")
+    (client.find(PATIENCE, |message| message["id"] == id)).expect("a reply")
 }
 
 fn centrifuge(node: &Node, token: &str) -> (Client, Value) {
@@ -54,7 +54,10 @@ fn the_first_token_of_a_new_key_gets_in_and_a_withdrawn_key_stops_working() {
     let cluster = Cluster::of(1, &["--jwt-keys", &keys]);
     let node = &cluster.nodes[0];
     wait_for_keys(node);
-    assert_eq!([&first, &own].map(|it| status_of(node, it)), [200, 200]);
+    assert_eq!(
+        [&first, &own].map(|token| status_of(node, token)),
+        [200, 200]
+    );
     assert_eq!(provider.requests(), 1, "known keys need no fetch");
 
     provider.publish(&[&first, &second], LONG);
@@ -176,7 +179,7 @@ fn while_the_provider_fails_the_last_keys_work_also_after_a_restart() {
     }
     native.send_json(&json!({"type": "auth", "id": "a", "token": unknown}));
     let receipt = native
-        .find(PATIENCE, |it| it["id"] == "a")
+        .find(PATIENCE, |message| message["id"] == "a")
         .expect("a receipt");
     assert_eq!(receipt["error"]["code"], "unreachable", "{receipt}");
     assert_eq!(node.metric("ringpost_tokens_deferred_total"), 5);

@@ -199,13 +199,15 @@ fn an_event_refused_with_400_leaves_a_gap_and_the_others_are_sent() {
     }
     held.store(false, Ordering::SeqCst);
     wait_until(DELIVERY, "the event fails alone", || {
-        (receiver.requests().iter()).any(|it| it.status == 400 && it.events().len() == 1)
+        (receiver.requests().iter())
+            .any(|request| request.status == 400 && request.events().len() == 1)
     });
     for id in ["m2", "m3"] {
         alice.store_accepted(&bob, id, "1");
     }
     let events = receiver.wait_for(&format!("inbox:{bob}"), 4);
-    let (gaps, others): (Vec<_>, Vec<_>) = events.into_iter().partition(|it| it["type"] == "gap");
+    let (gaps, others): (Vec<_>, Vec<_>) =
+        events.into_iter().partition(|event| event["type"] == "gap");
     assert_eq!(message_ids(&others), ["m1", "m2", "m3"]);
     assert_eq!(message_ids(&gaps), ["bad"]);
     assert_eq!(cluster.nodes[1].metric("ringpost_feed_dropped_total"), 1);

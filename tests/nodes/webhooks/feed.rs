@@ -51,7 +51,10 @@ fn a_conversation_is_told_in_its_order() {
         }
     }
     assert!(
-        receiver.requests().iter().any(|it| it.body.contains(body)),
+        receiver
+            .requests()
+            .iter()
+            .any(|request| request.body.contains(body)),
         "byte for byte"
     );
     receiver.verify();
@@ -70,7 +73,7 @@ fn a_silent_user_is_reported_once_although_the_owner_dies() {
     alice.store_accepted(&users[1], "due", "3");
     cluster.nodes[2].signal(Signal::Kill);
     let event = &receiver.wait_for(&users[1], 1)[0];
-    let fields = ["stream", "from", "message_id", "body", "count"].map(|it| &event[it]);
+    let fields = ["stream", "from", "message_id", "body", "count"].map(|field| &event[field]);
     assert_eq!(
         json!(fields),
         json!([format!("inbox:{}", users[1]), "alice", "due", 3, 1])
@@ -103,7 +106,7 @@ fn events_wait_on_disk_without_deleted_text_and_for_longer_than_other_webhooks()
     let events = Receiver::start(address, |_| 204).wait_for("inbox:bob", 4);
     let shown: Value = events
         .iter()
-        .map(|it| json!([it["message_id"], it["body"]]))
+        .map(|event| json!([event["message_id"], event["body"]]))
         .collect();
     assert_eq!(
         shown,
@@ -117,16 +120,19 @@ fn beyond_its_share_the_feed_gives_up_the_oldest_events_and_says_how_many() {
     let (cluster, address) = cluster_and_dead_receiver(2, &flags);
     cluster.nodes[0].post_numbered(&json!({"room": "r"}), 0..3000);
     wait_until(PATIENCE, "both copies keep to the share", || {
-        (cluster.nodes.iter()).all(|it| it.metric("ringpost_feed_bytes") < 201_000)
+        (cluster.nodes.iter()).all(|node| node.metric("ringpost_feed_bytes") < 201_000)
     });
     let receiver = Receiver::start(address, |_| 204);
     wait_until(DELIVERY, "the feed is empty", || {
-        (cluster.nodes.iter()).all(|it| it.metric("ringpost_feed_bytes") == 0)
+        (cluster.nodes.iter()).all(|node| node.metric("ringpost_feed_bytes") == 0)
     });
     let events = receiver.events_of("room:r");
     let lost = events[0]["count"].as_u64().expect("a gap");
     assert!((2000..2900).contains(&lost), "{lost}");
-    let bodies: Vec<_> = events[1..].iter().map(|it| it["body"].clone()).collect();
+    let bodies: Vec<_> = events[1..]
+        .iter()
+        .map(|event| event["body"].clone())
+        .collect();
     assert_eq!(bodies, (lost..3000).collect::<Vec<_>>());
 }
 

@@ -149,7 +149,8 @@ impl Receiver {
     pub fn events_of(&self, name: &str) -> Vec<Value> {
         let (all, mut seen) = (self.events().into_iter(), HashSet::new());
         let own = all.filter(|event| event["user"] == name || event["stream"] == name);
-        own.filter(|it| seen.insert(it["id"].to_string())).collect()
+        own.filter(|event| seen.insert(event["id"].to_string()))
+            .collect()
     }
 
     /// Waits until this many events of a user are accepted, and returns them. More events are a failure.

@@ -73,13 +73,13 @@ impl World {
             0 => {
                 return (
                     Kind::EraseRoom(room),
-                    (0..users).map(|it| (room, it)).collect(),
+                    (0..users).map(|user| (room, user)).collect(),
                 );
             }
             1..=2 => {
                 return (
                     Kind::EraseUser(user),
-                    (0..rooms).map(|it| (it, user)).collect(),
+                    (0..rooms).map(|room| (room, user)).collect(),
                 );
             }
             3..=25 => Change::Remove,
@@ -93,10 +93,11 @@ impl World {
     fn begin_call(&mut self) {
         let (kind, pairs) = self.choose_call();
         let mut busy = self.chat.calls.iter().flat_map(|call| &call.pairs);
-        let is_busy = busy.any(|it| pairs.contains(it));
+        let is_busy = busy.any(|pair| pairs.contains(pair));
         let via = self.pids().choose(&mut self.rng).copied();
-        let process = via.and_then(|it| self.process(it));
-        let Some(process) = process.filter(|it| it.joined && !it.paused && !is_busy) else {
+        let process = via.and_then(|pid| self.process(pid));
+        let Some(process) = process.filter(|process| process.joined && !process.paused && !is_busy)
+        else {
             return;
         };
         let (via, router) = (process.pid, Arc::clone(&process.router));

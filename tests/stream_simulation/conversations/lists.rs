@@ -12,7 +12,7 @@ use crate::world::World;
 /// Returns the entry of a list for a room.
 pub fn entry_for(list: &Value, room: usize) -> Option<&Value> {
     let mut entries = list["rooms"].as_array()?.iter();
-    entries.find(|it| number_in(text_of(&it["room"]), "r") == Some(room))
+    entries.find(|entry| number_in(text_of(&entry["room"]), "r") == Some(room))
 }
 
 impl World {
@@ -22,16 +22,22 @@ impl World {
         let Some(entries) = list["rooms"].as_array() else {
             return;
         };
-        let sum: u64 = entries.iter().filter_map(|it| it["unread"].as_u64()).sum();
-        let times = entries.iter().rev().map(|it| it["last"]["ts"].as_u64());
+        let sum: u64 = entries
+            .iter()
+            .filter_map(|entry| entry["unread"].as_u64())
+            .sum();
+        let times = entries
+            .iter()
+            .rev()
+            .map(|entry| entry["last"]["ts"].as_u64());
         if list["unread"] != sum || !times.is_sorted() {
             return self.wrong(id, "a list with a wrong sum or order", list);
         }
         let unavailable = list["unavailable"].as_array().into_iter().flatten();
         let unavailable: Vec<usize> = unavailable
-            .filter_map(|it| number_in(text_of(it), "r"))
+            .filter_map(|name| number_in(text_of(name), "r"))
             .collect();
-        for room in (0..self.chat.rooms.len()).filter(|it| !unavailable.contains(it)) {
+        for room in (0..self.chat.rooms.len()).filter(|room| !unavailable.contains(room)) {
             let (entry, loss) = (entry_for(list, room), self.last_loss(Target::Room(room)));
             if entry.is_some() {
                 self.view(client, room);
@@ -70,7 +76,9 @@ impl World {
             self.check_text(id, room, asked, last);
         }
         self.check_last((room, loss), user, asked, entry.get("last"))?;
-        let unread = entry["unread"].as_u64().and_then(|it| it.try_into().ok());
+        let unread = entry["unread"]
+            .as_u64()
+            .and_then(|count| count.try_into().ok());
         self.check_unread((room, loss), user, asked, unread.ok_or("no count")?)
     }
 
@@ -83,18 +91,18 @@ impl World {
         last: Option<&Value>,
     ) -> Result<(), String> {
         let room = &self.chat.rooms[room];
-        let last = last.map(|it| &room.messages[message_number(text_of(&it["id"]))]);
+        let last = last.map(|last| &room.messages[message_number(text_of(&last["id"]))]);
         if last.is_some_and(|last| room.is_hidden(user, last) && !loss.is_since(last.sent.began)) {
             return Err("the last message is hidden".to_owned());
         }
-        let ended = last.map_or(0, |it| it.sent.ended);
+        let ended = last.map_or(0, |last| last.sent.ended);
         let later = room.messages.iter().position(|message| {
             message.sent.began > ended
                 && room.keeps(message, asked, loss)
                 && !room.may_be_hidden(user, message)
         });
-        later.map_or(Ok(()), |it| {
-            Err(format!("message {it} is later than the last one"))
+        later.map_or(Ok(()), |later| {
+            Err(format!("message {later} is later than the last one"))
         })
     }
 

@@ -56,7 +56,7 @@ impl Chat {
         let room = self
             .rooms
             .iter_mut()
-            .find(|it| it.key == *room)
+            .find(|conversation| conversation.key == *room)
             .expect("a conversation");
         room.amended.insert(id[1..].parse().expect("a number"));
     }
@@ -69,20 +69,23 @@ impl Chat {
 
     /// Returns the room, the id and the time of each accepted message.
     pub fn accepted(&self) -> impl Iterator<Item = (Target, String, u64)> {
-        self.rooms.iter().enumerate().flat_map(|(room, it)| {
-            let accepted = it
-                .messages
-                .iter()
-                .enumerate()
-                .filter(|it| it.1.sent.is_confirmed);
-            accepted.map(move |(number, it)| {
-                (
-                    Target::Room(room),
-                    format!("{}{number}", writer::letter(room)),
-                    it.sent.began,
-                )
+        self.rooms
+            .iter()
+            .enumerate()
+            .flat_map(|(room, conversation)| {
+                let accepted = conversation
+                    .messages
+                    .iter()
+                    .enumerate()
+                    .filter(|numbered| numbered.1.sent.is_confirmed);
+                accepted.map(move |(number, message)| {
+                    (
+                        Target::Room(room),
+                        format!("{}{number}", writer::letter(room)),
+                        message.sent.began,
+                    )
+                })
             })
-        })
     }
 
     /// Returns the number of messages, and of those that were accepted.
@@ -90,7 +93,7 @@ impl Chat {
         let all = self.rooms.iter().flat_map(|room| &room.messages);
         (
             all.clone().count(),
-            all.filter(|it| it.sent.is_confirmed).count(),
+            all.filter(|message| message.sent.is_confirmed).count(),
         )
     }
 }
@@ -146,7 +149,7 @@ impl World {
         }
         let may_drop = self.scenario.rooms_forget();
         let rooms = (0..self.scenario.conversations)
-            .map(|it| Conversation::new(Target::Room(it).key(), may_drop));
+            .map(|room| Conversation::new(Target::Room(room).key(), may_drop));
         self.chat.rooms = rooms.collect();
         self.chat
             .devices
@@ -247,8 +250,8 @@ impl World {
         for room in &mut self.chat.rooms {
             process
                 .router
-                .look_at(self.rings.partition(&room.key), |it| {
-                    if let Some(copy) = it.copy() {
+                .look_at(self.rings.partition(&room.key), |partition| {
+                    if let Some(copy) = partition.copy() {
                         room.note_order(copy, self.now);
                     }
                 });

@@ -103,7 +103,7 @@ impl Conversation {
         let entries = copy
             .stream(&self.key)
             .into_iter()
-            .flat_map(|it| it.after(0));
+            .flat_map(|stream| stream.after(0));
         for entry in entries.rev() {
             let number = entry.message.id()[1..].parse().expect("a number");
             if order.offsets.get(&number) >= Some(&entry.offset) {
@@ -151,7 +151,9 @@ impl Conversation {
 
     /// Returns whether no membership of the user has shown the message.
     pub fn is_hidden(&self, user: usize, message: &Message) -> bool {
-        let mut additions = self.calls_about(user).filter(|it| it.0 != Change::Remove);
+        let mut additions = self
+            .calls_about(user)
+            .filter(|call| call.0 != Change::Remove);
         additions.all(|(change, fact)| {
             matches!(
                 change,
@@ -177,7 +179,7 @@ impl Conversation {
     pub fn may_be_erased(&self, message: &Message) -> bool {
         self.erasures
             .iter()
-            .any(|it| message.sent.began <= it.ended)
+            .any(|erasure| message.sent.began <= erasure.ended)
     }
 
     pub fn is_erased(&self, message: &Message, at: u64, loss: LastLoss) -> bool {
@@ -195,16 +197,18 @@ impl Conversation {
         let standing = self.standing(user, (asked, u64::MAX), loss);
         let read_before = self.read_before(user, standing, asked, loss);
         let messages = || self.messages.iter().enumerate();
-        let surely = messages().filter(|(number, it)| {
-            self.keeps(it, asked, loss)
-                && !it.may_be_deleted()
-                && it.sent.began > standing.began_by
+        let surely = messages().filter(|(number, message)| {
+            self.keeps(message, asked, loss)
+                && !message.may_be_deleted()
+                && message.sent.began > standing.began_by
                 && !self.may_be_read(user, *number)
         });
-        let possibly = messages().filter(|(number, it)| {
-            let is_deleted = it.deletion().is_some_and(|it| it.holds(asked, loss))
+        let possibly = messages().filter(|(number, message)| {
+            let is_deleted = message
+                .deletion()
+                .is_some_and(|deletion| deletion.holds(asked, loss))
                 && !self.amended.contains(number);
-            let is_earlier = it.sent.ended < read_before && !loss.is_since(it.sent.began);
+            let is_earlier = message.sent.ended < read_before && !loss.is_since(message.sent.began);
             let was_stored = self
                 .versions
                 .range((*number, 0)..(number + 1, 0))
@@ -217,14 +221,14 @@ impl Conversation {
 
     /// Returns a time before which all accepted messages are read, because the membership or a message of the user followed.
     pub fn read_before(&self, user: usize, standing: Standing, at: u64, loss: LastLoss) -> u64 {
-        let own = self.messages.iter().filter(|it| it.user == user);
+        let own = self.messages.iter().filter(|message| message.user == user);
         let own = own
-            .map(|it| it.sent)
+            .map(|message| message.sent)
             .filter(|sent| self.is_members(user, sent, at, loss));
         let start = standing
             .began_with
             .filter(|call| !loss.is_since(call.began));
-        own.chain(start).map(|it| it.began).max().unwrap_or(0)
+        own.chain(start).map(|fact| fact.began).max().unwrap_or(0)
     }
 
     /// Returns whether a request of the user holds, and the user was a member while it was under way.
@@ -234,7 +238,7 @@ impl Conversation {
 
     fn is_read(&self, user: usize, number: usize, at: u64, loss: LastLoss) -> bool {
         let message = &self.messages[number];
-        let mut reads = self.reads.iter().filter(|it| it.user == user);
+        let mut reads = self.reads.iter().filter(|read| read.user == user);
         let covers = |Read { position, fact, .. }: &Read| {
             let Some(order) = self.orders.get(&position.epoch) else {
                 return false;
@@ -252,15 +256,18 @@ impl Conversation {
             let offset = self
                 .orders
                 .get(&epoch)
-                .and_then(|it| it.offsets.get(&number));
+                .and_then(|order| order.offsets.get(&number));
             // The order of an epoch lacks the messages that were dropped before it.
-            offset.is_some_and(|it| *it <= through)
+            offset.is_some_and(|offset| *offset <= through)
                 || self.may_drop && offset.is_none() && message.sent.began <= until
         };
-        let mut reads = self.reads.iter().filter(|it| it.user == user);
-        let mut own = self.acceptances.iter().filter(|it| it.user == user);
+        let mut reads = self.reads.iter().filter(|read| read.user == user);
+        let mut own = self
+            .acceptances
+            .iter()
+            .filter(|acceptance| acceptance.user == user);
         message.user == user
-            || own.any(|it| covers(it.epoch, it.offset, it.at))
+            || own.any(|acceptance| covers(acceptance.epoch, acceptance.offset, acceptance.at))
             || reads.any(|Read { position, fact, .. }| {
                 covers(position.epoch, position.offset, fact.ended)
             })

@@ -79,7 +79,8 @@ pub enum WrongText {
 impl Message {
     pub fn deletion(&self) -> Option<&Fact> {
         let last = self.revisions.last();
-        last.filter(|it| it.0 == Revision::Delete).map(|it| &it.1)
+        last.filter(|revision| revision.0 == Revision::Delete)
+            .map(|revision| &revision.1)
     }
 
     pub fn may_be_deleted(&self) -> bool {
@@ -88,13 +89,20 @@ impl Message {
 
     /// Returns whether the author may begin another change.
     pub fn is_at_rest(&self) -> bool {
-        let last = self.revisions.last().map_or(&self.sent, |it| &it.1);
+        let last = self
+            .revisions
+            .last()
+            .map_or(&self.sent, |revision| &revision.1);
         last.is_confirmed && self.deletion().is_none()
     }
 
     /// Returns whether the author has not closed the message.
     pub fn grows(&self) -> bool {
-        self.is_open && self.revisions.iter().all(|it| it.0 == Revision::Append)
+        self.is_open
+            && self
+                .revisions
+                .iter()
+                .all(|revision| revision.0 == Revision::Append)
     }
 
     /// Returns whether anybody but the author may have closed the message.
@@ -137,8 +145,8 @@ impl Message {
             let number = text
                 .body
                 .strip_prefix('e')
-                .and_then(|it| it.parse::<usize>().ok());
-            let edit = number.and_then(|it| Some((it, self.revisions.get(it)?)));
+                .and_then(|digits| digits.parse::<usize>().ok());
+            let edit = number.and_then(|index| Some((index, self.revisions.get(index)?)));
             let Some((number, (Revision::Edit, fact))) = edit else {
                 return Err(WrongText::Impossible);
             };
@@ -157,7 +165,8 @@ impl Message {
         loss: LastLoss,
     ) -> Result<(), WrongText> {
         let appends = self.revisions.iter();
-        let appends = appends.take_while(|it| matches!(it.0, Revision::Append | Revision::Finish));
+        let appends = appends
+            .take_while(|revision| matches!(revision.0, Revision::Append | Revision::Finish));
         let appends: Vec<&(Revision, Fact)> = appends.collect();
         let mut words = text.body.split(' ');
         require(
@@ -175,7 +184,7 @@ impl Message {
         require(!has_refused, WrongText::Impossible)?;
         let is_finished = words
             .last()
-            .is_some_and(|it| appends[*it].0 == Revision::Finish);
+            .is_some_and(|index| appends[*index].0 == Revision::Finish);
         let is_cancelled = self.cancel.is_some_and(|cancel| cancel.holds(asked, loss));
         let (is_possible, is_right) = match text.state.as_str() {
             "" => (!self.is_open || is_finished, !is_cancelled),

@@ -84,13 +84,14 @@ impl World {
             .get(&user)
             .into_iter()
             .flatten()
-            .for_each(|it| say(it));
+            .for_each(|call| say(call));
         room.reads
             .iter()
-            .filter(|it| it.user == user)
-            .for_each(|it| say(it));
-        (room.messages.iter().enumerate())
-            .for_each(|(number, it)| say(&(number, it.user, it.sent, it.deletion())));
+            .filter(|read| read.user == user)
+            .for_each(|read| say(read));
+        (room.messages.iter().enumerate()).for_each(|(number, message)| {
+            say(&(number, message.user, message.sent, message.deletion()));
+        });
         self.served(&room.key, |_, copy, _| {
             let member = copy.keyed(&room.key, &Key::Member(user_id(user)));
             say(&(copy.tally(&room.key), member));
@@ -123,7 +124,7 @@ impl World {
                 }
             }
             let users = 0..self.scenario.users;
-            let members = users.filter(|it| copy.member(&key, &user_id(*it)).is_some());
+            let members = users.filter(|user| copy.member(&key, &user_id(*user)).is_some());
             Ok(Stored {
                 texts,
                 members: members.collect(),
@@ -154,14 +155,17 @@ impl World {
         }
         let has_dropped = room.may_drop && self.floor(Target::Room(number)) > 0;
         // A room drops its oldest messages.
-        let stays = stored.texts.keys().map(|it| room.messages[*it].sent);
-        let first = stays.map(|it| it.ended).min().unwrap_or(u64::MAX);
-        let lacking = room.messages.iter().enumerate().find(|(number, it)| {
-            let may_be_dropped = has_dropped && it.sent.began <= first;
-            room.keeps(it, now, loss) && !may_be_dropped && !stored.texts.contains_key(number)
+        let stays = stored
+            .texts
+            .keys()
+            .map(|number| room.messages[*number].sent);
+        let first = stays.map(|sent| sent.ended).min().unwrap_or(u64::MAX);
+        let lacking = room.messages.iter().enumerate().find(|(number, message)| {
+            let may_be_dropped = has_dropped && message.sent.began <= first;
+            room.keeps(message, now, loss) && !may_be_dropped && !stored.texts.contains_key(number)
         });
-        lacking.map_or(Ok(()), |it| {
-            Err(format!("this message is not stored: {it:?}"))
+        lacking.map_or(Ok(()), |message| {
+            Err(format!("this message is not stored: {message:?}"))
         })
     }
 
@@ -175,7 +179,7 @@ impl World {
     ) -> Result<(), String> {
         let loss = self.last_loss(Target::Room(number));
         let (user, device) = (self.clients[client].user, &self.chat.devices[client]);
-        let list = device.list.as_ref().filter(|it| it.1 >= listed_since);
+        let list = device.list.as_ref().filter(|list| list.1 >= listed_since);
         let (list, _) = list.ok_or("has got no list")?;
         if !device.writes.is_empty() {
             return Err(format!("still waits for {:?}", device.writes));
@@ -195,7 +199,7 @@ impl World {
                 .get(&user)
                 .into_iter()
                 .flatten();
-            let mut removals = calls.filter(|it| it.0 == Change::Remove);
+            let mut removals = calls.filter(|call| call.0 == Change::Remove);
             let is_undone = removals.any(|call| loss.is_since(call.1.began));
             if self.excuse(Excuse::StateLost, is_member && (is_undone || is_unheard)) {
                 return Ok(());

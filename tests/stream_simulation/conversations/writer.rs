@@ -64,12 +64,15 @@ impl World {
         let messages = self.chat.rooms[room].messages.iter().enumerate();
         let own = messages
             .clone()
-            .filter(|(_, it)| it.client == client && it.is_at_rest());
-        let own: Vec<(usize, bool)> = own.map(|(number, it)| (number, it.grows())).collect();
-        let mut open =
-            messages.filter(|(_, it)| it.is_open && it.sent.is_confirmed && it.cancel.is_none());
+            .filter(|(_, message)| message.client == client && message.is_at_rest());
+        let own: Vec<(usize, bool)> = own
+            .map(|(number, message)| (number, message.grows()))
+            .collect();
+        let mut open = messages.filter(|(_, message)| {
+            message.is_open && message.sent.is_confirmed && message.cancel.is_none()
+        });
         let open = open.next_back().map(|(number, _)| number);
-        for (message, _) in own.iter().filter(|it| it.1) {
+        for (message, _) in own.iter().filter(|candidate| candidate.1) {
             let is_done = self.rng.random_bool(0.2);
             let revision = if is_done {
                 Revision::Finish
@@ -275,7 +278,7 @@ impl World {
                 // An edit or a delete also finds a dropped message, unless the archive has a gap.
                 let is_archived = self.scenario.has_feed
                     && self.scenario.memory >= MEMORY_AMPLE
-                    && matches!(write.part, Part::Revision(it) if matches!(message.revisions[it].0, Revision::Edit | Revision::Delete));
+                    && matches!(write.part, Part::Revision(index) if matches!(message.revisions[index].0, Revision::Edit | Revision::Delete));
                 !is_archived && room.may_drop && self.floor(Target::Room(write.room)) > 0
                     || is_lost
                     || room.may_be_erased(message)
