@@ -1,46 +1,44 @@
 //! The `connect` command, which is the first one of a client and authenticates it.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::client::{Client, Phase};
+use super::client::{Client, NewClient};
 use super::format::Format;
-use super::history::Readings;
+use super::greeting::Greeting;
 use super::inbox::Inbox;
+use super::library::Library;
 use super::messages::{
     BAD_REQUEST, CHANNEL_LIMIT, CONNECTION_EXPIRED, INVALID_TOKEN, STALE, refused, token_expired,
 };
-use super::pause::is_library;
-use super::positions::{
-    Leftovers, Moves, POSITIONS_BYTES_MAX, PositionSpace, recovers_from, takes_positions,
-};
+use super::positions::{POSITIONS_BYTES_MAX, PositionBudget, StaleRooms, recovers_from};
 use super::proto::{Command, ConnectRequest, SubscribeRequest};
+use super::subscriptions::Subscriptions;
 use crate::auth::login::{Introduction, LoginHeaders, OptionError, Principal, TokenError};
+use crate::config::Config;
 use crate::error::{CloseCode, ErrorCode};
 use crate::frontend::admitted::Admitted;
 use crate::frontend::authenticate::{AuthError, Authenticated, Credentials};
 use crate::frontend::driver::NewSession;
 use crate::frontend::login::{Login, NoLogin};
 use crate::frontend::unfinished::{EVICTED, Unfinished};
-use crate::id::{RoomName, SessionId, StreamKey, UserId};
+use crate::id::{RoomName, StreamKey, UserId};
 use crate::protocol::JoinRoom;
 use crate::protocol::centrifugo::{channel_of, stream_of};
 use crate::router::{Recovery, SessionConfig};
-use crate::runtime::clock::NodeClock;
-use crate::runtime::random;
 use crate::store::Resume;
 use crate::websocket::frame::FrameLimits;
 
-/// What the handshake has told of a client that has not sent `connect` yet.
-pub(super) struct Opening {
-    pub format: Format,
+/// What the HTTP request has told of a client that has not sent `connect` yet.
+pub(super) struct Handshake {
+    format: Format,
     /// The user in the URL. Believed only if the node takes no tokens.
-    pub user: Option<UserId>,
-    /// Names the session for commands that come in other requests. Empty on a WebSocket.
-    pub session: String,
-    pub headers: LoginHeaders,
+    user: Option<UserId>,
+    /// The name under which a client without a WebSocket sends its commands to the session. Empty on a WebSocket.
+    session_name: String,
+    headers: LoginHeaders,
 }
 
 /// Why the claims `channels`, `subs` and `info` cannot be honoured. The client gets the text, which quotes nothing of the token.
@@ -69,7 +67,7 @@ impl ClaimError {
 }
 
 #[async_trait::async_trait]
-impl Login for Opening {
+impl Login for Handshake {
     async fn accept(&self, admitted: &Admitted, mut first: Bytes) -> Result<NewSession, Bytes> {
         let (server, bytes) = (&admitted.server, first.len());
         let command = self.format.next_command(&mut first).and_then(Result::ok);
@@ -79,7 +77,8 @@ impl Login for Opening {
         if bytes_without_subs(&connect) + first.len() > server.frames.message_bytes_max {
             return Err(self.close(CloseCode::TooBig.number(), "message too large"));
         }
-        // The node holds the message as it was read and as it was parsed, and the question to the backend.
+        // While the login waits, the node holds the message as it was read, as it was parsed, and in the question to the
+        // backend. The client is not authenticated yet, so that counts against the budget for such clients.
         let held = 4 * bytes + connect.subs.len() * size_of::<SubscribeRequest>();
         let mut headers = self.headers.clone();
         headers.emulate(&server.config.users.login_client_headers, &connect.headers);
@@ -108,27 +107,16 @@ impl Login for Opening {
             authenticated.map_err(|error| self.refusal(id, &error))?;
         let resume = match inbox_position(&connect, &principal.user) {
             None => Resume::Unread,
-            // The client comes from another server, which has delivered what the backends sent to both.
+            // The position is not one of ours, so the client comes from Centrifugo. During a migration the backends send to
+            // both servers, and the client has had these messages from the other one.
             Some(Resume::Unknown) => Resume::Now,
             Some(resume) => resume,
         };
-        let rooms = claimed_rooms(&principal, server.config.room.per_session_max)
+        let (client, room_positions) = self
+            .new_client(id, &connect, &principal, data.as_deref(), &server.config)
             .map_err(|error| self.close(error.code(), &error.to_string()))?;
-        let per_user_max = server.config.room.per_user_max;
-        let room_positions = room_positions(&connect, &principal.user, &rooms, per_user_max);
-        let clock = server.router.clock().clone();
-        let mut client = self.client(id, &connect, &principal, rooms, clock);
-        client.position_space =
-            PositionSpace::new(self.format, server.config.limits.header_bytes_max);
-        client.leftovers =
-            Leftovers::new(&connect.name, room_positions.iter().map(|(room, _)| room));
-        client.access = Arc::clone(&server.router.config.access);
-        if let Phase::Connecting {
-            data: for_client, ..
-        } = &mut client.phase
-        {
-            *for_client = data;
-        }
+        let (clock, access) = (server.router.clock(), &server.router.config.access);
+        let client = Client::new(client, clock.clone(), Arc::clone(access));
         let config = SessionConfig {
             principal,
             onward: Box::default(),
@@ -163,7 +151,22 @@ impl Login for Opening {
     }
 }
 
-impl Opening {
+impl Handshake {
+    /// Takes what an HTTP request has said. `session_name` is empty on a WebSocket.
+    pub fn new(
+        format: Format,
+        user: Option<UserId>,
+        session_name: String,
+        headers: LoginHeaders,
+    ) -> Self {
+        Self {
+            format,
+            user,
+            session_name,
+            headers,
+        }
+    }
+
     /// Returns the last bytes for a client whose `connect` command `id` has not authenticated it.
     fn refusal(&self, id: u32, error: &AuthError) -> Bytes {
         let reason = error.to_string();
@@ -187,53 +190,41 @@ impl Opening {
             .into()
     }
 
-    /// Returns the client after the `connect` command `id`. It gets the `rooms` of its token without asking for them, from
-    /// the positions in the command.
-    pub fn client(
+    /// Prepares the client that the `connect` command `id` has authenticated. Also returns its positions in rooms that may be
+    /// conversations. `login_data` is JSON from the backend that has logged the client in.
+    pub fn new_client(
         &self,
         id: u32,
         connect: &ConnectRequest,
         principal: &Principal,
-        rooms: Vec<RoomName>,
-        clock: NodeClock,
-    ) -> Client {
-        let rooms = rooms.into_iter().map(|room| {
+        login_data: Option<&str>,
+        config: &Config,
+    ) -> Result<(NewClient, Vec<(RoomName, Resume)>), ClaimError> {
+        let (user, library) = (&principal.user, Library::named(&connect.name));
+        let rooms = token_rooms(principal, config.room.per_session_max)?;
+        let positions = conversation_positions(connect, user, &rooms, config.room.per_user_max);
+        let stale_rooms = if library.forgets_unlisted_channels {
+            StaleRooms::default()
+        } else {
+            StaleRooms::new(positions.iter().map(|(room, _)| room))
+        };
+        let budget = PositionBudget::new(self.format, config.limits.header_bytes_max);
+        let options = principal.claims.iter().flat_map(|claims| claims.subs());
+        let joins = rooms.into_iter().map(|room| {
             let since = connect.subs.get(room.as_str()).and_then(recovers_from);
             JoinRoom::new(room, since)
         });
-        let rooms: Vec<_> = rooms.collect();
-        let mut client = Client {
+        let client = NewClient {
             format: self.format,
-            user: principal.user.clone(),
-            clock,
-            access: Arc::default(),
+            library,
+            user: user.clone(),
             connect_id: id,
-            has_read_connect: false,
-            phase: Phase::Connecting {
-                session: self.session.clone(),
-                data: None,
-            },
-            id: SessionId(0),
-            own_requests: VecDeque::new(),
-            first_options: (principal.claims.iter().flat_map(|it| it.subs())).collect(),
-            rooms: HashMap::new(),
-            joining: HashMap::new(),
-            claimed: Box::default(),
-            takes_positions: takes_positions(&connect.name),
-            is_library: is_library(&connect.name),
-            pause: None,
-            moves: Moves::default(),
-            leftovers: Leftovers::default(),
-            position_space: PositionSpace::new(self.format, usize::MAX),
-            followed: Vec::new(),
-            deferred: Vec::new(),
-            readings: Readings::default(),
-            inbox: Inbox::new(inbox_position(connect, &principal.user)),
-            nonce: random::bits(),
-            unnumbered: 0,
+            token_rooms: joins.collect(),
+            greeting: Greeting::new(self.session_name.clone(), login_data, options.collect()),
+            inbox: Inbox::new(inbox_position(connect, user)),
+            subscriptions: Subscriptions::new(budget, stale_rooms),
         };
-        client.join_at_connect(rooms);
-        client
+        Ok((client, positions))
     }
 
     /// Logs a refusal, and returns its last bytes.
@@ -251,25 +242,27 @@ pub(super) fn connect_limits(others: &FrameLimits) -> FrameLimits {
     }
 }
 
-/// Returns the id and the request of a `connect` command that has no other method. The session would carry out that method,
-/// although the command has had larger limits, or has come in a URL.
+/// Returns the id and the request of a `connect` command, unless the command also has another method. The session reads the
+/// command again, and would carry out that method although the command has had larger limits, or has come in a URL.
 pub(super) fn only_connect(mut command: Command) -> Option<(u32, Box<ConnectRequest>)> {
     let (id, connect) = (std::mem::take(&mut command.id), command.connect.take()?);
     (command == Command::default()).then_some((id, connect))
 }
 
-/// Returns the size of the texts in a `connect` command other than `subs`, in bytes.
-fn bytes_without_subs(it: &ConnectRequest) -> usize {
-    let headers = it
+/// Returns the size of the texts in a `connect` command, other than `subs`, in bytes.
+fn bytes_without_subs(connect: &ConnectRequest) -> usize {
+    let headers = connect
         .headers
         .iter()
         .map(|(name, value)| name.len() + value.len());
-    it.token.len() + it.data.len() + it.name.len() + it.version.len() + headers.sum::<usize>()
+    let texts =
+        connect.token.len() + connect.data.len() + connect.name.len() + connect.version.len();
+    texts + headers.sum::<usize>()
 }
 
 /// Returns the rooms in the claims `channels` and `subs`. They may also name the user's own inbox, which it has anyway.
 /// Fails if any claim for this protocol cannot be honoured.
-pub(super) fn claimed_rooms(
+pub(super) fn token_rooms(
     principal: &Principal,
     rooms_max: usize,
 ) -> Result<Vec<RoomName>, ClaimError> {
@@ -298,22 +291,22 @@ pub(super) fn claimed_rooms(
 
 /// Returns the positions of a client in rooms that its token does not name. These may be conversations, of which a user
 /// has at most `max`, and an anonymous one none.
-pub(super) fn room_positions(
+pub(super) fn conversation_positions(
     connect: &ConnectRequest,
     user: &UserId,
-    claimed: &[RoomName],
+    token_rooms: &[RoomName],
     max: usize,
 ) -> Vec<(RoomName, Resume)> {
     if user.is_anonymous() {
         return Vec::new();
     }
-    let claimed: HashSet<_> = claimed.iter().collect();
+    let token_rooms: HashSet<_> = token_rooms.iter().collect();
     let all = connect
         .subs
         .iter()
-        .filter_map(|(channel, it)| match stream_of(channel) {
-            Ok(StreamKey::Room(room)) if !claimed.contains(&room) => {
-                Some((room, recovers_from(it)?))
+        .filter_map(|(channel, subscription)| match stream_of(channel) {
+            Ok(StreamKey::Room(room)) if !token_rooms.contains(&room) => {
+                Some((room, recovers_from(subscription)?))
             }
             _ => None,
         });

@@ -1,4 +1,4 @@
-//! The paths of the protocol.
+//! The HTTP paths of the protocol: a WebSocket, and for networks that break WebSockets, two kinds of streaming response.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use hyper::header::CONTENT_TYPE;
 use hyper::http::request::Parts;
 use prost::Message as _;
 
-use super::connect::{Opening, connect_limits};
+use super::connect::{Handshake, connect_limits};
 use super::format::Format;
 use super::proto::EmulationRequest;
 use crate::frontend::admitted::Admitted;
@@ -75,22 +75,21 @@ fn websocket(client: &Admitted, head: &Parts) -> Result<Answer, Rejection> {
     client.check_serving()?;
     let in_url = ["cf_protocol=protobuf", "format=protobuf"];
     let is_protobuf = upgrade.subprotocol == Some(SUBPROTOCOLS[1])
-        || raw_query.split('&').any(|it| in_url.contains(&it));
-    let opening = Opening {
-        format: if is_protobuf {
-            Format::ProtobufWebSocket
-        } else {
-            Format::JsonWebSocket
-        },
-        user: query.user,
-        headers: client.login_headers(&head.headers),
-        session: String::new(),
+        || raw_query
+            .split('&')
+            .any(|parameter| in_url.contains(&parameter));
+    let format = if is_protobuf {
+        Format::ProtobufWebSocket
+    } else {
+        Format::JsonWebSocket
     };
+    let headers = client.login_headers(&head.headers);
+    let handshake = Handshake::new(format, query.user, String::new(), headers);
     Ok(Answer::upgrade(
         client,
         head,
         &upgrade,
-        Next::Login(Box::new(opening)),
+        Next::Login(Box::new(handshake)),
     ))
 }
 
@@ -103,7 +102,7 @@ async fn plain_http(client: &Arc<Admitted>, path: &str, head: &Parts, body: Inco
             // A request counts as a handshake of its address only if it turns out to name no session, so the commands of a
             // session have no limit but the session's.
             let passed = pass_command(client, head, body).await;
-            if passed.as_ref().is_err_and(|it| it.status < 500) {
+            if passed.as_ref().is_err_and(|refused| refused.status < 500) {
                 client.count_handshake()?;
             }
             passed.map(|()| response(204, &[], ""))
@@ -117,7 +116,7 @@ async fn plain_http(client: &Arc<Admitted>, path: &str, head: &Parts, body: Inco
     }
 }
 
-/// Opens a session. The response has its replies, and ends with it.
+/// Opens a session over a streaming response, which carries all replies and pushes, and ends with the session.
 async fn open_stream(client: &Arc<Admitted>, path: &str, head: &Parts, body: Incoming) -> Answered {
     let (format, media_type) = match path {
         SSE => (Format::EventStream, "text/event-stream; charset=utf-8"),
@@ -132,15 +131,11 @@ async fn open_stream(client: &Arc<Admitted>, path: &str, head: &Parts, body: Inc
     };
     let (server, user) = (&client.server, Query::parse(raw_query)?.user);
     let commands = server.relay.register();
-    let opening = Opening {
-        format,
-        user,
-        session: commands.name(),
-        headers: client.login_headers(&head.headers),
-    };
+    let headers = client.login_headers(&head.headers);
+    let handshake = Handshake::new(format, user, commands.name(), headers);
     let accepted = match Event::message(format.is_json(), first.clone(), &limits) {
-        Ok(message) => (opening.accept(client, first).await).map(|session| (session, message)),
-        Err(violation) => Err(opening.refuse(NoLogin::Closed(violation.code, violation.reason))),
+        Ok(message) => (handshake.accept(client, first).await).map(|session| (session, message)),
+        Err(violation) => Err(handshake.refuse(NoLogin::Closed(violation.code, violation.reason))),
     };
     match accepted {
         Ok((session, first)) => {
@@ -176,7 +171,7 @@ fn connect_in_url(raw_query: &str) -> Result<Bytes, Rejection> {
 async fn pass_command(client: &Admitted, head: &Parts, body: Incoming) -> Result<(), Rejection> {
     // JSON text in JSON text takes up to twice the space.
     let posted = read_body(client, body, 2 * client.server.frames.message_bytes_max).await?;
-    let request = parse(is_protobuf(head), &posted);
+    let request = parse_emulation(is_protobuf(head), &posted);
     let bad = || Rejection::new(400, "this is no request with session, node and data");
     let EmulationRequest {
         node,
@@ -200,7 +195,7 @@ async fn pass_command(client: &Admitted, head: &Parts, body: Incoming) -> Result
     })
 }
 
-fn parse(is_protobuf: bool, posted: &[u8]) -> Option<EmulationRequest> {
+fn parse_emulation(is_protobuf: bool, posted: &[u8]) -> Option<EmulationRequest> {
     if is_protobuf {
         return EmulationRequest::decode(posted).ok();
     }
@@ -213,5 +208,5 @@ fn parse(is_protobuf: bool, posted: &[u8]) -> Option<EmulationRequest> {
 
 fn is_protobuf(head: &Parts) -> bool {
     let content_type = head.headers.get(CONTENT_TYPE);
-    content_type.is_some_and(|it| it.as_bytes().starts_with(PROTOBUF.as_bytes()))
+    content_type.is_some_and(|value| value.as_bytes().starts_with(PROTOBUF.as_bytes()))
 }

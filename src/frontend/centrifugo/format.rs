@@ -1,4 +1,4 @@
-//! The bytes of commands and replies: JSON or protobuf, on a WebSocket or in a response without an end.
+//! The bytes of commands and replies: JSON or protobuf, on a WebSocket or in a streaming response.
 
 use bytes::{Buf as _, Bytes};
 use memchr::memchr2;
@@ -12,8 +12,8 @@ use crate::error::CloseCode;
 use crate::protocol::json::objects;
 use crate::websocket::frame;
 
-/// Space for the answer to `publish`, in bytes. Other answers are rare, and their buffer may grow.
-const ANSWER_BYTES: usize = 48;
+/// Space for the reply to `publish`, in bytes. Other replies are rare, and their buffer may grow.
+const REPLY_BYTES: usize = 48;
 /// Space for a usual publication without its data, in bytes.
 const PUBLICATION_BYTES: usize = 256;
 
@@ -22,17 +22,17 @@ const PUBLICATION_BYTES: usize = 256;
 pub(super) enum Format {
     /// Text messages. Those of the client may have several JSON objects.
     JsonWebSocket,
-    /// Binary messages with protobuf messages, each behind its length.
+    /// Binary messages with protobuf messages, each after its length.
     ProtobufWebSocket,
     /// A response with one JSON object in each line.
     JsonLines,
-    /// A response with protobuf messages, each behind its length.
+    /// A response with protobuf messages, each after its length.
     ProtobufStream,
     /// Server-sent events, each with one JSON object.
     EventStream,
 }
 
-/// Bytes that are not a command. It has the id of the command, or 0 if that is unknown.
+/// Bytes that are not a valid command. `id` is the id that they have, or 0 if none can be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct NotACommand {
@@ -51,7 +51,7 @@ impl Format {
         }
     }
 
-    /// Returns the name of the format in a [`Shared`](crate::protocol::Shared) value.
+    /// Returns the key under which a [`Shared`](crate::protocol::Shared) value caches its encoding in this format.
     pub fn name(self) -> &'static str {
         match self {
             Self::JsonWebSocket => "centrifugo json",
@@ -83,7 +83,10 @@ impl Format {
             (Ok(command), end) => (Ok(command), end),
             // The client still gets an answer to this command, and the next ones are read.
             (Err(_), _) => match first_value::<&RawValue>(&rest)? {
-                (Ok(it), end) => (Err(serde_json::from_str(it.get()).unwrap_or_default()), end),
+                (Ok(json), end) => (
+                    Err(serde_json::from_str(json.get()).unwrap_or_default()),
+                    end,
+                ),
                 (Err(_), _) => return Some(Err(NotACommand::default())),
             },
         };
@@ -96,8 +99,10 @@ impl Format {
     pub fn encode(self, replies: impl IntoIterator<Item = Reply>) -> Bytes {
         let mut out = Vec::new();
         for reply in replies {
-            let data = (reply.push.as_ref()).and_then(|push| push.r#pub.as_ref());
-            out.reserve(data.map_or(ANSWER_BYTES, |it| PUBLICATION_BYTES + it.data.len()));
+            let publication = (reply.push.as_ref()).and_then(|push| push.r#pub.as_ref());
+            out.reserve(publication.map_or(REPLY_BYTES, |publication| {
+                PUBLICATION_BYTES + publication.data.len()
+            }));
             match self {
                 Self::JsonWebSocket => frame::append_text(&mut out, |out| append_json(out, &reply)),
                 Self::ProtobufWebSocket => {
@@ -143,7 +148,8 @@ fn append_protobuf(out: &mut Vec<u8>, reply: &Reply) {
 fn append_json(out: &mut Vec<u8>, reply: &Reply) {
     let mut at = out.len();
     objects::write(out, reply);
-    // Clients take a line break for the end of a reply. In JSON text it can only stand between values.
+    // Clients take a line break for the end of a reply, and the body of a message may have some. In JSON a line break can
+    // only be white space, so a space means the same.
     while let Some(next) = memchr2(b'\r', b'\n', &out[at..]) {
         at += next;
         out[at] = b' ';

@@ -1,4 +1,4 @@
-//! The codes of the protocol, and the replies that depend on no client.
+//! The codes of the protocol, and a constructor for each kind of reply and push. On the wire a push is a [`Reply`] without an id.
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -6,12 +6,17 @@ use serde::Serialize;
 use super::proto::{self, Push, Reply};
 use crate::error::ErrorCode;
 use crate::id::{RoomName, SessionId, StreamKey};
-use crate::protocol::centrifugo::{UNRECOVERABLE_POSITION, channel_of, number_of, tags_of};
+use crate::protocol::centrifugo::{channel_of, number_of, tags_of};
 use crate::protocol::json::objects::{self, Object};
 use crate::protocol::presence::{ClientChanges, ClientEntry, Clients};
 use crate::protocol::room::Start;
 use crate::protocol::{Message, Subscribed};
 use crate::store::Position;
+
+/// The version of the server, as clients are told.
+pub(super) const VERSION: &str = concat!("ringpost ", env!("CARGO_PKG_VERSION"));
+/// Time for a client to get another token, in seconds.
+const RENEWAL_SECONDS: u32 = 10;
 
 /// Error: the client is subscribed to the channel already.
 pub(super) const ALREADY_SUBSCRIBED: u32 = 105;
@@ -21,7 +26,7 @@ pub(super) const TOKEN_EXPIRED: u32 = 109;
 /// The reason for [`INSUFFICIENT_STATE`] if the client only needs another position.
 pub(super) const NEW_POSITION: &str = "the channel has a new position";
 
-/// End of a subscription: for good.
+/// End of a subscription: the client does not subscribe again.
 pub(super) const UNSUBSCRIBED: u32 = 2000;
 /// End of a subscription: the client subscribes again, from its position.
 pub(super) const INSUFFICIENT_STATE: u32 = 2500;
@@ -45,7 +50,7 @@ pub(super) const CHANNEL_LIMIT: u16 = 3505;
 /// End of a connection, for good: the server takes no command `send`.
 pub(super) const NOT_AVAILABLE: u16 = 3508;
 
-/// Returns the answer to the command `id`. `fill` adds its contents.
+/// Returns the reply to the command `id`. `fill` adds its contents.
 pub(super) fn answer(id: u32, fill: impl FnOnce(&mut Reply)) -> Reply {
     let mut reply = Reply {
         id,
@@ -55,7 +60,7 @@ pub(super) fn answer(id: u32, fill: impl FnOnce(&mut Reply)) -> Reply {
     reply
 }
 
-/// Returns a reply that answers no command. `fill` adds its contents.
+/// Returns a push. `fill` adds its contents.
 fn pushed(channel: String, fill: impl FnOnce(&mut Push)) -> Reply {
     let mut push = Push {
         channel,
@@ -87,11 +92,6 @@ pub(super) fn token_expired(id: u32, message: &str) -> Reply {
     failed(id, TOKEN_EXPIRED, message, false)
 }
 
-/// Answers a command whose position is unknown or too old.
-pub(super) fn unrecoverable(id: u32) -> Reply {
-    failed(id, UNRECOVERABLE_POSITION, "unrecoverable position", false)
-}
-
 /// Delivers a message: as a publication in its channel, or outside of all channels if it is for everyone.
 pub(super) fn delivered(message: Message<'_>) -> Reply {
     let Some(stream) = message.to else {
@@ -105,7 +105,7 @@ pub(super) fn delivered(message: Message<'_>) -> Reply {
     })
 }
 
-/// Returns a message or a change as a part of a channel.
+/// Returns a message, or a change to one such as an edit, as a publication.
 pub(super) fn publication(message: Message<'_>) -> proto::Publication {
     let Message { from, meta, .. } = message;
     let sender = || client_info(from, meta.session, meta.session_info, meta.room_info);
@@ -131,12 +131,12 @@ fn data_of(object: &impl Serialize) -> Bytes {
 }
 
 /// Answers an `rpc` of a method that the node has itself.
-pub(super) fn result(id: u32, object: &impl Serialize) -> Reply {
+pub(super) fn rpc_result(id: u32, object: &impl Serialize) -> Reply {
     let data = data_of(object);
-    answer(id, |it| it.rpc = Some(proto::RpcResult { data }))
+    answer(id, |reply| reply.rpc = Some(proto::RpcResult { data }))
 }
 
-/// Describes a connection with what its tokens say about it. The user stands in for a session that is not known.
+/// Describes a connection with what its tokens say about it. If the session is not known, the name of the user serves as its id.
 fn client_info(
     user: &str,
     session: Option<SessionId>,
@@ -159,7 +159,7 @@ fn info_of(client: &ClientEntry) -> proto::ClientInfo {
         profile,
     } = client;
     let [conn_info, chan_info] =
-        [&profile.session_info, &profile.room_info].map(|it| it.as_deref().unwrap_or_default());
+        [&profile.session_info, &profile.room_info].map(|info| info.as_deref().unwrap_or_default());
     client_info(user.as_str(), Some(*session), conn_info, chan_info)
 }
 
@@ -182,8 +182,8 @@ pub(super) fn joins_or_leaves(changes: &ClientChanges) -> impl Iterator<Item = R
 pub(super) fn presence(id: u32, clients: &Clients) -> Reply {
     let infos = clients.entries.iter().map(info_of);
     let presence = infos.map(|info| (info.client.clone(), info)).collect();
-    answer(id, |it| {
-        it.presence = Some(proto::PresenceResult { presence });
+    answer(id, |reply| {
+        reply.presence = Some(proto::PresenceResult { presence });
     })
 }
 
@@ -193,7 +193,7 @@ pub(super) fn presence_stats(id: u32, clients: &Clients) -> Reply {
         num_clients: clients.clients.try_into().unwrap_or(u32::MAX),
         num_users: clients.users.try_into().unwrap_or(u32::MAX),
     };
-    answer(id, |it| it.presence_stats = Some(stats))
+    answer(id, |reply| reply.presence_stats = Some(stats))
 }
 
 /// Tells where a subscription begins.
@@ -218,7 +218,7 @@ pub(super) fn unsubscribed(channel: &str, code: u32, reason: &str) -> Reply {
 }
 
 /// Gives the client another position in a channel that the server has subscribed it to. The old subscription ends first,
-/// because the client for Go would keep its position.
+/// because the library for Go would keep its position.
 pub(super) fn moved(stream: &StreamKey, position: Position, recoverable: bool) -> [Reply; 2] {
     let subscribe = proto::Subscribe {
         recoverable,
@@ -248,7 +248,7 @@ pub(super) fn not_recoverable(room: &RoomName, position: Position) -> Reply {
 
 /// Tells the client of an event in a conversation, in the JSON of Ringpost's own protocol. It is no publication, because it has
 /// no place in the channel's history.
-pub(super) fn noticed(event: &Object<'_>) -> Reply {
+pub(super) fn conversation_event(event: &Object<'_>) -> Reply {
     let data = data_of(event);
     pushed(String::new(), |push| {
         push.message = Some(proto::Message { data });
@@ -272,8 +272,36 @@ pub(super) fn subscribed_by_server(
     })
 }
 
-/// Tells the client that a backend has changed when its connection expires.
-pub(super) fn refreshed(expires: bool, ttl: u32) -> Reply {
+/// Returns the fields `expires` and `ttl` for a token: whether it expires, and after how many seconds the client should get
+/// another one.
+pub(super) fn time_to_live(expires_at: Option<u64>, now_ms: u64) -> (bool, u32) {
+    let Some(expires_at) = expires_at else {
+        return (false, 0);
+    };
+    let left = u32::try_from(expires_at.saturating_sub(now_ms) / 1000).unwrap_or(u32::MAX);
+    // Clients begin to get another token only when this time is over, so it ends early. They take 0 for no expiry.
+    (true, (left - (left / 2).min(RENEWAL_SECONDS)).max(1))
+}
+
+/// Answers `refresh`, with the [`time_to_live`] of the new token.
+pub(super) fn refreshed(id: u32, session: SessionId, (expires, ttl): (bool, u32)) -> Reply {
+    let result = proto::RefreshResult {
+        client: session.to_string(),
+        version: VERSION.to_owned(),
+        expires,
+        ttl,
+    };
+    answer(id, |reply| reply.refresh = Some(result))
+}
+
+/// Answers `sub_refresh`, with the [`time_to_live`] of the new token.
+pub(super) fn sub_refreshed(id: u32, (expires, ttl): (bool, u32)) -> Reply {
+    let result = proto::SubRefreshResult { expires, ttl };
+    answer(id, |reply| reply.sub_refresh = Some(result))
+}
+
+/// Tells the client that a backend has given its connection another [`time_to_live`].
+pub(super) fn expiry_changed((expires, ttl): (bool, u32)) -> Reply {
     pushed(String::new(), |push| {
         push.refresh = Some(proto::Refresh { expires, ttl });
     })

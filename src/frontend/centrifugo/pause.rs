@@ -1,8 +1,8 @@
-//! The pause after the answer to `connect`, in which a library sends the `subscribe` commands of its program.
+//! The pause after the reply to `connect`, in which a library sends the `subscribe` commands of its program.
 //!
-//! A program may have a subscription of its own to a conversation, with a position of its own. Until its `subscribe` is answered,
-//! some libraries give it the conversation's messages, which the answer then repeats. So all waits until the library has
-//! answered a ping, which it does after these commands.
+//! A program may have its own subscription to a conversation, with its own position. Until that `subscribe` is answered, some
+//! libraries give the conversation's messages to the program's subscription, and the reply then repeats them. So the node
+//! pings the client and holds everything back until the answer, which the library sends after its `subscribe` commands.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use crate::protocol::Outgoing;
 
 /// Longest time to wait for the answer to the ping.
 const TIME_MAX: Duration = Duration::from_secs(1);
-/// The pause ends early when so many bytes wait.
+/// The pause ends early when more than this many bytes wait.
 const BYTES_MAX: usize = 1024 * 1024;
 
 /// What waits for the end of the pause.
@@ -18,7 +18,7 @@ const BYTES_MAX: usize = 1024 * 1024;
 pub(super) struct Pause {
     held: Vec<Outgoing>,
     bytes: usize,
-    /// `None` once the time is over. The next thing for the client ends the pause.
+    /// `None` once the time is over. The next thing that is encoded for the client then ends the pause.
     until: Option<Instant>,
 }
 
@@ -43,8 +43,8 @@ impl Pause {
         goes_on
     }
 
-    /// Records the answer to the ping.
-    pub fn on_answer(&mut self, now: Instant) {
+    /// Records the answer to the ping. Nothing can be written while a command is decoded, so this only makes the deadline due.
+    pub fn on_pong(&mut self, now: Instant) {
         self.until = self.until.map(|_| now);
     }
 
@@ -58,14 +58,8 @@ impl Pause {
         self.until.take_if(|until| now >= *until).is_some()
     }
 
-    /// Returns what has waited.
-    pub fn end(self) -> Vec<Outgoing> {
+    /// Ends the pause, and returns what has waited.
+    pub fn into_held(self) -> Vec<Outgoing> {
         self.held
     }
-}
-
-/// Returns whether a client with this `name` in its `connect` command is a library that answers pings at once, and subscribes
-/// again by itself.
-pub(super) fn is_library(name: &str) -> bool {
-    ["js", "go", "python"].contains(&name)
 }

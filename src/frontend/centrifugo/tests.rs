@@ -1,4 +1,4 @@
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -6,18 +6,18 @@ use prost::Message as _;
 use serde_json::{Value, json};
 
 use super::client::Client;
-use super::connect::{ClaimError, Opening, claimed_rooms, only_connect, room_positions};
+use super::connect::{ClaimError, Handshake, conversation_positions, only_connect, token_rooms};
 use super::format::Format;
-use super::positions::{Leftovers, PositionSpace};
 use super::proto::{self, Command, ConnectRequest, PublishRequest};
-use crate::auth::login::{OptionError, Principal, SessionClaims};
+use crate::auth::login::{LoginHeaders, OptionError, Principal, SessionClaims};
+use crate::config::Config;
 use crate::error::{CloseCode, ErrorCode, Refusal};
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::protocol::api::sessions::Subscription;
-use crate::protocol::presence::{ClientChanges, ClientEntry, JoinPresence, Profile};
+use crate::protocol::presence::{ClientChanges, ClientEntry, Clients, JoinPresence, Profile};
 use crate::protocol::{
-    ClientProtocol as _, Close, Event, Input, JoinRoom, JoinedRoom, Outgoing, RawMessage, Receipt,
-    Reply, Request, RequestLimits, Shared, StoredMessages, Subscribed, Welcome,
+    Abort, ClientProtocol as _, Close, Event, Input, JoinRoom, JoinedRoom, Outgoing, RawMessage,
+    Receipt, Reply, Request, RequestLimits, Shared, StoredMessages, Subscribed, Welcome,
 };
 use crate::runtime::clock::{Clock, NodeClock, SystemClock};
 use crate::store::{self, EpochId, Position, Resume};
@@ -64,22 +64,107 @@ fn alice(claims: &Value) -> Principal {
     }
 }
 
-/// Returns alice as a client whose token has these claims.
-fn client(claims: &Value) -> Client {
-    let principal = alice(claims);
-    let opening = Opening {
-        format: Format::JsonWebSocket,
-        user: None,
-        session: String::new(),
-        headers: crate::auth::login::LoginHeaders::default(),
-    };
-    opening.client(
-        1,
-        &ConnectRequest::default(),
-        &principal,
-        claimed_rooms(&principal, 10).unwrap(),
-        NodeClock::start(Arc::new(StoppedClock)),
-    )
+/// The id of every `connect` command here.
+const CONNECT: u32 = 1;
+/// The name of a library that cannot take a position from a push.
+const OLD_LIBRARY: &str = "python";
+
+/// A [`Client`], and the session's side of it.
+///
+/// The tests name a command by the id that the client has given it. This puts the id of its request into their replies.
+struct TestClient {
+    protocol: Client,
+    format: Format,
+    /// The ids of the requests without a reply, by the ids of their commands.
+    request_ids: HashMap<u32, VecDeque<String>>,
+}
+
+impl TestClient {
+    /// Returns alice after a `connect` command with these fields, whose token has these claims.
+    fn new(format: Format, claims: &Value, connect: &Value, config: &Config) -> Self {
+        let connect: ConnectRequest = serde_json::from_str(&connect.to_string()).unwrap();
+        let handshake = Handshake::new(format, None, String::new(), LoginHeaders::default());
+        let new = handshake.new_client(CONNECT, &connect, &alice(claims), None, config);
+        let clock = NodeClock::start(Arc::new(StoppedClock));
+        Self {
+            protocol: Client::new(new.unwrap().0, clock, Arc::default()),
+            format,
+            request_ids: HashMap::new(),
+        }
+    }
+
+    fn record(&mut self, command_id: u32, request_id: Option<&str>) {
+        let ids = self.request_ids.entry(command_id).or_default();
+        ids.extend(request_id.map(String::from));
+    }
+
+    fn take_own_request(&mut self) -> Option<Request<'static>> {
+        let request = self.protocol.take_own_request()?;
+        if let Request::JoinClaimed(join) = &request {
+            self.record(CONNECT, Some(&join.id));
+        }
+        Some(request)
+    }
+
+    /// Returns the id of the oldest request for a command.
+    fn request_id(&mut self, command_id: &str) -> String {
+        let command_id = command_id.parse().unwrap();
+        if command_id == CONNECT && !self.request_ids.contains_key(&CONNECT) {
+            self.take_own_request();
+        }
+        let ids = self.request_ids.get_mut(&command_id);
+        ids.and_then(VecDeque::pop_front).expect("no such command")
+    }
+
+    fn encode(
+        &mut self,
+        outgoing: impl Into<Outgoing>,
+        out: &mut VecDeque<Bytes>,
+    ) -> Result<(), Abort> {
+        let mut outgoing = outgoing.into();
+        if let Outgoing::Reply(reply) = &outgoing {
+            let mut reply = Reply::clone(reply);
+            let ids = match &mut reply {
+                Reply::Receipts { ids, .. } => &mut ids[..],
+                Reply::Failed { id, .. }
+                | Reply::OverLimit { id, .. }
+                | Reply::TokenExpired { id, .. }
+                | Reply::JoinedAll { id, .. }
+                | Reply::Clients { id, .. }
+                | Reply::Renewed { id, .. } => std::slice::from_mut(id),
+                other => panic!("{other:?}"),
+            };
+            for id in ids {
+                *id = self.request_id(id).into();
+            }
+            outgoing = reply.into();
+        }
+        self.protocol.encode(&outgoing, out)
+    }
+
+    /// Runs the clock to the client's deadline. Returns whether it wants a ping then.
+    fn reach_deadline(&mut self) -> bool {
+        let deadline = self.protocol.deadline().unwrap();
+        self.protocol.on_deadline(deadline)
+    }
+}
+
+fn config() -> Config {
+    Config::new(NodeId::new("n1").unwrap())
+}
+
+/// Returns alice with the library of this `name`, and a token with these claims.
+fn client_named(name: &str, claims: &Value) -> TestClient {
+    let connect = json!({"name": name});
+    TestClient::new(Format::JsonWebSocket, claims, &connect, &config())
+}
+
+fn client(claims: &Value) -> TestClient {
+    client_named("", claims)
+}
+
+fn client_with_format(format: Format) -> TestClient {
+    TestClient::new(format, &json!({}), &json!({}), &config())
 }
 
 fn welcome() -> Event {
@@ -94,8 +179,13 @@ fn welcome() -> Event {
     }))
 }
 
-fn welcomed() -> Client {
-    let mut client = client(&json!({}));
+fn welcomed() -> TestClient {
+    welcomed_as("")
+}
+
+/// Returns a connected client with the library of this `name`.
+fn welcomed_as(name: &str) -> TestClient {
+    let mut client = client_named(name, &json!({}));
     let connect = &heard(&mut client, welcome())[0]["connect"];
     assert_eq!(connect["client"], SessionId(31).to_string());
     assert_eq!(
@@ -106,26 +196,34 @@ fn welcomed() -> Client {
 }
 
 /// Returns the buffers that the client gets.
-fn buffers(client: &mut Client, outgoing: impl Into<Outgoing>) -> Vec<Bytes> {
+fn buffers(client: &mut TestClient, outgoing: impl Into<Outgoing>) -> Vec<Bytes> {
     let mut out = VecDeque::new();
-    client.encode(&outgoing.into(), &mut out).unwrap();
+    client.encode(outgoing, &mut out).unwrap();
     out.into()
 }
 
+/// Parses the JSON in WebSocket frames or server-sent events.
 fn replies(buffers: &[Bytes]) -> Vec<Value> {
-    let frames = buffers.iter().flat_map(|frames| frame::each(frames));
-    frames
-        .map(|it| serde_json::from_slice(frame::parts(it).1).unwrap())
-        .collect()
+    let mut texts = Vec::new();
+    for buffer in buffers {
+        if buffer.starts_with(b"data: ") {
+            let lines = buffer.split(|byte| *byte == b'\n');
+            texts.extend(lines.filter_map(|line| line.strip_prefix(b"data: ")));
+        } else {
+            texts.extend(frame::each(buffer).map(|frame| frame::parts(frame).1));
+        }
+    }
+    let parse = |text| serde_json::from_slice(text).unwrap();
+    texts.into_iter().map(parse).collect()
 }
 
 /// Returns the replies that the client gets.
-fn heard(client: &mut Client, outgoing: impl Into<Outgoing>) -> Vec<Value> {
+fn heard(client: &mut TestClient, outgoing: impl Into<Outgoing>) -> Vec<Value> {
     replies(&buffers(client, outgoing))
 }
 
 /// Returns what the commands in one message mean.
-fn inputs(client: &mut Client, commands: impl AsRef<[u8]>) -> Vec<Input<'static>> {
+fn inputs(client: &mut TestClient, commands: impl AsRef<[u8]>) -> Vec<Input<'static>> {
     let limits = RequestLimits {
         presence_users_max: 10,
         rooms_max: 10,
@@ -133,7 +231,17 @@ fn inputs(client: &mut Client, commands: impl AsRef<[u8]>) -> Vec<Input<'static>
     let first = RawMessage::Binary(Bytes::copy_from_slice(commands.as_ref()));
     let (mut next, mut inputs) = (Some(first), Vec::new());
     while let Some(message) = next {
-        let decoded = client.decode(Box::leak(Box::new(message)), &limits);
+        let command_id = match client.format.next_command(&mut message.payload().clone()) {
+            Some(Ok(command)) => command.id,
+            Some(Err(invalid)) => invalid.id,
+            None => 0,
+        };
+        let decoded = (client.protocol).decode(Box::leak(Box::new(message)), &limits);
+        match &decoded.input {
+            Input::Request(request) => client.record(command_id, request.id()),
+            Input::Invalid(invalid) => client.record(command_id, invalid.id.as_deref()),
+            _ => {}
+        }
         inputs.push(decoded.input);
         next = decoded.rest;
     }
@@ -141,36 +249,48 @@ fn inputs(client: &mut Client, commands: impl AsRef<[u8]>) -> Vec<Input<'static>
 }
 
 /// Returns the only request in a message.
-fn request(client: &mut Client, command: impl AsRef<[u8]>) -> Request<'static> {
+fn request(client: &mut TestClient, command: impl AsRef<[u8]>) -> Request<'static> {
     match <[_; 1]>::try_from(inputs(client, command)) {
         Ok([Input::Request(request)]) => request,
         other => panic!("{other:?}"),
     }
 }
 
-/// Returns the id and the code of an invalid command.
-fn refusal<'a>(input: &'a Input<'_>) -> (Option<&'a str>, ErrorCode) {
+/// Returns the code with which the session answers an invalid command.
+fn refusal(input: &Input<'_>) -> ErrorCode {
     match input {
-        Input::Invalid(invalid) => (invalid.id.as_deref(), invalid.refusal.code),
+        Input::Invalid(invalid) if invalid.id.is_some() => invalid.refusal.code,
         other => panic!("{other:?}"),
     }
 }
 
+/// Sends an invalid command, answers it as the session would, and returns the code of the error that the client gets.
+fn error_of(client: &mut TestClient, command: &str) -> Value {
+    let Input::Invalid(invalid) = inputs(client, command).remove(0) else {
+        panic!("{command} is accepted");
+    };
+    let command_id = serde_json::from_str::<Value>(command).unwrap()["id"].take();
+    let (id, refusal) = (command_id.to_string().into(), invalid.refusal);
+    let mut reply = heard(client, Reply::Failed { id, refusal }).remove(0);
+    assert_eq!(reply["id"], command_id);
+    reply["error"]["code"].take()
+}
+
 /// Answers a ping, and returns the offset that this acknowledges.
-fn pong(client: &mut Client) -> Option<u64> {
+fn pong(client: &mut TestClient) -> Option<u64> {
     match inputs(client, "{}")[..] {
         [Input::Alive { ack }] => ack.map(|at| at.offset),
         ref other => panic!("{other:?}"),
     }
 }
 
-fn joined(id: &str, rooms: &[(&str, Option<ErrorCode>)]) -> Reply {
+fn joined(id: u32, rooms: &[(&str, Option<ErrorCode>)]) -> Reply {
     let rooms = rooms.iter().map(|(name, error)| JoinedRoom {
         room: room(name),
         outcome: error.map_or(Ok((at(1, 7), None)), |code| Err(Refusal::new(code, "x"))),
     });
     Reply::JoinedAll {
-        id: id.into(),
+        id: id.to_string().into(),
         rooms: rooms.collect(),
         expires_at: None,
         token_data: None,
@@ -179,10 +299,10 @@ fn joined(id: &str, rooms: &[(&str, Option<ErrorCode>)]) -> Reply {
 }
 
 /// Returns the reply to a join with a token that expires.
-fn joined_with_token(id: &str, name: &str) -> Reply {
+fn joined_with_token(id: u32, name: &str) -> Reply {
     let (room, outcome) = (room(name), Ok((at(1, 7), None)));
     Reply::JoinedAll {
-        id: id.into(),
+        id: id.to_string().into(),
         rooms: vec![JoinedRoom { room, outcome }],
         expires_at: Some(NOW_MS + 60_000),
         token_data: None,
@@ -190,9 +310,9 @@ fn joined_with_token(id: &str, name: &str) -> Reply {
     }
 }
 
-fn failed(id: &str, code: ErrorCode, message: &'static str) -> Reply {
+fn failed(id: u32, code: ErrorCode, message: &'static str) -> Reply {
     Reply::Failed {
-        id: id.into(),
+        id: id.to_string().into(),
         refusal: Refusal::new(code, message),
     }
 }
@@ -204,12 +324,12 @@ fn room_error(name: &str, code: ErrorCode) -> Event {
     }
 }
 
-fn subscribe(client: &mut Client, name: &str) {
+fn subscribe(client: &mut TestClient, name: &str) {
     request(
         client,
         json!({"id": 2, "subscribe": {"channel": name}}).to_string(),
     );
-    let result = &heard(client, joined("j2", &[(name, None)]))[0]["subscribe"];
+    let result = &heard(client, joined(2, &[(name, None)]))[0]["subscribe"];
     assert_eq!(
         (&result["epoch"], &result["offset"]),
         (&json!(epoch(1)), &json!(7))
@@ -270,15 +390,15 @@ fn a_message_to_many_clients_is_encoded_once_for_each_format() {
     ];
     let [first, second] = [(); 2].map(|()| {
         formats.map(|format| {
-            let mut client = welcomed();
-            subscribe(&mut client, "a");
-            client.format = format;
+            let mut client = client_with_format(format);
+            buffers(&mut client, welcome());
+            buffers(&mut client, subscribed_by_backend("a"));
             buffers(&mut client, message.clone()).remove(0)
         })
     });
     assert_eq!(
-        first.each_ref().map(|it| it.as_ptr()),
-        second.each_ref().map(|it| it.as_ptr())
+        first.each_ref().map(|bytes| bytes.as_ptr()),
+        second.each_ref().map(|bytes| bytes.as_ptr())
     );
     let json = r#"{"push":{"channel":"a","pub":{"data":{"n": 1.0},"info":{"user":"bob","client":"bob"},"offset":8,"tags":{"id":"m"},"time":5}}}"#;
     assert_eq!(first[0], frame::text(json.as_bytes()));
@@ -313,23 +433,21 @@ fn after_a_change_of_epoch_a_room_is_subscribed_again_from_the_known_position() 
 fn a_client_in_server_channels_learns_its_position_in_a_new_epoch() {
     let mut client = client(&json!({"channels": ["news", "#alice"]}));
     let first = client.take_own_request();
-    assert!(
-        matches!(&first, Some(Request::JoinClaimed(join)) if join.rooms.len() == 1 && join.id == "c1")
-    );
+    assert!(matches!(&first, Some(Request::JoinClaimed(join)) if join.rooms.len() == 1));
     // The answer to `connect` and all messages wait until the rooms are joined.
     assert!(heard(&mut client, welcome()).is_empty());
-    assert!(heard(&mut client, message("", 1, 5)).is_empty() && client.holds_back());
+    assert!(heard(&mut client, message("", 1, 5)).is_empty() && client.protocol.holds_back());
     let replies = heard(
         &mut client,
         joined(
-            "c1",
+            CONNECT,
             &[("news", None), ("shut", Some(ErrorCode::NotAllowed))],
         ),
     );
     let subs = replies[0]["connect"]["subs"].as_object().unwrap();
     assert_eq!(subs.keys().collect::<Vec<_>>(), ["#alice", "news"]);
     assert_eq!(replies[1]["push"]["pub"]["offset"], 5);
-    assert!(!client.holds_back());
+    assert!(!client.protocol.holds_back());
     for (name, channel) in [("news", "news"), ("", "#alice")] {
         let replies = heard(&mut client, message(name, 2, 9));
         assert_eq!(replies[0]["push"]["unsubscribe"]["code"], 2500);
@@ -345,7 +463,7 @@ fn a_client_in_server_channels_learns_its_position_in_a_new_epoch() {
 
 #[test]
 fn no_channel_of_a_token_is_dropped_in_silence() {
-    let rooms = |claims: Value| claimed_rooms(&alice(&claims), 2);
+    let rooms = |claims: Value| token_rooms(&alice(&claims), 2);
     let both = json!({"channels": ["a", "#alice", "b"], "subs": {"b": {}}});
     assert_eq!(rooms(both), Ok(vec![room("a"), room("b")]));
     assert_eq!(rooms(json!({"channels": null})), Ok(Vec::new()));
@@ -378,41 +496,44 @@ fn no_channel_of_a_token_is_dropped_in_silence() {
 #[test]
 fn connect_fails_temporarily_if_a_server_channel_does() {
     let code = ErrorCode::Unreachable;
-    for reply in [joined("c1", &[("a", Some(code))]), failed("c1", code, "x")] {
+    for reply in [
+        joined(CONNECT, &[("a", Some(code))]),
+        failed(CONNECT, code, "x"),
+    ] {
         let mut client = client(&json!({"channels": ["a"]}));
         heard(&mut client, welcome());
         let mut out = VecDeque::new();
-        let abort = client.encode(&reply.into(), &mut out).unwrap_err();
+        let abort = client.encode(reply, &mut out).unwrap_err();
         assert_eq!(abort.code, CloseCode::TryLater);
         let failed = json!({"id": 1, "error": {"code": 100, "message": "x", "temporary": true}});
         assert_eq!(replies(out.make_contiguous()), [failed]);
         for outgoing in [message("", 1, 5), Outgoing::Ping] {
             let mut out = VecDeque::new();
-            assert!(client.encode(&outgoing, &mut out).is_err() && out.is_empty());
+            assert!(client.encode(outgoing, &mut out).is_err() && out.is_empty());
         }
     }
 }
 
 /// Returns the number of pings among some replies.
 fn pings(replies: &[Value]) -> usize {
-    replies.iter().filter(|it| **it == json!({})).count()
+    replies.iter().filter(|reply| **reply == json!({})).count()
 }
 
 #[test]
 fn a_message_in_the_inbox_is_acknowledged_within_a_second() {
     let mut client = welcomed();
-    assert_eq!(client.deadline(), None);
+    assert_eq!(client.protocol.deadline(), None);
     assert_eq!(pings(&heard(&mut client, message("", 1, 5))), 1);
     assert_eq!((pong(&mut client), pong(&mut client)), (Some(5), None));
     // The next message waits for the end of the pause.
     assert_eq!(pings(&heard(&mut client, message("", 1, 6))), 0);
-    assert!(client.on_deadline(client.deadline().unwrap()));
+    assert!(client.reach_deadline());
     assert_eq!(buffers(&mut client, Outgoing::Ping), [frame::text(b"{}")]);
     // No ping is sent while one has no answer, but the message is not forgotten.
     heard(&mut client, message("", 1, 7));
-    assert!(!client.on_deadline(client.deadline().unwrap()));
+    assert!(!client.reach_deadline());
     assert_eq!(pong(&mut client), Some(6));
-    assert!(client.on_deadline(client.deadline().unwrap()));
+    assert!(client.reach_deadline());
     heard(&mut client, Outgoing::Ping);
     assert_eq!(pong(&mut client), Some(7));
     // Many messages do not wait.
@@ -424,8 +545,8 @@ fn a_message_in_the_inbox_is_acknowledged_within_a_second() {
 fn an_idle_client_has_no_deadline() {
     let mut client = welcomed();
     heard(&mut client, message("", 1, 5));
-    assert!(!client.on_deadline(client.deadline().unwrap()));
-    assert_eq!(client.deadline(), None);
+    assert!(!client.reach_deadline());
+    assert_eq!(client.protocol.deadline(), None);
 }
 
 #[test]
@@ -477,12 +598,12 @@ fn a_subscription_that_needs_recovery_fails_after_a_gap_and_leaves_the_room() {
     let mut client = welcomed();
     let command = r#"{"id":2,"subscribe":{"channel":"a","recover":true,"epoch":"x","flag":3}}"#;
     request(&mut client, command);
-    let mut reply = joined("j2", &[("a", None)]);
+    let mut reply = joined(2, &[("a", None)]);
     if let Reply::JoinedAll { rooms, .. } = &mut reply {
         rooms[0].outcome = Ok((at(1, 7), Some(false)));
     }
     assert_eq!(heard(&mut client, reply)[0]["error"]["code"], 112);
-    assert!(client.has_own_request() && client.rooms.is_empty());
+    assert!(client.protocol.has_own_request() && client.protocol.is_blank());
     let leave = client.take_own_request();
     assert!(matches!(leave, Some(Request::Leave { id, .. }) if id.is_empty()));
 }
@@ -492,9 +613,9 @@ fn the_only_channel_of_a_token_has_its_missed_messages_in_the_answer_to_connect(
     let mut client = client(&json!({"channels": ["news"]}));
     heard(&mut client, welcome());
     let again = inputs(&mut client, r#"{"id":2,"subscribe":{"channel":"news"}}"#);
-    assert_eq!(refusal(&again[0]).0, Some("a2"));
+    assert_eq!(refusal(&again[0]), ErrorCode::BadRequest);
     let (mut reply, Outgoing::Stored(stored)) =
-        (joined("c1", &[("news", None)]), message("news", 1, 8))
+        (joined(CONNECT, &[("news", None)]), message("news", 1, 8))
     else {
         unreachable!();
     };
@@ -506,24 +627,25 @@ fn the_only_channel_of_a_token_has_its_missed_messages_in_the_answer_to_connect(
         replies[0]["connect"]["subs"]["news"]["publications"][0]["offset"],
         8
     );
+    let again = heard(&mut client, failed(2, ErrorCode::BadRequest, "x"));
+    assert_eq!(again[0]["error"]["code"], 105);
 }
 
 #[test]
 fn connect_is_answered_if_the_user_is_in_too_many_rooms_for_those_of_the_token() {
     let mut client = client(&json!({"channels": ["news"]}));
     heard(&mut client, welcome());
-    let (id, refusal) = ("c1".into(), ErrorCode::NotAllowed.into());
+    let (id, refusal) = (CONNECT.to_string().into(), ErrorCode::NotAllowed.into());
     let replies = heard(&mut client, Reply::OverLimit { id, refusal });
-    assert!(replies[0]["connect"]["subs"]["news"].is_null() && !client.holds_back());
+    assert!(replies[0]["connect"]["subs"]["news"].is_null() && !client.protocol.holds_back());
 }
 
 #[test]
 fn a_library_that_takes_no_position_from_a_push_connects_again_and_confirms_nothing() {
-    let mut client = welcomed();
-    client.takes_positions = false;
+    let mut client = welcomed_as(OLD_LIBRARY);
     let mut out = VecDeque::new();
     for outgoing in [message("", 2, 9), Outgoing::Ping] {
-        let abort = client.encode(&outgoing, &mut out).unwrap_err();
+        let abort = client.encode(outgoing, &mut out).unwrap_err();
         assert_eq!(abort.code, CloseCode::Restart);
     }
     let replies = replies(out.make_contiguous());
@@ -542,7 +664,7 @@ fn the_session_leaves_a_room_if_the_client_may_not_subscribe_to_it_again() {
     );
     heard(
         &mut client,
-        joined("j3", &[("a", Some(ErrorCode::NotAllowed))]),
+        joined(3, &[("a", Some(ErrorCode::NotAllowed))]),
     );
     let leave = client.take_own_request().unwrap();
     assert!(matches!(leave, Request::Leave { .. }) && leave.is_free());
@@ -584,12 +706,7 @@ fn what_is_not_supported_is_refused_with_its_code() {
         ),
     ] {
         let command = json!({"id": 5, name: fields}).to_string();
-        let Input::Invalid(invalid) = inputs(&mut client, &command).remove(0) else {
-            panic!("{command} is accepted");
-        };
-        let (id, refusal) = (invalid.id.unwrap().into(), invalid.refusal);
-        let reply = heard(&mut client, Reply::Failed { id, refusal });
-        assert_eq!(reply[0]["error"]["code"], code, "{command}");
+        assert_eq!(error_of(&mut client, &command), code, "{command}");
     }
     let send = inputs(&mut client, r#"{"send":{"data":1}}"#);
     assert!(matches!(&send[0], Input::Fatal(close) if close.code == Some(3508)));
@@ -612,8 +729,7 @@ fn a_repeated_command_publishes_the_same_message() {
 
 #[test]
 fn published_data_must_be_one_json_value_within_the_limits() {
-    let mut client = welcomed();
-    client.format = Format::ProtobufWebSocket;
+    let mut client = client_with_format(Format::ProtobufWebSocket);
     let publish = |data: &str| {
         let publish = PublishRequest {
             channel: "#bob".to_owned(),
@@ -630,11 +746,7 @@ fn published_data_must_be_one_json_value_within_the_limits() {
     let deep = "[".repeat(127) + &"]".repeat(127);
     for bad in ["", "hello", "1,\"to\":\"everyone\"", "1}", "\u{1}", &deep] {
         let inputs = inputs(&mut client, publish(bad));
-        assert_eq!(
-            refusal(&inputs[0]),
-            (Some("o5"), ErrorCode::BadRequest),
-            "{bad}"
-        );
+        assert_eq!(refusal(&inputs[0]), ErrorCode::BadRequest, "{bad}");
     }
     let Request::Send(send) = request(&mut client, publish(" {\"a\": 1.0} ")) else {
         panic!("a valid publication is refused");
@@ -659,9 +771,9 @@ fn a_message_may_have_many_commands_until_an_invalid_one() {
             Input::Alive { ack: None }
         ]
     ));
-    assert_eq!(refusal(&inputs[3]), (Some("o8"), ErrorCode::BadRequest));
-    assert_eq!(refusal(&inputs[4]), (Some("o9"), ErrorCode::Unsupported));
-    assert_eq!(refusal(&inputs[5]), (Some("o10"), ErrorCode::BadRequest));
+    assert_eq!(refusal(&inputs[3]), ErrorCode::BadRequest);
+    assert_eq!(refusal(&inputs[4]), ErrorCode::Unsupported);
+    assert_eq!(refusal(&inputs[5]), ErrorCode::BadRequest);
     assert!(
         matches!(&inputs[6..], [Input::Invalid(a), Input::Invalid(b)] if a.is_malformed && b.is_malformed)
     );
@@ -674,31 +786,27 @@ fn a_refused_subscription_leaves_no_state_and_a_second_one_is_refused() {
         &mut client,
         r#"{"id":2,"subscribe":{"channel":"a","token":"t"}}"#,
     );
-    assert!(matches!(&first, Request::JoinWithToken { room: it, .. } if it.room == room("a")));
+    assert!(matches!(&first, Request::JoinWithToken { room: join, .. } if join.room == room("a")));
     let second = r#"{"id":3,"subscribe":{"channel":"a"}}"#;
-    refusal(&inputs(&mut client, second)[0]);
+    assert_eq!(error_of(&mut client, second), 105);
     assert_eq!(
-        heard(&mut client, joined_with_token("j2", "a"))[0]["subscribe"]["expires"],
+        heard(&mut client, joined_with_token(2, "a"))[0]["subscribe"]["expires"],
         true
     );
-    refusal(&inputs(&mut client, second)[0]);
+    assert_eq!(error_of(&mut client, second), 105);
     let ended = heard(&mut client, room_error("a", ErrorCode::NotAllowed));
     assert_eq!(ended[0]["push"]["unsubscribe"]["code"], 2501);
 
     request(&mut client, r#"{"id":4,"subscribe":{"channel":"b"}}"#);
     assert_eq!(
-        heard(&mut client, failed("j4", ErrorCode::RateLimited, "x"))[0]["error"]["code"],
+        heard(&mut client, failed(4, ErrorCode::RateLimited, "x"))[0]["error"]["code"],
         111
     );
     for name in ["", "#bob", &"x".repeat(300)] {
-        refusal(
-            &inputs(
-                &mut client,
-                json!({"id": 5, "subscribe": {"channel": name}}).to_string(),
-            )[0],
-        );
+        let command = json!({"id": 5, "subscribe": {"channel": name}});
+        assert!(error_of(&mut client, &command.to_string()).is_number());
     }
-    assert!(client.rooms.is_empty() && client.joining.is_empty());
+    assert!(client.protocol.is_blank());
 }
 
 #[test]
@@ -719,14 +827,14 @@ fn errors_have_the_codes_of_centrifugo_whatever_their_text_is() {
     let expired = "the token has expired";
     let refusal = Refusal::new(ErrorCode::NotAllowed, expired);
     let receipt = |code: ErrorCode| Reply::Receipts {
-        ids: smallvec::smallvec!["m6.x.1".into()],
+        ids: smallvec::smallvec!["6".into()],
         receipt: Receipt::from(code),
     };
     for (reply, number, temporary) in [
-        (failed("o6", ErrorCode::NotAllowed, expired), 103, false),
+        (failed(6, ErrorCode::NotAllowed, expired), 103, false),
         (
             Reply::TokenExpired {
-                id: "o6".into(),
+                id: "6".into(),
                 refusal,
             },
             109,
@@ -735,6 +843,10 @@ fn errors_have_the_codes_of_centrifugo_whatever_their_text_is() {
         (receipt(ErrorCode::RateLimited), 111, true),
         (receipt(ErrorCode::Unreachable), 100, true),
     ] {
+        request(
+            &mut client,
+            r#"{"id":6,"publish":{"channel":"a","data":1}}"#,
+        );
         let reply = &heard(&mut client, reply)[0];
         assert_eq!(
             (&reply["id"], &reply["error"]["code"]),
@@ -764,7 +876,7 @@ fn two_pending_subscriptions_need_different_ids() {
         inputs[0],
         Input::Request(Request::JoinWithToken { .. })
     ));
-    assert_eq!(refusal(&inputs[1]), (Some("o5"), ErrorCode::BadRequest));
+    assert_eq!(refusal(&inputs[1]), ErrorCode::BadRequest);
 }
 
 #[test]
@@ -780,35 +892,38 @@ fn after_dropped_events_a_client_subscribes_again_to_the_rooms_whose_members_it_
     let mut client = welcomed();
     subscribe(&mut client, "a");
     subscribe(&mut client, "b");
-    client.rooms.get_mut(&room("b")).unwrap().follows_members = true;
+    heard(&mut client, join_of_alice(StreamKey::Room(room("b"))));
     let replies = heard(&mut client, Event::EventsDropped);
     assert_eq!(replies.len(), 1);
     assert_eq!(replies[0]["push"]["channel"], "b");
     assert_eq!(replies[0]["push"]["unsubscribe"]["code"], 2500);
 }
 
+fn join_of_alice(stream: StreamKey) -> Event {
+    let entry = ClientEntry {
+        user: user("alice"),
+        session: SessionId(31),
+        profile: Profile::default(),
+    };
+    Event::Clients(Shared::new(ClientChanges::one(stream, true, entry)))
+}
+
 /// Returns a client that has had a join in its inbox, in the token's room `news` and in `a`, but none in `b`.
-fn follower() -> Client {
-    let mut client = client(&json!({"channels": ["news"]}));
+fn follower(library: &str) -> TestClient {
+    let mut client = client_named(library, &json!({"channels": ["news"]}));
     heard(&mut client, welcome());
-    heard(&mut client, joined("c1", &[("news", None)]));
+    heard(&mut client, joined(CONNECT, &[("news", None)]));
     subscribe(&mut client, "a");
     subscribe(&mut client, "b");
     let rooms = ["news", "a"].map(|name| StreamKey::Room(room(name)));
     for stream in rooms.into_iter().chain([StreamKey::Inbox(user("alice"))]) {
-        let entry = ClientEntry {
-            user: user("alice"),
-            session: SessionId(31),
-            profile: Profile::default(),
-        };
-        let join = ClientChanges::one(stream, true, entry);
-        heard(&mut client, Event::Clients(Shared::new(join)));
+        heard(&mut client, join_of_alice(stream));
     }
     client
 }
 
 /// Describes the pushes for an event: `-a` ends a subscription with the code 2500, and `+a@7` begins one at an offset.
-fn resubscribed(client: &mut Client, event: Event) -> String {
+fn resubscribed(client: &mut TestClient, event: Event) -> String {
     let pushes = heard(client, event).into_iter().map(|reply| {
         let (push, channel) = (&reply["push"], reply["push"]["channel"].as_str().unwrap());
         if push["unsubscribe"]["code"] == 2500 {
@@ -825,14 +940,14 @@ fn resubscribed(client: &mut Client, event: Event) -> String {
 #[test]
 fn after_dropped_events_server_side_followers_are_subscribed_again_at_their_positions() {
     assert_eq!(
-        resubscribed(&mut follower(), Event::EventsDropped),
+        resubscribed(&mut follower(""), Event::EventsDropped),
         "+#alice@4 +news@7 -#alice -a -news"
     );
 }
 
 #[test]
 fn a_gap_in_joins_and_leaves_renews_only_the_subscription_to_that_room() {
-    let mut client = follower();
+    let mut client = follower("");
     let pushes = ["a", "news", "other"].map(|name| {
         let gap = ClientChanges::gap(StreamKey::Room(room(name)));
         resubscribed(&mut client, Event::Clients(Shared::new(gap)))
@@ -842,7 +957,7 @@ fn a_gap_in_joins_and_leaves_renews_only_the_subscription_to_that_room() {
 
 #[test]
 fn only_followers_subscribe_again_at_once_when_a_quiet_channel_has_a_new_owner() {
-    let mut client = follower();
+    let mut client = follower("");
     let mut pushes = |round| {
         ["a", "b", "news", ""].map(|name| {
             let event = Event::Position {
@@ -861,8 +976,7 @@ fn only_followers_subscribe_again_at_once_when_a_quiet_channel_has_a_new_owner()
 
 #[test]
 fn a_client_never_connects_again_only_for_lost_joins_and_leaves() {
-    let mut client = follower();
-    client.takes_positions = false;
+    let mut client = follower(OLD_LIBRARY);
     assert_eq!(resubscribed(&mut client, Event::EventsDropped), "-a");
     for stream in [
         StreamKey::Room(room("news")),
@@ -881,24 +995,31 @@ fn a_client_never_connects_again_only_for_lost_joins_and_leaves() {
 
 #[test]
 fn a_follower_that_has_not_asked_stays_one_when_it_subscribes_again() {
-    let mut client = follower();
-    client.takes_positions = false;
+    let mut client = follower(OLD_LIBRARY);
     for _ in 0..2 {
         assert_eq!(resubscribed(&mut client, Event::EventsDropped), "-a");
         subscribe(&mut client, "a");
     }
-    assert!(client.followed.is_empty());
+    // An `unsubscribe` ends that.
+    assert_eq!(resubscribed(&mut client, Event::EventsDropped), "-a");
+    request(&mut client, r#"{"id":3,"unsubscribe":{"channel":"a"}}"#);
+    subscribe(&mut client, "a");
+    assert_eq!(resubscribed(&mut client, Event::EventsDropped), "");
+}
+
+/// Returns the reply to the command 3, which has renewed the token for the room `a`.
+fn renewed() -> Reply {
+    Reply::Renewed {
+        id: "3".into(),
+        room: Some(room("a")),
+        expires_at: Some(NOW_MS + 60_000),
+        has_other_channels: false,
+    }
 }
 
 #[test]
 fn the_expiry_of_a_token_belongs_only_to_its_own_subscription() {
-    let renewed = || Reply::Renewed {
-        id: "t3".into(),
-        room: Some(room("a")),
-        expires_at: Some(NOW_MS + 60_000),
-        has_other_channels: false,
-    };
-    let code_of_loss = |client: &mut Client| {
+    let code_of_loss = |client: &mut TestClient| {
         heard(client, room_error("a", ErrorCode::NotAllowed))[0]["push"]["unsubscribe"]["code"]
             .clone()
     };
@@ -910,14 +1031,18 @@ fn the_expiry_of_a_token_belongs_only_to_its_own_subscription() {
         {"id":4,"unsubscribe":{"channel":"a"}}
         {"id":5,"subscribe":{"channel":"a"}}"#,
     );
-    heard(&mut client, joined_with_token("j2", "a"));
+    heard(&mut client, joined_with_token(2, "a"));
     heard(&mut client, renewed());
-    let replies = heard(&mut client, joined("j5", &[("a", None)]));
+    let replies = heard(&mut client, joined(5, &[("a", None)]));
     assert_ne!(replies[0]["subscribe"]["expires"], true);
     assert_eq!(code_of_loss(&mut client), 2000);
 
     request(&mut client, r#"{"id":6,"subscribe":{"channel":"a"}}"#);
-    heard(&mut client, joined("j6", &[("a", None)]));
+    heard(&mut client, joined(6, &[("a", None)]));
+    request(
+        &mut client,
+        r#"{"id":3,"sub_refresh":{"channel":"a","token":"t"}}"#,
+    );
     heard(&mut client, renewed());
     assert_eq!(code_of_loss(&mut client), 2501);
 }
@@ -942,8 +1067,7 @@ fn subscribed_by_backend(name: &str) -> Event {
 
 #[test]
 fn a_client_never_connects_again_for_the_position_of_a_subscription_by_a_backend() {
-    let mut client = welcomed();
-    client.takes_positions = false;
+    let mut client = welcomed_as(OLD_LIBRARY);
     heard(&mut client, subscribed_by_backend("a"));
     let later = Event::Position {
         stream: StreamKey::Room(room("a")),
@@ -957,9 +1081,17 @@ fn a_client_never_connects_again_for_the_position_of_a_subscription_by_a_backend
 }
 
 /// Returns a client whose command 2 waits for the room `a`, to which a backend has subscribed it meanwhile.
-fn subscribed_twice() -> Client {
+fn subscribed_twice() -> TestClient {
+    subscribed_twice_with(&json!({"channel": "a"}))
+}
+
+/// Like [`subscribed_twice`], with these fields in the command.
+fn subscribed_twice_with(fields: &Value) -> TestClient {
     let mut client = welcomed();
-    request(&mut client, r#"{"id":2,"subscribe":{"channel":"a"}}"#);
+    request(
+        &mut client,
+        json!({"id": 2, "subscribe": fields}).to_string(),
+    );
     assert!(heard(&mut client, subscribed_by_backend("a")).is_empty());
     assert!(heard(&mut client, message("a", 1, 8)).is_empty());
     client
@@ -967,7 +1099,7 @@ fn subscribed_twice() -> Client {
 
 #[test]
 fn a_subscription_by_a_backend_begins_when_that_of_the_client_is_refused() {
-    let refusal = || joined("j2", &[("a", Some(ErrorCode::NotAllowed))]);
+    let refusal = || joined(2, &[("a", Some(ErrorCode::NotAllowed))]);
     let mut client = subscribed_twice();
     let replies = heard(&mut client, refusal());
     assert_eq!(replies[0]["error"]["code"], 103);
@@ -990,12 +1122,13 @@ fn the_messages_for_a_deferred_subscription_come_once_when_that_of_the_client_su
         (true, (at(1, 8), Some(false)), None, 7, &[8]),
         (true, (at(1, 7), Some(true)), Some(8), 7, &[]),
     ] {
-        let mut client = subscribed_twice();
-        client.joining.get_mut(&2).unwrap().1.is_recovering = is_recovering;
-        let mut reply = joined("j2", &[("a", None)]);
+        let mut fields = from_offset(7);
+        fields["recover"] = is_recovering.into();
+        let mut client = subscribed_twice_with(&fields);
+        let mut reply = joined(2, &[("a", None)]);
         if let Reply::JoinedAll { rooms, missed, .. } = &mut reply {
             rooms[0].outcome = Ok(start);
-            if let Some(Outgoing::Stored(stored)) = in_reply.map(|it| message("a", 1, it)) {
+            if let Some(Outgoing::Stored(stored)) = in_reply.map(|offset| message("a", 1, offset)) {
                 missed.clone_from(&stored.messages);
             }
         }
@@ -1005,36 +1138,44 @@ fn the_messages_for_a_deferred_subscription_come_once_when_that_of_the_client_su
         assert_eq!(result["publications"][0].is_object(), pushed.is_empty());
         let offsets = replies[1..]
             .iter()
-            .map(|it| it["push"]["pub"]["offset"].as_u64().unwrap());
+            .map(|reply| reply["push"]["pub"]["offset"].as_u64().unwrap());
         assert_eq!(offsets.collect::<Vec<_>>(), pushed);
-        assert!(client.deferred.is_empty());
+        assert_eq!(heard(&mut client, message("a", 1, 10)).len(), 1);
+        heard(&mut client, room_error("a", ErrorCode::NotAllowed));
+        assert!(client.protocol.is_blank());
     }
 }
 
 #[test]
 fn a_client_connects_again_if_its_join_times_out_while_a_subscription_is_deferred() {
     let (mut client, mut out) = (subscribed_twice(), VecDeque::new());
-    let late = joined("j2", &[("a", Some(ErrorCode::Unreachable))]);
-    assert!(client.encode(&late.into(), &mut out).is_err());
+    let late = joined(2, &[("a", Some(ErrorCode::Unreachable))]);
+    assert!(client.encode(late, &mut out).is_err());
     let replies = replies(out.make_contiguous());
     assert_eq!(replies[1]["push"]["disconnect"]["code"], 3010);
-    assert!(client.rooms.is_empty());
+    assert!(client.protocol.is_blank());
 }
 
 #[test]
 fn the_messages_for_a_deferred_subscription_are_bounded() {
     let (mut client, mut out) = (subscribed_twice(), VecDeque::new());
     let mut messages = (9..100_000).map(|offset| message("a", 1, offset));
-    assert!(messages.any(|it| client.encode(&it, &mut out).is_err()));
-    assert!(client.deferred.is_empty());
+    assert!(messages.any(|message| client.encode(message, &mut out).is_err()));
+    assert_eq!(
+        replies(out.make_contiguous())[0]["push"]["disconnect"]["code"],
+        3010
+    );
+    // Nothing is held any more, so the refusal of the client's own subscription begins no other.
+    heard(&mut client, failed(2, ErrorCode::NotAllowed, "x"));
+    assert!(client.protocol.is_blank());
 }
 
 fn new_conversation(name: &str) -> Event {
-    let Event::Subscribed(mut it) = subscribed_by_backend(name) else {
+    let Event::Subscribed(mut subscribed) = subscribed_by_backend(name) else {
         unreachable!()
     };
-    it.is_conversation = true;
-    Event::Subscribed(it)
+    subscribed.is_conversation = true;
+    Event::Subscribed(subscribed)
 }
 
 fn conversations(names: impl IntoIterator<Item = String>) -> Vec<JoinRoom> {
@@ -1045,31 +1186,36 @@ fn conversations(names: impl IntoIterator<Item = String>) -> Vec<JoinRoom> {
 #[test]
 fn conversations_are_joined_with_the_channels_of_the_token_and_each_only_once() {
     let mut client = client(&json!({"channels": ["both"]}));
-    client.add_conversations(conversations(["both", "chat"].map(String::from)));
+    client
+        .protocol
+        .add_conversations(conversations(["both", "chat"].map(String::from)));
     let Some(Request::JoinClaimed(join)) = client.take_own_request() else {
         panic!("no join");
     };
     let rooms = join
         .rooms
         .iter()
-        .map(|it| (it.room.as_str(), it.is_conversation));
+        .map(|join| (join.room.as_str(), join.is_conversation));
     assert_eq!(rooms.collect::<Vec<_>>(), [("both", false), ("chat", true)]);
-    assert!(!client.has_own_request() && heard(&mut client, welcome()).is_empty());
+    assert!(!client.protocol.has_own_request() && heard(&mut client, welcome()).is_empty());
 }
 
 #[test]
 fn only_as_many_conversations_are_recoverable_as_the_next_connect_command_can_name() {
-    let mut client = client(&json!({}));
-    client.position_space = PositionSpace::new(Format::EventStream, 600);
-    client.add_conversations(conversations(["a", "b", "c"].map(String::from)));
+    let mut config = config();
+    config.limits.header_bytes_max = 600;
+    let mut client = TestClient::new(Format::EventStream, &json!({}), &json!({}), &config);
+    client
+        .protocol
+        .add_conversations(conversations(["a", "b", "c"].map(String::from)));
     heard(&mut client, welcome());
     let replies = heard(
         &mut client,
-        joined("c1", &[("a", None), ("b", None), ("c", None)]),
+        joined(CONNECT, &[("a", None), ("b", None), ("c", None)]),
     );
     let is_recoverable = |name: &str| replies[0]["connect"]["subs"][name]["recoverable"] == true;
     assert_eq!(["a", "b", "c"].map(is_recoverable), [true, true, false]);
-    let added = |client: &mut Client, name| {
+    let added = |client: &mut TestClient, name| {
         heard(client, new_conversation(name))[0]["push"]["subscribe"]["recoverable"] == true
     };
     assert!(!added(&mut client, "d"));
@@ -1092,7 +1238,7 @@ fn the_nodes_own_methods_are_requests_and_all_others_are_calls() {
     let read = request(&mut client, rpc("ringpost.read", read));
     assert!(matches!(read, Request::Read { position, .. } if position == Some(at(1, 8))));
     let wrong = inputs(&mut client, rpc("ringpost.read", json!(1)));
-    assert_eq!(refusal(&wrong[0]), (Some("o5"), ErrorCode::BadRequest));
+    assert_eq!(refusal(&wrong[0]), ErrorCode::BadRequest);
     assert!(matches!(
         request(&mut client, rpc("rooms", json!(1))),
         Request::Call(_)
@@ -1117,7 +1263,7 @@ fn a_session_gets_no_more_positions_than_its_user_can_have_conversations() {
     let at = json!({"recover": true, "epoch": epoch(1), "offset": 1});
     let connect = json!({"subs": {"a": at, "b": at, "c": at}}).to_string();
     let connect = serde_json::from_str(&connect).unwrap();
-    let count = |user, max| room_positions(&connect, &user, &[], max).len();
+    let count = |user, max| conversation_positions(&connect, &user, &[], max).len();
     assert_eq!([5, 2].map(|max| count(user("alice"), max)), [3, 2]);
     assert_eq!(count(UserId::anonymous(1, 2), 5), 0);
 }
@@ -1125,13 +1271,16 @@ fn a_session_gets_no_more_positions_than_its_user_can_have_conversations() {
 #[test]
 fn a_conversation_that_the_client_has_named_in_vain_ends_before_it_begins() {
     for (name, expected) in [("go", [2, 1, 1]), ("js", [1, 1, 1])] {
-        let mut client = client(&json!({}));
-        client.leftovers = Leftovers::new(name, [room("late"), room("a")].iter());
-        client.add_conversations(conversations(["a".into()]));
+        let connect = json!({"name": name, "subs": {"late": from_offset(1), "a": from_offset(1)}});
+        let mut client = TestClient::new(Format::JsonWebSocket, &json!({}), &connect, &config());
+        client
+            .protocol
+            .add_conversations(conversations(["a".into()]));
         heard(&mut client, welcome());
-        heard(&mut client, joined("c1", &[("a", None)]));
+        heard(&mut client, joined(CONNECT, &[("a", None)]));
+        end_pause(&mut client);
         heard(&mut client, room_error("a", ErrorCode::NotAllowed));
-        let pushes = ["late", "a", "new"].map(|it| heard(&mut client, new_conversation(it)));
+        let pushes = ["late", "a", "new"].map(|name| heard(&mut client, new_conversation(name)));
         assert_eq!(pushes.each_ref().map(Vec::len), expected);
         assert_eq!(
             pushes[0][0]["push"]["unsubscribe"]["code"] == 2500,
@@ -1141,7 +1290,7 @@ fn a_conversation_that_the_client_has_named_in_vain_ends_before_it_begins() {
 }
 
 /// Returns a client with the conversation `a` at the offset 8, whose command 2 takes that over.
-fn taking_over(fields: &Value) -> (Client, Option<Resume>) {
+fn taking_over(fields: &Value) -> (TestClient, Option<Resume>) {
     let mut client = welcomed();
     heard(&mut client, new_conversation("a"));
     heard(&mut client, message("a", 1, 8));
@@ -1154,7 +1303,7 @@ fn taking_over(fields: &Value) -> (Client, Option<Resume>) {
 }
 
 /// Returns the reply to a join of the room `a` that recovers after `offset`, with the messages up to 9.
-fn recovered(id: &str, offset: u64) -> Reply {
+fn recovered(id: u32, offset: u64) -> Reply {
     let mut reply = joined(id, &[("a", None)]);
     if let Reply::JoinedAll { rooms, missed, .. } = &mut reply {
         rooms[0].outcome = Ok((at(1, offset), Some(true)));
@@ -1176,16 +1325,16 @@ fn a_subscription_takes_over_a_conversation_from_its_own_position_or_else_from_t
  {
     let (mut client, since) = taking_over(&from_offset(7));
     assert_eq!(since, Some(Resume::After(at(1, 7))));
-    let replies = heard(&mut client, recovered("j2", 7));
+    let replies = heard(&mut client, recovered(2, 7));
     let result = &replies[0]["subscribe"];
     assert!(replies.len() == 1 && result["recovered"] == true);
     assert_eq!(result["publications"].as_array().unwrap().len(), 2);
-    let again = inputs(&mut client, r#"{"id":3,"subscribe":{"channel":"a"}}"#);
-    assert_eq!(refusal(&again[0]).0, Some("a3"));
+    let again = r#"{"id":3,"subscribe":{"channel":"a"}}"#;
+    assert_eq!(error_of(&mut client, again), 105);
 
     let (mut client, since) = taking_over(&json!({"channel": "a"}));
     assert_eq!(since, Some(Resume::After(at(1, 8))));
-    let replies = heard(&mut client, recovered("j2", 8));
+    let replies = heard(&mut client, recovered(2, 8));
     let result = &replies[0]["subscribe"];
     assert!(result["offset"] == 8 && result["recovered"].is_null());
     assert!(replies.len() == 2 && replies[1]["push"]["pub"]["offset"] == 9);
@@ -1193,7 +1342,7 @@ fn a_subscription_takes_over_a_conversation_from_its_own_position_or_else_from_t
 
 #[test]
 fn a_conversation_goes_on_if_its_takeover_is_refused() {
-    let refused = || failed("j2", ErrorCode::NotAllowed, "x");
+    let refused = || failed(2, ErrorCode::NotAllowed, "x");
     let (mut client, _) = taking_over(&from_offset(7));
     let replies = heard(&mut client, refused());
     assert!(replies.len() == 2 && replies[1]["push"]["pub"]["offset"] == 9);
@@ -1210,26 +1359,33 @@ fn a_conversation_goes_on_if_its_takeover_is_refused() {
 
 #[test]
 fn a_takeover_needs_a_new_connection_only_if_it_is_refused_after_too_many_messages() {
-    let refused = failed("j2", ErrorCode::NotAllowed, "x");
-    for (reply, goes_on) in [(recovered("j2", 7), true), (refused, false)] {
+    let refused = failed(2, ErrorCode::NotAllowed, "x");
+    for (reply, goes_on) in [(recovered(2, 7), true), (refused, false)] {
         let (mut client, _) = taking_over(&from_offset(7));
         for offset in 10..10_000 {
             assert!(heard(&mut client, message("a", 1, offset)).is_empty());
         }
-        let result = client.encode(&reply.into(), &mut VecDeque::new());
+        let result = client.encode(reply, &mut VecDeque::new());
         assert_eq!(result.is_ok(), goes_on);
     }
 }
 
+/// Lets the time of the pause after `connect` run out, and returns what the client gets then.
+fn end_pause(client: &mut TestClient) -> Vec<Value> {
+    assert!(client.reach_deadline());
+    heard(client, Outgoing::Ping)
+}
+
 /// Returns a library that has just got the conversation `a`, in which it has missed the messages 8 and 9.
-fn paused() -> Client {
-    let mut client = client(&json!({}));
-    client.is_library = true;
-    client.add_conversations(conversations(["a".into()]));
+fn paused() -> TestClient {
+    let mut client = client_named("js", &json!({}));
+    client
+        .protocol
+        .add_conversations(conversations(["a".into()]));
     heard(&mut client, welcome());
-    assert!(client.delays_requests());
-    let replies = heard(&mut client, recovered("c1", 7));
-    assert!(!client.delays_requests());
+    assert!(client.protocol.delays_requests());
+    let replies = heard(&mut client, recovered(CONNECT, 7));
+    assert!(!client.protocol.delays_requests());
     assert!(replies[0]["connect"]["subs"]["a"]["publications"].is_null());
     assert_eq!(replies[1..], [json!({})]);
     client
@@ -1237,15 +1393,15 @@ fn paused() -> Client {
 
 #[test]
 fn a_library_gets_no_message_of_a_conversation_before_it_could_take_that_over() {
-    let resume = |client: &mut Client| {
+    let resume = |client: &mut TestClient| {
         pong(client);
-        assert!(client.on_deadline(SystemClock.now()));
+        assert!(client.protocol.on_deadline(SystemClock.now()));
         heard(client, Outgoing::Ping)
     };
     let replies = resume(&mut paused());
     let offsets = replies
         .iter()
-        .map(|it| it["push"]["pub"]["offset"].as_u64());
+        .map(|reply| reply["push"]["pub"]["offset"].as_u64());
     assert_eq!(offsets.collect::<Vec<_>>(), [Some(8), Some(9), None]);
 
     let mut client = paused();
@@ -1253,7 +1409,7 @@ fn a_library_gets_no_message_of_a_conversation_before_it_could_take_that_over() 
         &mut client,
         json!({"id": 2, "subscribe": from_offset(8)}).to_string(),
     );
-    assert!(heard(&mut client, recovered("j2", 8)).is_empty());
+    assert!(heard(&mut client, recovered(2, 8)).is_empty());
     let replies = resume(&mut client);
     assert_eq!(replies[0]["subscribe"]["publications"][0]["offset"], 9);
     let subscribe = json!({"epoch": epoch(1), "offset": 9, "positioned": true});
@@ -1264,8 +1420,7 @@ fn a_library_gets_no_message_of_a_conversation_before_it_could_take_that_over() 
 #[test]
 fn the_pause_after_connect_is_bounded_in_time_and_bytes() {
     let mut client = paused();
-    assert!(client.on_deadline(client.deadline().unwrap()));
-    assert_eq!(heard(&mut client, Outgoing::Ping).len(), 3);
+    assert_eq!(end_pause(&mut client).len(), 3);
     let mut client = paused();
     assert!((10..100_000).any(|offset| !buffers(&mut client, message("a", 1, offset)).is_empty()));
 }
@@ -1273,11 +1428,91 @@ fn the_pause_after_connect_is_bounded_in_time_and_bytes() {
 #[test]
 fn the_removal_of_a_member_whose_subscription_has_outlasted_its_expiry_ends_no_connection() {
     let (mut client, room) = (paused(), RoomName::new("a").unwrap());
-    assert!(client.on_deadline(client.deadline().unwrap()));
-    heard(&mut client, Outgoing::Ping);
-    client.rooms.get_mut(&room).unwrap().expires_at = Some(1);
+    end_pause(&mut client);
+    request(
+        &mut client,
+        r#"{"id":3,"sub_refresh":{"channel":"a","token":"t"}}"#,
+    );
+    heard(&mut client, renewed());
     assert!(heard(&mut client, Event::KeptAsMember(room.clone())).is_empty());
     let refusal = ErrorCode::NotAllowed.into();
     let replies = heard(&mut client, Event::RoomError { room, refusal });
     assert_eq!(replies[0]["push"]["unsubscribe"]["code"], 2000);
+}
+
+#[test]
+fn commands_with_the_same_id_get_their_own_replies_in_any_order() {
+    let mut client = welcomed();
+    let commands =
+        r#"{"id":5,"presence":{"channel":"a"}} {"id":5,"presence_stats":{"channel":"a"}}"#;
+    inputs(&mut client, commands);
+    // The second command is answered first.
+    client.request_ids.get_mut(&5).unwrap().swap(0, 1);
+    for field in ["presence_stats", "presence"] {
+        let (id, clients) = ("5".into(), Clients::default().into());
+        let reply = &heard(&mut client, Reply::Clients { id, clients })[0];
+        assert!(reply["id"] == 5 && reply[field].is_object(), "{reply}");
+    }
+    assert!(client.protocol.is_blank());
+}
+
+#[test]
+fn each_repeat_of_a_publish_gets_a_reply() {
+    let mut client = welcomed();
+    for id in [5, 5, 6, 5] {
+        let publish = json!({"id": id, "publish": {"channel": "a", "data": 1}});
+        request(&mut client, publish.to_string());
+    }
+    let mut answered = |ids: &[&str]| {
+        let ids = ids.iter().map(|id| (*id).into()).collect();
+        let receipt = Receipt::Sent;
+        heard(&mut client, Reply::Receipts { ids, receipt })
+    };
+    let published = |id| json!({"id": id, "publish": {}});
+    assert_eq!(answered(&["5", "5", "6"]), [5, 5, 6].map(published));
+    assert_eq!(answered(&["5"]), [published(5)]);
+    assert!(client.protocol.is_blank());
+}
+
+#[test]
+fn the_id_of_a_published_message_keeps_its_form() {
+    let publish = request(
+        &mut welcomed(),
+        r#"{"id":57,"publish":{"channel":"a","data":1}}"#,
+    );
+    let random = publish.id().unwrap().strip_prefix("m57.").unwrap();
+    assert_eq!(random.len(), 11);
+}
+
+#[test]
+fn a_late_reply_to_an_abandoned_subscribe_does_not_settle_the_next_one() {
+    let mut client = welcomed();
+    let commands = r#"{"id":2,"subscribe":{"channel":"a"}} {"id":3,"unsubscribe":{"channel":"a"}}
+        {"id":2,"subscribe":{"channel":"a"}}"#;
+    inputs(&mut client, commands);
+    heard(&mut client, joined(2, &[("a", Some(ErrorCode::Unknown))]));
+    heard(&mut client, joined(2, &[("a", None)]));
+    assert!(client.take_own_request().is_none(), "it stays in the room");
+    assert_eq!(heard(&mut client, message("a", 1, 8)).len(), 1);
+}
+
+#[test]
+fn a_newer_position_outlasts_a_subscription_by_a_backend_in_between() {
+    let mut client = welcomed();
+    subscribe(&mut client, "a");
+    heard(&mut client, message("a", 1, 8));
+    assert_eq!(resubscribed(&mut client, quiet("a", 30, NOW_MS)), "-a");
+    heard(&mut client, subscribed_by_backend("a"));
+    heard(&mut client, room_error("a", ErrorCode::NotAllowed));
+    let again = json!({"id": 3, "subscribe": from_offset(8)}).to_string();
+    let Request::Join(join) = request(&mut client, again) else {
+        panic!("the subscription is refused");
+    };
+    assert_eq!(join.rooms[0].since, Some(Resume::After(at(1, 30))));
+}
+
+#[test]
+fn an_idle_client_stays_small() {
+    // A whole idle connection should take about 3 KiB.
+    assert!(size_of::<Client>() <= 1, "{}", size_of::<Client>());
 }
