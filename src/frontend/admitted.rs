@@ -23,7 +23,7 @@ pub(super) struct Admitted {
     /// The other end of the socket, or the address in a PROXY header.
     pub remote: SocketAddr,
     counted: Mutex<Counted>,
-    /// That of the last request, until a session takes it.
+    /// The `User-Agent` of the last request, until a session takes it.
     user_agent: Mutex<Option<Box<str>>>,
 }
 
@@ -35,11 +35,13 @@ struct Counted {
 }
 
 impl Admitted {
-    /// Accepts a connection, if only to answer that there are too many. Returns `None` if the connection is dropped
-    /// without an answer. Boxed because a task reserves space for each place that a value is moved through.
+    /// Accepts a connection. One that exceeds a limit may still be accepted, so that the client can be told why it is
+    /// refused. Returns `None` if the connection is dropped without an answer.
+    ///
+    /// The value is boxed, because a future reserves space for it in each `async fn` that it is moved through.
     pub fn new(server: &Arc<Server>, remote: SocketAddr) -> Option<Box<Self>> {
         let tls = server.tls.is_some();
-        let verdict = server.admission(|it, now| it.open(remote.ip(), tls, now));
+        let verdict = server.admission(|admission, now| admission.open(remote.ip(), tls, now));
         if let Verdict::Dropped(limit) = verdict {
             server.refuse(remote, limit);
             return None;
@@ -75,30 +77,32 @@ impl Admitted {
 
     /// Reads the client's user agent, and its address from the headers of a trusted proxy.
     pub fn read_headers(&self, headers: &HeaderMap) {
-        let agent = (headers.get(USER_AGENT)).map(|it| String::from_utf8_lossy(it.as_bytes()));
-        *locked(&self.user_agent) = agent.map(|it| cut(&it, USER_AGENT_BYTES_MAX));
+        let agent =
+            (headers.get(USER_AGENT)).map(|value| String::from_utf8_lossy(value.as_bytes()));
+        *locked(&self.user_agent) = agent.map(|agent| cut(&agent, USER_AGENT_BYTES_MAX));
         let proxies = &self.server.config.trusted_proxies;
         self.count_for(forwarded::client(proxies, self.remote, headers), false);
     }
 
-    /// Counts the connection for `client` instead of the previous address. `tls`: an answer would cost a TLS handshake.
+    /// Counts the connection for `client` instead of the previous address. `tls` says that a TLS handshake would be needed
+    /// to tell the client of a refusal.
     pub fn count_for(&self, client: SocketAddr, tls: bool) -> Verdict {
         let mut counted = locked(&self.counted);
         if counted.client.ip() != client.ip() {
-            counted.verdict = self.server.admission(|it, now| {
-                it.close(counted.client.ip(), counted.verdict, now);
-                it.open(client.ip(), tls, now)
+            counted.verdict = self.server.admission(|admission, now| {
+                admission.close(counted.client.ip(), counted.verdict, now);
+                admission.open(client.ip(), tls, now)
             });
         }
         counted.client = client;
         counted.verdict
     }
 
-    /// Counts a handshake or a lookup, or refuses it because of a limit.
+    /// Counts a handshake or a request for `/locate`, or refuses it because of a limit.
     pub fn count_handshake(&self) -> Result<(), Rejection> {
         let Counted { client, verdict } = *locked(&self.counted);
         if is_in(&self.server.config.trusted_proxies, client.ip()) {
-            self.server.said_nameless.call_once(|| {
+            self.server.warned_of_unnamed_clients.call_once(|| {
                 let address = client.ip().to_canonical();
                 tracing::warn!(%address,
                     "a client's address is in --trusted-proxies, so it has no limits for each address; if it came \
@@ -108,7 +112,7 @@ impl Admitted {
         let limit = match verdict {
             Verdict::Over(limit) | Verdict::Dropped(limit) => limit,
             Verdict::Admitted => {
-                if (self.server).admission(|it, now| it.handshake(client.ip(), now)) {
+                if (self.server).admission(|admission, now| admission.handshake(client.ip(), now)) {
                     return Ok(());
                 }
                 Limit::Rate
@@ -121,12 +125,12 @@ impl Admitted {
 impl Drop for Admitted {
     fn drop(&mut self) {
         let Counted { client, verdict } = *locked(&self.counted);
-        (self.server).admission(|it, now| it.close(client.ip(), verdict, now));
+        (self.server).admission(|admission, now| admission.close(client.ip(), verdict, now));
     }
 }
 
 impl Server {
-    /// Calls `f` with the connections of all clients, and the time that they are counted by.
+    /// Calls `f` with the node's count of connections and handshakes, and the present time on that count's clock.
     fn admission<R>(&self, f: impl FnOnce(&mut Admission, Duration) -> R) -> R {
         f(&mut locked(&self.admission), self.started.elapsed())
     }
@@ -156,7 +160,7 @@ impl Server {
             ),
         };
         counter.add();
-        if let Some(refused) = locked(&self.refusals).allow() {
+        if let Some(refused) = locked(&self.refused_clients_log).allow() {
             let address = remote.ip().to_canonical();
             tracing::warn!(%address, limit = setting, refused,
                 "clients are refused because of a limit; if this is a proxy's address, add it to --trusted-proxies, \

@@ -12,11 +12,12 @@ use crate::inspect::Observation;
 use crate::session::KeySource as _;
 use crate::websocket::handshake::Rejection;
 
-/// What a client has shown, wherever its protocol puts it. Without [`std::fmt::Debug`], so that no log can show it.
+/// What a client has shown, wherever its protocol puts it. It does not implement [`std::fmt::Debug`], so that no log can
+/// show it.
 pub(super) struct Credentials<'a> {
     /// The user in the URL. It is believed if the node takes no tokens, and else has to be the authenticated user.
     pub user: Option<&'a UserId>,
-    /// The ticket of a redirect. It goes before the token, and can be redeemed only once.
+    /// The ticket of a redirect. If there is one, the token is ignored. It can be redeemed only once.
     pub ticket: Option<&'a str>,
     pub token: Option<&'a str>,
     /// What the backend gets to see of a client without a token.
@@ -100,18 +101,22 @@ impl Admitted {
     ) -> Result<Authenticated, AuthError> {
         let named = credentials.user;
         let identified = match self.identify(credentials).await {
-            Ok(it) if named.is_some_and(|user| *user != it.principal.user) => {
+            Ok(client) if named.is_some_and(|user| *user != client.principal.user) => {
                 Err(AuthError::OtherUser)
             }
             identified => identified,
         };
-        if identified.as_ref().is_err_and(|it| !it.is_temporary()) {
+        if identified
+            .as_ref()
+            .is_err_and(|error| !error.is_temporary())
+        {
             self.server.router.counters().unauthorized.add();
         }
         identified
     }
 
-    /// Only the first kind of credentials that the client has counts. If that is refused, no other is tried.
+    /// Uses the ticket, or else the token, or else the headers for the backend. If the first that the client has is refused, no
+    /// other is tried.
     async fn identify(&self, credentials: Credentials<'_>) -> Result<Authenticated, AuthError> {
         let router = &self.server.router;
         let Some(tokens) = &self.server.tokens else {
@@ -139,7 +144,8 @@ impl Admitted {
         }
         let claims = claims?;
         let token = claims.of_connection(wanted, router.unix_ms());
-        // Only after a valid signature: else a stranger could write into any user's record.
+        // Operators see the failure under the token's user. That needs a valid signature, or anybody could make up failures
+        // for any user.
         if let Err(error) = &token
             && let Some(user) = claims.user()
         {
@@ -158,9 +164,10 @@ impl Admitted {
         credentials: &Credentials<'_>,
     ) -> Result<Authenticated, AuthError> {
         let (server, users) = (&self.server, &self.server.config.users);
-        let is_stranger = users.anonymous && credentials.headers.is_empty();
+        // A client without any login header is anonymous, if that is allowed. The backend need not be asked about it.
+        let is_anonymous = users.anonymous && credentials.headers.is_empty();
         let backend = server.sessions.backend.as_ref();
-        let Some(backend) = backend.filter(|_| users.has_logins() && !is_stranger) else {
+        let Some(backend) = backend.filter(|_| users.has_logins() && !is_anonymous) else {
             let user = self.anonymous_id().ok_or(AuthError::NoToken)?;
             return Ok(Principal::believed(user).into());
         };

@@ -35,21 +35,22 @@ impl Admitted {
         Err(Rejection::new(503, why_not))
     }
 
-    /// Waits until an authenticated client may get its session. Fails with the reason if it should try again, maybe elsewhere.
+    /// Waits for a [`Slot`], which limits how many logins the node works on at a time. An error is the reason why the client
+    /// should try again, maybe at another node.
     pub async fn take_slot(&self, user: &UserId) -> Result<Slot, &'static str> {
         let router = &self.server.router;
         let Some(slot) = router.slots.take_for_login(user).await else {
             router.counters().requests_shed.add();
             return Err(OVERLOADED);
         };
-        // A drain that has begun meanwhile would not find the session.
+        // The node may have begun to drain during the wait. That drain has listed its sessions already, and would miss this one.
         if router.is_draining() {
             return Err(STOPPING);
         }
         Ok(slot)
     }
 
-    /// Refuses a page of a foreign origin. Returns the origin of an allowed page.
+    /// Refuses a request from a web page whose origin is not allowed. Returns the origin, if the request has one.
     pub fn check_origin(&self, headers: &HeaderMap) -> Result<Option<String>, Rejection> {
         let topology = self.server.router.topology();
         let urls = topology.view.members.iter().map(|member| &*member.url);
@@ -63,7 +64,7 @@ impl Admitted {
         }
         checked.inspect_err(|reason| {
             // Browsers do not tell the page's developer why the connection failed, so the log does.
-            if let Some(pages) = locked(&self.server.foreign_pages).allow() {
+            if let Some(pages) = locked(&self.server.refused_origins_log).allow() {
                 let origin = headers.get(ORIGIN).and_then(|origin| origin.to_str().ok());
                 let origin = Shown::up_to(ORIGIN_CHARS_MAX, origin.unwrap_or_default());
                 tracing::warn!(%origin, %reason, pages, "a page is refused");
@@ -71,7 +72,7 @@ impl Admitted {
         })
     }
 
-    /// Answers a request that a page of another origin may send, too. `answer` runs only if the origin is allowed.
+    /// Answers a request that a page of another origin may send, and adds the CORS headers. `answer` runs only if the origin is allowed.
     pub async fn with_cors(
         &self,
         head: &Parts,

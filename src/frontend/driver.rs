@@ -1,6 +1,7 @@
 //! The task of one client's connection: it reads, has the session carry out requests, writes, and keeps the heartbeat.
 //!
-//! An idle connection keeps no buffer. So it costs its task, its socket and its entry in the directory.
+//! An idle connection keeps no buffer, so it costs only its task, its socket and its entry in the router. A task is as large as
+//! the largest state of its future. That is why rare or large futures are boxed here.
 //!
 //! While the session waits for a handler or the backend, the task writes and pings, but reads nothing.
 
@@ -17,7 +18,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 use super::admitted::Admitted;
-use super::heartbeat::{Beat, Heartbeat};
+use super::heartbeat::{Heartbeat, HeartbeatAction};
 use super::server::Server;
 use super::transport::Transport;
 use super::writer::Writer;
@@ -29,9 +30,9 @@ use crate::router::{Session, SessionConfig, Slot};
 use crate::session::{BACKPRESSURE_BYTES, ClientSession, welcome_delay};
 use crate::websocket::frame::{Deflate, Deflated, Event, Violation};
 
-/// Time for the end of a session to be written behind bytes that the client does not read.
+/// Time to write the end of a session. It waits behind earlier bytes, which the client may never read.
 const CLOSE_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for inflating a message, if it has many blocks. A normal one of 64 KB takes 0.3 ms.
+/// Maximum time to decompress a message. A hostile one can have very many blocks; a normal one of 64 KB takes 0.3 ms.
 const INFLATE_TIMEOUT: Duration = Duration::from_millis(3);
 
 /// An authenticated client that is about to get its session.
@@ -43,8 +44,8 @@ pub(super) struct NewSession {
     pub slot: Slot,
 }
 
-/// Opens a session and serves it until its connection ends. It gets a new task, because a task never shrinks below its
-/// largest state.
+/// Opens a session and serves it until its connection ends. The session gets a new task, because the task of the
+/// handshake would keep the size of its largest state.
 pub(super) fn spawn(
     client: Arc<Admitted>,
     NewSession {
@@ -65,6 +66,7 @@ pub(super) fn spawn(
         let server = &*client.server;
         let mut slot = Some(slot);
         if let Some(delay) = welcome_delay(&server.sessions, &session) {
+            // Other logins must not wait for this one meanwhile.
             slot = None;
             Box::pin(sleep(delay)).await;
         }
@@ -77,7 +79,7 @@ pub(super) fn spawn(
             session: ClientSession::new(&server.sessions, &session, slot),
             unread: VecDeque::new(),
             has_client_closed: false,
-            wire: Wire {
+            io: ConnectionIo {
                 server,
                 session: &session,
                 transport: &mut transport,
@@ -99,14 +101,15 @@ struct ConnectionDriver<'a, T> {
     unread: VecDeque<Result<Event, Violation>>,
     /// The client has sent its Close frame or violated the protocol, so nothing follows.
     has_client_closed: bool,
-    wire: Wire<'a, T>,
+    io: ConnectionIo<'a, T>,
 }
 
-/// The part of a connection that goes on while its session waits.
-struct Wire<'a, T> {
+/// The part of a connection that writes and pings. It is separate so that it can go on while a waiting request borrows the
+/// [`ClientSession`].
+struct ConnectionIo<'a, T> {
     server: &'a Server,
     session: &'a Arc<Session>,
-    /// Borrowed, because a task keeps the space of a value that is moved out of its captures.
+    /// Borrowed from the task's `async` block. If it were moved here, the task would keep space for both copies.
     transport: &'a mut T,
     protocol: &'a mut dyn ClientProtocol,
     writer: Writer<'a>,
@@ -127,8 +130,8 @@ enum Stage {
     },
 }
 
-/// What the task has to do next.
-enum Step {
+/// Why the task has woken up.
+enum Wakeup {
     /// The session was accepted or refused.
     Opened,
     /// Something was read. It may have added to `unread`.
@@ -140,68 +143,69 @@ enum Step {
 
 impl<T: Transport> ConnectionDriver<'_, T> {
     async fn run(&mut self) {
-        let (server, session) = (self.wire.server, self.wire.session);
+        let (server, session) = (self.io.server, self.io.session);
         if self.serve().await.is_ok() {
-            Box::pin((self.wire.transport).end(self.has_client_closed, &server.frames)).await;
+            Box::pin((self.io.transport).end(self.has_client_closed, &server.frames)).await;
         }
         if tracing::enabled!(tracing::Level::DEBUG) {
             let (remote, code) = (self.client.address(), session.outbox().close_code());
             (self.session.span()).in_scope(|| tracing::debug!(%remote, ?code, "session ended"));
         }
-        self.wire.writer.charge(self.session.work());
+        self.io.writer.charge(self.session.work());
         Box::pin(self.session.close()).await;
     }
 
     /// Serves the session until its end is written. An error means that the connection is of no more use.
     async fn serve(&mut self) -> io::Result<()> {
         loop {
-            match poll_fn(|cx| self.poll_step(cx)).await? {
-                Step::Opened => Box::pin(self.open()).await,
-                Step::Read => self.take_unread().await,
-                Step::Deadline => self.on_deadline(Instant::now())?,
-                Step::Closed => return Ok(()),
+            match poll_fn(|cx| self.poll_wakeup(cx)).await? {
+                Wakeup::Opened => Box::pin(self.open()).await,
+                Wakeup::Read => self.take_unread().await,
+                Wakeup::Deadline => self.on_deadline(Instant::now())?,
+                Wakeup::Closed => return Ok(()),
             }
         }
     }
 
-    fn poll_step(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Step>> {
-        let (wire, limits) = (&mut self.wire, &self.client.server.config.limits);
-        let outbox = wire.session.outbox().poll_state(cx);
-        self.session.end_slot_if_done();
-        match wire.stage {
+    /// Writes what there is to write, until something else has to be done.
+    fn poll_wakeup(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Wakeup>> {
+        let (io, limits) = (&mut self.io, &self.client.server.config.limits);
+        let outbox = io.session.outbox().poll_state(cx);
+        self.session.release_slot_if_done();
+        match io.stage {
             Stage::Waiting { .. } if !outbox.is_held => {
-                wire.stage = Stage::Open(Heartbeat::start(Instant::now(), limits));
-                return Poll::Ready(Ok(Step::Opened));
+                io.stage = Stage::Open(Heartbeat::start(Instant::now(), limits));
+                return Poll::Ready(Ok(Wakeup::Opened));
             }
             Stage::Open(_) if outbox.is_closing => {
                 let until = Instant::now() + CLOSE_WRITE_TIMEOUT;
-                wire.stage = Stage::Closing { until };
+                io.stage = Stage::Closing { until };
             }
             _ => {}
         }
-        let has_handler = wire.server.program.is_some();
-        if !wire.writer.postpones(cx, &outbox, has_handler) && wire.poll_write(cx)?.is_ready() {
-            return Poll::Ready(Ok(Step::Closed));
+        let has_handler = io.server.program.is_some();
+        if !io.writer.postpones(cx, &outbox, has_handler) && io.poll_write(cx)?.is_ready() {
+            return Poll::Ready(Ok(Wakeup::Closed));
         }
         if self.may_read(outbox.bytes) {
             if self.poll_read(cx)?.is_ready() {
-                return Poll::Ready(Ok(Step::Read));
+                return Poll::Ready(Ok(Wakeup::Read));
             }
             self.session.on_no_input();
         }
         let deadline = self.deadline();
-        self.wire
+        self.io
             .poll_timer(cx, deadline)
-            .map(|()| Ok(Step::Deadline))
+            .map(|()| Ok(Wakeup::Deadline))
     }
 
     /// Begins a session that was accepted or refused.
     async fn open(&mut self) {
-        let (server, session) = (self.wire.server, self.wire.session);
+        let (server, session) = (self.io.server, self.io.session);
         self.session.open();
-        (self.wire.protocol).add_conversations(server.router.first_conversations(session));
+        (self.io.protocol).add_conversations(server.router.first_conversations(session));
         self.take_own_request().await;
-        // A client that sends nothing would otherwise have its rooms for free until the end of the session.
+        // Work is usually charged after a read. A client that sends nothing would not pay for these joins until its session ends.
         self.session.charge_user();
         // The handler is not told about a session that was refused.
         if let Some(program) = &server.program
@@ -209,30 +213,29 @@ impl<T: Transport> ConnectionDriver<'_, T> {
         {
             let (handle, remote) = (server.handle.clone(), self.client.address());
             let hooks = program.bind(Connection::new(Arc::clone(session), handle, remote));
-            self.wire.wait_for(self.session.attach(hooks).boxed()).await;
+            self.io.wait_for(self.session.attach(hooks).boxed()).await;
         }
     }
 
     /// Returns whether the client may be read. `queued` are the bytes that waited for it before the write.
     fn may_read(&mut self, queued: usize) -> bool {
-        if self.session.is_paused() || self.wire.protocol.delays_requests() {
+        if self.session.is_paused() || self.io.protocol.delays_requests() {
             // While nothing is read, silence does not mean that the client is gone.
-            self.wire.alive();
+            self.io.alive();
             return false;
         }
         // Checks the outbox again after the write: if it has drained, nothing would wake this task to read.
-        let outbox = self.wire.session.outbox();
+        let outbox = self.io.session.outbox();
         let is_full = queued > BACKPRESSURE_BYTES && outbox.bytes() > BACKPRESSURE_BYTES;
-        let is_over = self.has_client_closed || self.wire.writer.is_ending();
-        !(is_full || is_over || matches!(self.wire.stage, Stage::Waiting { .. }))
+        let is_over = self.has_client_closed || self.io.writer.is_ending();
+        !(is_full || is_over || matches!(self.io.stage, Stage::Waiting { .. }))
     }
 
     /// Reads into `unread`, unless a request waits already.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.unread.is_empty() && !self.wire.protocol.has_own_request() {
-            let received =
-                ready!((self.wire.transport).poll_receive(cx, &self.wire.server.frames))?;
-            self.wire.alive();
+        if self.unread.is_empty() && !self.io.protocol.has_own_request() {
+            let received = ready!((self.io.transport).poll_receive(cx, &self.io.server.frames))?;
+            self.io.alive();
             self.session.work().owe_as_user(work::READ);
             self.session.work().add(work::FRAME * received.frames);
             self.unread = received.events.into();
@@ -243,9 +246,9 @@ impl<T: Transport> ConnectionDriver<'_, T> {
     /// Handles what was read, as far as the session's limits allow.
     async fn take_unread(&mut self) {
         self.session.begin_read();
-        self.wire.writer.charge(self.session.work());
+        self.io.writer.charge(self.session.work());
         while !self.session.has_to_wait() {
-            if self.wire.protocol.has_own_request() {
+            if self.io.protocol.has_own_request() {
                 Box::pin(self.take_own_request()).await;
             } else if let Some(event) = self.unread.pop_front() {
                 if let Some(message) = self.take_event(event) {
@@ -255,34 +258,34 @@ impl<T: Transport> ConnectionDriver<'_, T> {
                 break;
             }
             if self.session.work().is_due() {
-                self.session.settle_work();
+                self.session.charge_work_and_pause();
             }
-            self.session.give_way().await;
+            self.session.yield_if_due().await;
         }
         if self.unread.is_empty() {
             // Frees the buffer, because an idle session keeps none.
             self.unread = VecDeque::new();
         }
         if let Some(waiting) = self.session.finish_joins() {
-            self.wire.wait_for(waiting).await;
+            self.io.wait_for(waiting).await;
         }
         self.session.end_read();
-        self.session.give_way().await;
+        self.session.yield_if_due().await;
     }
 
     /// Has the session carry out the next request of the protocol itself, if there is one.
     async fn take_own_request(&mut self) {
-        if let Some(request) = self.wire.protocol.take_own_request()
-            && !self.wire.session.outbox().is_closing()
+        if let Some(request) = self.io.protocol.take_own_request()
+            && !self.io.session.outbox().is_closing()
             && let Some(waiting) = self.session.handle(Input::Request(request), 0)
         {
-            self.wire.wait_for(waiting).await;
+            self.io.wait_for(waiting).await;
         }
     }
 
     /// Handles a control frame or a violation, or returns a message.
     fn take_event(&mut self, event: Result<Event, Violation>) -> Option<RawMessage> {
-        let session = self.wire.session;
+        let session = self.io.session;
         match event {
             Ok(Event::Text(text)) => return Some(RawMessage::Text(text)),
             Ok(Event::Binary(bytes)) => return Some(RawMessage::Binary(bytes)),
@@ -301,7 +304,7 @@ impl<T: Transport> ConnectionDriver<'_, T> {
             }
             Err(violation) => {
                 self.stop_reading();
-                self.wire.server.router.counters().protocol_errors.add();
+                self.io.server.router.counters().protocol_errors.add();
                 session.outbox().finish(violation.code, violation.reason);
             }
         }
@@ -318,7 +321,7 @@ impl<T: Transport> ConnectionDriver<'_, T> {
     fn inflate(&mut self, message: &Deflated) -> Result<Event, Violation> {
         let start = Instant::now();
         let is_late = || start.elapsed() > INFLATE_TIMEOUT;
-        let event = message.inflate(self.wire.server.frames.message_bytes_max, is_late);
+        let event = message.inflate(self.io.server.frames.message_bytes_max, is_late);
         self.session.work().add(work::of_time(start.elapsed()));
         if let Ok(Event::Text(message) | Event::Binary(message)) = &event {
             self.session.work().owe(work::of_message(message.len()));
@@ -329,32 +332,32 @@ impl<T: Transport> ConnectionDriver<'_, T> {
     /// Has the session carry out the first request in a message. The rest of the message returns to `unread`.
     async fn take_message(&mut self, message: &RawMessage) {
         if let Some(waiting) =
-            begin_request(&mut self.session, &mut self.wire, message, &mut self.unread)
+            begin_request(&mut self.session, &mut self.io, message, &mut self.unread)
         {
-            self.wire.wait_for(waiting).await;
+            self.io.wait_for(waiting).await;
         }
     }
 
     /// Returns when to call [`Self::on_deadline`] next.
     fn deadline(&self) -> Instant {
-        let of_wire = self.wire.deadline();
-        match (&self.wire.stage, self.session.deadline()) {
-            (Stage::Open(_), Some(of_session)) => of_wire.min(of_session),
-            _ => of_wire,
+        let of_io = self.io.deadline();
+        match (&self.io.stage, self.session.deadline()) {
+            (Stage::Open(_), Some(of_session)) => of_io.min(of_session),
+            _ => of_io,
         }
     }
 
     /// Does what is due. An error means that the end of the session could not be written in time.
     fn on_deadline(&mut self, now: Instant) -> io::Result<()> {
-        match self.wire.stage {
+        match self.io.stage {
             Stage::Waiting { .. } => {
-                self.wire.server.router.counters().handshakes_refused.add();
+                self.io.server.router.counters().handshakes_refused.add();
                 let (code, message) = (ErrorCode::Unreachable, "the user's node cannot be reached");
-                self.wire.session.refuse(code, message, CloseCode::TryLater);
+                self.io.session.refuse(code, message, CloseCode::TryLater);
             }
             Stage::Open(_) => {
                 self.session.on_deadline(now);
-                self.wire.keep_alive(now);
+                self.io.keep_alive(now);
             }
             Stage::Closing { .. } => return Err(io::ErrorKind::TimedOut.into()),
         }
@@ -362,21 +365,21 @@ impl<T: Transport> ConnectionDriver<'_, T> {
     }
 }
 
-/// Decodes the first request in a message and gives it to the session; see [`ClientSession::handle`]. This is no part of an
-/// `async fn`, so that a task reserves no memory for a request.
+/// Decodes the first request in a message and gives it to the session; see [`ClientSession::handle`]. This is not an
+/// `async fn`, so that the task reserves no memory for a decoded request.
 fn begin_request<'s, T>(
     session: &'s mut ClientSession<'_>,
-    wire: &mut Wire<'_, T>,
+    io: &mut ConnectionIo<'_, T>,
     message: &'s RawMessage,
     unread: &mut VecDeque<Result<Event, Violation>>,
 ) -> Option<BoxFuture<'s, ()>> {
     let mut bytes = message.payload().len();
-    if wire.session.outbox().is_closing() {
+    if io.session.outbox().is_closing() {
         session.work().step(work::of_message(bytes));
         return None;
     }
-    let limits = wire.server.sessions.request_limits();
-    let Decoded { input, rest } = wire.protocol.decode(message, &limits);
+    let limits = io.server.sessions.request_limits();
+    let Decoded { input, rest } = io.protocol.decode(message, &limits);
     if let Some(rest) = rest {
         bytes -= rest.payload().len();
         unread.push_front(Ok(match rest {
@@ -387,7 +390,7 @@ fn begin_request<'s, T>(
     session.handle(input, bytes)
 }
 
-impl<T: Transport> Wire<'_, T> {
+impl<T: Transport> ConnectionIo<'_, T> {
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let written = (self.writer).poll_write(cx, self.protocol, self.transport.output());
         if self.writer.take_sign_of_life() {
@@ -396,6 +399,7 @@ impl<T: Transport> Wire<'_, T> {
         written
     }
 
+    /// Tells the heartbeat not to give the client up.
     fn alive(&mut self) {
         if let Stage::Open(heartbeat) = &mut self.stage {
             heartbeat.alive();
@@ -431,8 +435,8 @@ impl<T: Transport> Wire<'_, T> {
         }
         match heartbeat.on_deadline(now, &self.server.config.limits) {
             None => {}
-            Some(Beat::Ping) => _ = self.session.push(Outgoing::Ping),
-            Some(Beat::Missed) => {
+            Some(HeartbeatAction::Ping) => _ = self.session.push(Outgoing::Ping),
+            Some(HeartbeatAction::Missed) => {
                 self.server.router.counters().heartbeats_missed.add();
                 let reason = "no answer to a ping within the heartbeat timeout";
                 (self.session.outbox()).finish(CloseCode::HeartbeatMissed, reason);
@@ -443,15 +447,15 @@ impl<T: Transport> Wire<'_, T> {
     /// Waits for the session, and writes and pings meanwhile. Nothing is read, so silence does not mean that the client is
     /// gone.
     async fn wait_for(&mut self, mut waiting: BoxFuture<'_, ()>) {
-        // A result of a write can be ignored: the next write returns it again.
+        // The results of these writes are ignored. After an error or the end of the session, the next write returns the same.
         poll_fn(|cx| {
             if self.server.program.is_some() {
-                // The handler may block this thread.
+                // Write first, because the handler may block this thread.
                 let _ = self.poll_write(cx);
             }
             let progress = waiting.poll_unpin(cx);
             self.alive();
-            // This also serves a client that always sends more, for which `poll_step` never gets to the timer.
+            // If a client always has more to read, `poll_wakeup` never gets to the timer. Such a client is pinged from here.
             self.keep_alive(Instant::now());
             if progress.is_pending() {
                 let _ = self.poll_write(cx);

@@ -1,4 +1,4 @@
-//! The seam between the HTTP server and the client protocols: [`Endpoint`].
+//! The interface between the HTTP server and the client protocols: [`Endpoint`].
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::config::Compression;
 use crate::websocket::frame::Deflate;
 use crate::websocket::handshake::{self, Upgrade};
 
-/// The way in for the clients of one protocol. It checks a handshake, and chooses the
+/// The HTTP paths of one client protocol. An endpoint checks a handshake, and chooses the
 /// [`ClientProtocol`](crate::protocol::ClientProtocol) of the session.
 #[async_trait::async_trait]
 pub(super) trait Endpoint: Sync {
@@ -46,23 +46,23 @@ pub(super) struct Answer {
 
 /// A handshake that was answered with status 101.
 pub(super) struct Upgraded {
-    pub next: Next,
+    pub next: AfterUpgrade,
     pub deflate: Option<Deflate>,
 }
 
 /// What happens on a new WebSocket.
-pub(super) enum Next {
+pub(super) enum AfterUpgrade {
     /// The handshake has authenticated the client.
     Session(NewSession),
     /// The client's first message has to authenticate it.
     Login(Box<dyn Login>),
     /// The client gets these frames and no session. The last one is a Close frame.
-    Goodbye(Bytes),
+    Close(Bytes),
 }
 
 impl Answer {
     /// Accepts a WebSocket, with compression if both sides want it.
-    pub fn upgrade(client: &Admitted, head: &Parts, upgrade: &Upgrade, next: Next) -> Self {
+    pub fn upgrade(client: &Admitted, head: &Parts, upgrade: &Upgrade, next: AfterUpgrade) -> Self {
         let may_compress = client.server.config.compression == Compression::Auto;
         let agreed = may_compress.then(|| handshake::agree_compression(&head.headers));
         let (deflate, extensions) = agreed.flatten().unzip();

@@ -1,4 +1,4 @@
-//! When to ping a client, and when to give it up.
+//! When to ping a client, and when to consider it gone.
 
 use std::time::Duration;
 
@@ -15,9 +15,9 @@ pub(super) struct Heartbeat {
     answer_by: Option<Instant>,
 }
 
-/// What a heartbeat wants done.
+/// What is due at a deadline of a [`Heartbeat`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Beat {
+pub(super) enum HeartbeatAction {
     /// Send a ping.
     Ping,
     /// The client has not answered in time.
@@ -45,16 +45,16 @@ impl Heartbeat {
     }
 
     /// Returns what is due at `now`.
-    pub fn on_deadline(&mut self, now: Instant, limits: &Limits) -> Option<Beat> {
+    pub fn on_deadline(&mut self, now: Instant, limits: &Limits) -> Option<HeartbeatAction> {
         if self.answer_by.is_some_and(|at| now >= at) {
-            return Some(Beat::Missed);
+            return Some(HeartbeatAction::Missed);
         }
         if now < self.ping_at {
             return None;
         }
         self.ping_at = now + interval(limits);
         self.answer_by.get_or_insert(now + limits.heartbeat_timeout);
-        Some(Beat::Ping)
+        Some(HeartbeatAction::Ping)
     }
 }
 
@@ -76,11 +76,11 @@ mod tests {
         let mut heartbeat = Heartbeat::start(start, &limits);
         assert_eq!(heartbeat.on_deadline(start, &limits), None);
         let next = |heartbeat: &mut Heartbeat| heartbeat.on_deadline(heartbeat.deadline(), &limits);
-        assert_eq!(next(&mut heartbeat), Some(Beat::Ping));
+        assert_eq!(next(&mut heartbeat), Some(HeartbeatAction::Ping));
         heartbeat.alive();
         let pinged_at = heartbeat.deadline();
-        assert_eq!(next(&mut heartbeat), Some(Beat::Ping));
+        assert_eq!(next(&mut heartbeat), Some(HeartbeatAction::Ping));
         assert_eq!(heartbeat.deadline(), pinged_at + limits.heartbeat_timeout);
-        assert_eq!(next(&mut heartbeat), Some(Beat::Missed));
+        assert_eq!(next(&mut heartbeat), Some(HeartbeatAction::Missed));
     }
 }

@@ -17,66 +17,78 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admitted::Admitted;
-use super::endpoint::{Answer, Endpoint, Next, Upgraded};
+use super::endpoint::{AfterUpgrade, Answer, Endpoint, Upgraded};
 use super::http_stream::SessionEnd;
 use super::response::{TEXT, rejected, response};
 use super::socket::{self, Stream, WebSocket};
 use super::unfinished::REFUSED_FRAMES;
-use super::{driver, login};
+use super::{driver, login, native};
 use crate::config::address;
 use crate::util::lock::locked;
 use crate::websocket::frame::Decoder;
 use crate::websocket::handshake::{Rejection, set_headers};
 
-/// The ways in for clients. A new protocol adds its endpoint here.
-const ENDPOINTS: &[&dyn Endpoint] = &[&super::native::Native, &super::centrifugo::Centrifugo];
+/// The endpoints of all client protocols. A new protocol adds its own here.
+const ENDPOINTS: &[&dyn Endpoint] = &[&native::Native, &super::centrifugo::Centrifugo];
 
 /// Tells a client of any protocol which node to connect to.
 const LOCATE: &str = "/locate";
 
 /// A connection without a session ends after this many handshake timeouts. It limits clients that only send other
 /// requests, or do not read the answers.
-const HANDSHAKES: u32 = 6;
+const HANDSHAKE_TIMEOUTS_MAX: u32 = 6;
 
-/// Time for a client to read the last replies in a response without an end.
-const LAST_REPLIES: Duration = Duration::from_secs(5);
+/// Time for a client to read the last replies in a streaming response.
+const LAST_REPLIES_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves one client connection. The head of its first request must arrive before `deadline`.
 pub(super) async fn serve<S: Stream>(client: Box<Admitted>, stream: S, deadline: Instant) {
     let client = Arc::from(client);
     // Boxed because the HTTP future is large, and this task should not keep its memory.
-    let http = Box::pin(shake_hands(&client, stream, deadline)).await;
+    let http = Box::pin(serve_requests(&client, stream, deadline)).await;
     let Some((mut stream, already_read, Upgraded { next, deflate })) = http else {
         return;
     };
     match next {
-        Next::Goodbye(frames) => {
+        AfterUpgrade::Close(frames) => {
             let mut decoder = Decoder::of_client(deflate.is_some());
             drop(already_read);
-            socket::say_goodbye(&mut stream, &frames, &mut decoder, &REFUSED_FRAMES).await;
+            socket::close_websocket(&mut stream, &frames, &mut decoder, &REFUSED_FRAMES).await;
         }
-        Next::Session(session) => {
+        AfterUpgrade::Session(session) => {
             let socket = WebSocket::new(stream, already_read, deflate);
             driver::spawn(client, session, socket, deflate);
         }
-        Next::Login(it) => Box::pin(login::serve(client, it, stream, already_read, deflate)).await,
+        AfterUpgrade::Login(protocol) => {
+            Box::pin(login::serve(
+                client,
+                protocol,
+                stream,
+                already_read,
+                deflate,
+            ))
+            .await
+        }
     }
 }
 
 /// Answers HTTP requests until one becomes a WebSocket. Returns the socket, the bytes that arrived after the
-/// handshake, and its outcome.
-async fn shake_hands<S: Stream>(
+/// handshake, and what to do with the WebSocket.
+async fn serve_requests<S: Stream>(
     client: &Arc<Admitted>,
     stream: S,
     deadline: Instant,
 ) -> Option<(S, Bytes, Upgraded)> {
     let accepted = Mutex::new(None);
-    let (is_answered, replies) = (AtomicBool::new(false), Mutex::new(None));
+    let (is_answered, session_end) = (AtomicBool::new(false), Mutex::new(None));
     let limits = &client.server.config.limits;
-    let (start, limit) = (Instant::now(), limits.handshake_timeout * HANDSHAKES);
+    let (start, limit) = (
+        Instant::now(),
+        limits.handshake_timeout * HANDSHAKE_TIMEOUTS_MAX,
+    );
     let service = service_fn(|request: Request<Incoming>| {
         is_answered.store(true, Ordering::Relaxed);
-        let (accepted, replies) = (&accepted, &replies);
+        let (accepted, session_end) = (&accepted, &session_end);
         async move {
             let (head, body) = request.into_parts();
             let Answer {
@@ -84,9 +96,10 @@ async fn shake_hands<S: Stream>(
                 upgraded,
             } = answer(client, &head, body).await;
             *locked(accepted) = upgraded;
-            *locked(replies) = response.extensions_mut().remove::<SessionEnd>();
+            *locked(session_end) = response.extensions_mut().remove::<SessionEnd>();
             if start.elapsed() > limit / 2 && response.status() != StatusCode::SWITCHING_PROTOCOLS {
-                // The client sends its next request on another connection.
+                // The time of this connection will soon be over, and that could cut off a later request. So the client is told
+                // to send the next one on another connection.
                 set_headers(&mut response, &[("connection", "close")]);
             }
             Ok::<_, Infallible>(response)
@@ -103,15 +116,16 @@ async fn shake_hands<S: Stream>(
     let ended = if let Ok(ended) = timeout(limit, &mut connection).await {
         ended
     } else {
-        let SessionEnd(session) = locked(&replies).take()?;
+        // Only a streaming response may last longer, as long as its session does.
+        let SessionEnd(session) = locked(&session_end).take()?;
         tokio::select! {
             ended = &mut connection => ended,
             // The client has some time to read the last replies.
-            () = session.cancelled().then(|()| sleep(LAST_REPLIES)) => return None,
+            () = session.cancelled().then(|()| sleep(LAST_REPLIES_TIMEOUT)) => return None,
         }
     };
     let ended = ended.inspect_err(|error| {
-        // An idle connection may time out after an answer.
+        // A connection that stays idle after an answer times out, too, but that is no refused handshake.
         if error.is_parse() || error.is_timeout() && !is_answered.load(Ordering::Relaxed) {
             client.server.router.counters().handshakes_refused.add();
         }
@@ -139,13 +153,13 @@ async fn answer(client: &Arc<Admitted>, head: &Parts, body: Incoming) -> Answer 
         .unwrap_or(path);
     let mut offered = ENDPOINTS
         .iter()
-        .filter(|it| it.serves_raw_handlers() || !server.is_raw());
-    if let Some(endpoint) = offered.find(|it| it.paths().contains(&path)) {
+        .filter(|endpoint| endpoint.serves_raw_handlers() || !server.is_raw());
+    if let Some(endpoint) = offered.find(|endpoint| endpoint.paths().contains(&path)) {
         return endpoint.answer(client, path, head, body).await;
     }
     let answered = match path {
         LOCATE => {
-            let located = async { client.locate(head).await.unwrap_or_else(rejected) };
+            let located = async { native::locate(client, head).await.unwrap_or_else(rejected) };
             Ok(client.with_cors(head, located).await)
         }
         "/healthz" => match server.readiness.liveness().why_not_healthy() {
@@ -163,7 +177,7 @@ async fn answer(client: &Arc<Admitted>, head: &Parts, body: Incoming) -> Answer 
 
 /// Returns the paths that clients use, of all protocols. A proxy has to pass them on.
 pub fn client_paths() -> Vec<&'static str> {
-    let of_endpoints = ENDPOINTS.iter().flat_map(|it| it.paths());
+    let of_endpoints = ENDPOINTS.iter().flat_map(|endpoint| endpoint.paths());
     of_endpoints.copied().chain([LOCATE]).collect()
 }
 

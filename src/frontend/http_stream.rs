@@ -1,6 +1,6 @@
 //! A connection over plain HTTP, for networks that break WebSockets.
 //!
-//! What the node has for the client is one response without an end. The client's messages come in other requests, at any
+//! What the node has for the client is one streaming response. The client's messages come in other requests, at any
 //! node, and reach the session as [`Commands`].
 
 use std::io;
@@ -29,10 +29,10 @@ const PIPE_BYTES: usize = 16 * 1024;
 /// the client reads.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The way to the response.
+/// The pipe into the body of the response.
 type Pipe = Pin<Box<TimeoutWriter<DuplexStream>>>;
 
-/// The session's end of a response without an end.
+/// The session's side of a streaming response.
 pub(super) struct HttpStream {
     pipe: Pipe,
     /// The message that came with the request, until the session has read it.
@@ -43,7 +43,7 @@ pub(super) struct HttpStream {
     is_text: bool,
 }
 
-/// An extension of a response without an end. Its HTTP connection may stay open until this token is cancelled.
+/// Marks a streaming response, as one of its HTTP extensions. Its connection may stay open until this token is cancelled.
 #[derive(Debug, Clone)]
 pub(super) struct SessionEnd(pub CancellationToken);
 
@@ -93,7 +93,7 @@ impl Transport for HttpStream {
         let (commands, _) = self.commands.as_mut().ok_or_else(ended)?;
         // Nothing is written to the other end of the pipe. So it is readable only once the response is dropped.
         if (Pin::new(&mut self.pipe).poll_read(cx, &mut ReadBuf::new(&mut [0]))).is_ready() {
-            // The client was told that the waiting commands are taken, so they come before the end.
+            // The client has got status 204 for the commands that still wait, so the session must read them before it ends.
             commands.close();
         }
         let event = if let Some(first) = self.first.take() {

@@ -48,7 +48,7 @@ impl Server {
     /// Counts a refused PROXY header, and logs some of them.
     fn refuse_proxy_header(&self, remote: SocketAddr, reason: &dyn Display) {
         self.router.counters().proxy_headers_refused.add();
-        if let Some(refused) = locked(&self.proxy_headers).allow() {
+        if let Some(refused) = locked(&self.refused_proxy_headers_log).allow() {
             let address = remote.ip().to_canonical();
             tracing::warn!(%address, %reason, refused, "a PROXY header is refused");
         }
@@ -106,7 +106,7 @@ async fn refuse(mut stream: TcpStream, sentence: &str) {
 
 /// Limits the bytes that the kernel holds for a client and has not sent yet. Linux would hold megabytes, and report no
 /// progress until a third of them is gone. A slow client would look dead, and its pings would wait behind all of them.
-/// With this limit the steps of progress are those of the client's receive window, 48 to 128 KiB on Linux.
+/// With this limit the node sees progress in steps of the client's receive window, 48 to 128 KiB on Linux.
 #[cfg(target_os = "linux")]
 fn limit_unsent_bytes(stream: &TcpStream) {
     const UNSENT_BYTES_MAX: u32 = 32 * 1024;
@@ -122,7 +122,7 @@ fn limit_unsent_bytes(_: &TcpStream) {}
 // A proxy sends the client's address before the client's first byte.
 
 /// First bytes of both versions. Neither a TLS handshake nor a valid request starts with them.
-const BEGINNINGS: [&[u8]; 2] = [b"PROXY ", b"\r\n\r\n\0\r"];
+const SIGNATURES: [&[u8]; 2] = [b"PROXY ", b"\r\n\r\n\0\r"];
 /// Longest header, in bytes. Version 1 has at most 107; version 2 needs 52 for addresses, and more for facts about TLS.
 const HEADER_BYTES_MAX: usize = 2048;
 
@@ -131,7 +131,9 @@ async fn has_proxy_header(stream: &TcpStream) -> bool {
     let mut seen = [0; 6];
     match stream.peek(&mut seen).await {
         Ok(0) | Err(_) => false,
-        Ok(bytes) => BEGINNINGS.iter().any(|it| it.starts_with(&seen[..bytes])),
+        Ok(bytes) => SIGNATURES
+            .iter()
+            .any(|signature| signature.starts_with(&seen[..bytes])),
     }
 }
 
@@ -149,7 +151,10 @@ async fn read_proxy_header(stream: &mut TcpStream) -> Result<Option<SocketAddr>,
             return Err(ErrorKind::UnexpectedEof.into());
         }
         let (end, client) = match ProxyHeader::parse(&header[..seen], parsing) {
-            Ok((parsed, end)) => (end, Some(parsed.proxied_address().map(|it| it.source))),
+            Ok((parsed, end)) => (
+                end,
+                Some(parsed.proxied_address().map(|addresses| addresses.source)),
+            ),
             // All bytes so far belong to the header.
             Err(BadHeader::BufferTooShort) if seen < HEADER_BYTES_MAX => (seen, None),
             Err(error) => return Err(Error::new(ErrorKind::InvalidData, error)),

@@ -9,7 +9,7 @@ use tokio_util::io::InspectReader;
 use super::admitted::Admitted;
 use super::driver::{self, NewSession};
 use super::socket::{self, Stream, WebSocket};
-use super::unfinished::{EVICTED, REFUSED_FRAMES, Unfinished};
+use super::unfinished::{EVICTED, REFUSED_FRAMES, UnfinishedRequest};
 use crate::error::CloseCode;
 use crate::websocket::frame::{Decoder, Deflate, Event, FrameLimits};
 
@@ -24,12 +24,12 @@ pub(super) trait Login: Send + Sync {
     fn first_limits(&self, others: &FrameLimits) -> FrameLimits;
 
     /// Returns the last bytes for a client from which there is no first message.
-    fn refuse(&self, failure: NoLogin) -> Bytes;
+    fn refuse(&self, failure: NoFirstMessage) -> Bytes;
 }
 
 /// Why there is no first message.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum NoLogin {
+pub(super) enum NoFirstMessage {
     /// It has not arrived within the handshake timeout.
     TimedOut,
     /// The client has sent too much else.
@@ -52,20 +52,24 @@ pub(super) async fn serve<S: Stream>(
     let limit = client.server.config.limits.handshake_timeout;
     let limits = login.first_limits(&client.server.frames);
     let first = first_message(&client, &limits, &mut stream, &mut decoder, &mut received);
-    let accepted = match (timeout(limit, first).await).unwrap_or(Some(Err(NoLogin::TimedOut))) {
-        None => return,
-        Some(Ok(first)) => (login.accept(&client, first.clone()).await).map(|it| (it, first)),
-        Some(Err(failure)) => Err(login.refuse(failure)),
-    };
+    let accepted =
+        match (timeout(limit, first).await).unwrap_or(Some(Err(NoFirstMessage::TimedOut))) {
+            None => return,
+            Some(Ok(first)) => {
+                (login.accept(&client, first.clone()).await).map(|session| (session, first))
+            }
+            Some(Err(failure)) => Err(login.refuse(failure)),
+        };
     let last = match accepted {
         Ok((session, first)) => {
-            // Only now, because a stranger could make the node keep thousands of events.
+            // The bytes are decoded a second time, for the session. To keep the events of the first time would have let an
+            // unauthenticated client make the node hold thousands of them.
             decoder = Decoder::of_client(deflate.is_some());
             let mut events =
                 decoder.decode_with_first(&limits, &client.server.frames, &mut received);
-            // The session would inflate it within the limits of other messages.
+            // The session gets the first message decompressed, because it would apply the smaller limit of other messages.
             if let Some(event @ Event::Deflated(_)) =
-                events.iter_mut().flatten().find(|it| it.is_message())
+                events.iter_mut().flatten().find(|event| event.is_message())
             {
                 *event = Event::Binary(first);
             }
@@ -75,10 +79,10 @@ pub(super) async fn serve<S: Stream>(
         Err(last) => last,
     };
     client.server.router.counters().handshakes_refused.add();
-    // The goodbye may take seconds, and keeps nothing of the first message.
+    // Closing may take seconds, and the memory of the first message is not counted any more.
     drop(received);
     if decoder.is_idle() {
-        socket::say_goodbye(&mut stream, &last, &mut decoder, &REFUSED_FRAMES).await;
+        socket::close_websocket(&mut stream, &last, &mut decoder, &REFUSED_FRAMES).await;
     } else {
         drop(decoder);
         socket::end(&mut stream, &last).await;
@@ -92,14 +96,14 @@ async fn first_message<S: Stream>(
     stream: &mut S,
     decoder: &mut Decoder,
     received: &mut Vec<u8>,
-) -> Option<Result<Bytes, NoLogin>> {
+) -> Option<Result<Bytes, NoFirstMessage>> {
     let mut events = decoder.decode(limits, &mut received.clone());
-    let mut unfinished = Unfinished::new(client);
+    let mut unfinished = UnfinishedRequest::new(client);
     // Pings before the message count, too.
     while received.len() <= limits.message_bytes_max + client.server.frames.message_bytes_max {
         for event in events {
             let event = match event {
-                // A stranger gets no extra time for a message of very many blocks, which no usual library makes.
+                // An unauthenticated client gets no extra time for a message of very many blocks, which no usual library makes.
                 Ok(Event::Deflated(message)) => message.inflate(limits.message_bytes_max, || true),
                 event => event,
             };
@@ -107,16 +111,21 @@ async fn first_message<S: Stream>(
                 Ok(Event::Text(message) | Event::Binary(message)) => return Some(Ok(message)),
                 Ok(Event::Ping(_) | Event::Pong(_) | Event::Deflated(_)) => {}
                 Ok(Event::Close(_)) => return None,
-                Err(it) => return Some(Err(NoLogin::Closed(it.code, it.reason))),
+                Err(violation) => {
+                    return Some(Err(NoFirstMessage::Closed(
+                        violation.code,
+                        violation.reason,
+                    )));
+                }
             }
         }
-        // The decoder has a second copy.
+        // The decoder holds a second copy of these bytes.
         let held = 2 * received.capacity();
         let mut stored = InspectReader::new(&mut *stream, |read| received.extend_from_slice(read));
         match (unfinished.wait(held, socket::read(&mut stored, decoder, limits))).await {
             Some(read) => events = read.ok()?,
-            None => return Some(Err(NoLogin::Closed(CloseCode::TryLater, EVICTED))),
+            None => return Some(Err(NoFirstMessage::Closed(CloseCode::TryLater, EVICTED))),
         }
     }
-    Some(Err(NoLogin::Flooded))
+    Some(Err(NoFirstMessage::Flooded))
 }

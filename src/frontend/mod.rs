@@ -2,13 +2,14 @@
 //!
 //! | | |
 //! | --- | --- |
+//! | `server` | what all connections of a node share |
 //! | `listener`, `admitted` | a new connection: its limits, its PROXY header, TLS |
 //! | `http`, `endpoint`, `checks`, `response` | HTTP requests, each passed to the endpoint of a protocol |
 //! | `native` | the endpoint of Ringpost's own protocol; each other protocol has a folder |
 //! | `authenticate` | who a client is, for all protocols |
-//! | `login`, `unfinished` | clients that their first message authenticates |
+//! | `login`, `unfinished` | clients whose credentials are in their first message, and the memory that they may use until then |
 //! | `driver`, `heartbeat`, `writer` | the task of a connection with a session |
-//! | `transport`, `socket`, `http_stream` | what carries it: a WebSocket, or a response without an end |
+//! | `transport`, `socket`, `http_stream` | what carries a session: a WebSocket, or a streaming response (an HTTP response that lasts as long as the session) |
 //!
 //! A new protocol is a folder with an [`Endpoint`](endpoint::Endpoint) and a
 //! [`ClientProtocol`](crate::protocol::ClientProtocol), and an entry in `ENDPOINTS` in `http.rs`.

@@ -17,7 +17,7 @@ pub(super) const JSON: (&str, &str) = ("content-type", "application/json");
 /// The body of a response: complete, or sent in pieces.
 pub(super) type Body = Either<Full<Bytes>, UnsyncBoxBody<Bytes, Infallible>>;
 /// The response to a request, or why it is refused.
-pub(super) type Answered = Result<Response<Body>, Rejection>;
+pub(super) type HttpResult = Result<Response<Body>, Rejection>;
 
 /// Returns the response to a refused request.
 pub(super) fn rejected(rejection: Rejection) -> Response<Body> {

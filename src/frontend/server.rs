@@ -24,8 +24,11 @@ pub(crate) struct Server {
     pub router: Arc<Router>,
     pub readiness: Arc<Readiness>,
     pub config: Arc<Config>,
+    /// The handler of the program that embeds the node, if there is one.
     pub program: Option<Program>,
+    /// What that handler gets to call the node.
     pub handle: Handle,
+    /// The limits of a client's messages.
     pub frames: FrameLimits,
     /// `None` if the node accepts any user name without a token.
     pub tokens: Option<Arc<TokenKeys>>,
@@ -35,19 +38,20 @@ pub(crate) struct Server {
     pub relay: Arc<CommandRelay>,
     pub allowed_origins: Vec<AllowedOrigin>,
     pub compressor: Compressor,
+    /// How much of the rate for `/locate` is used, by all clients together.
     pub locates: Mutex<Used>,
     /// Counts connections and handshakes for each address.
     pub admission: Mutex<Admission>,
     /// Memory for unfinished requests of clients that are not authenticated yet.
     pub strangers: Strangers,
     /// Limits how often refused origins are logged.
-    pub foreign_pages: Mutex<LogThrottle>,
+    pub refused_origins_log: Mutex<LogThrottle>,
     /// Limits how often clients refused for a limit are logged.
-    pub refusals: Mutex<LogThrottle>,
+    pub refused_clients_log: Mutex<LogThrottle>,
     /// Limits how often refused PROXY headers are logged.
-    pub proxy_headers: Mutex<LogThrottle>,
+    pub refused_proxy_headers_log: Mutex<LogThrottle>,
     /// Logs once that a trusted proxy does not name its clients.
-    pub said_nameless: Once,
+    pub warned_of_unnamed_clients: Once,
     /// `None` if clients speak plain HTTP.
     pub tls: Option<ServerTls>,
     /// Start of the clock that admission and rate limits use.

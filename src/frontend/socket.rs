@@ -1,4 +1,4 @@
-//! The sockets of clients: reading without a buffer for each, and ending a connection so that its last bytes arrive.
+//! The sockets of clients: reading without a buffer for each socket, and ending a connection so that its last bytes arrive.
 //!
 //! All connections of a thread read into one buffer, and the decoder copies only messages and incomplete frames.
 
@@ -78,8 +78,10 @@ impl<S: Stream> Transport for WebSocket<S> {
     ) -> Poll<io::Result<Received>> {
         let mut decode = |read: &mut [u8]| self.decoder.decode(limits, read);
         let events = match &mut self.already_read {
-            AlreadyRead::Bytes(it) if !it.is_empty() => decode(&mut Vec::from(std::mem::take(it))),
-            AlreadyRead::Events(it) if !it.is_empty() => std::mem::take(it),
+            AlreadyRead::Bytes(bytes) if !bytes.is_empty() => {
+                decode(&mut Vec::from(std::mem::take(bytes)))
+            }
+            AlreadyRead::Events(events) if !events.is_empty() => std::mem::take(events),
             _ => ready!(poll_read(&mut self.stream, cx, decode))?,
         };
         let frames = std::mem::take(&mut self.decoder.frames);
@@ -90,7 +92,7 @@ impl<S: Stream> Transport for WebSocket<S> {
         if has_client_closed {
             end(&mut self.stream, b"").await;
         } else {
-            say_goodbye(&mut self.stream, b"", &mut self.decoder, limits).await;
+            close_websocket(&mut self.stream, b"", &mut self.decoder, limits).await;
         }
     }
 }
@@ -123,13 +125,13 @@ pub(super) async fn read(
 
 /// Sends the last frames, and waits for the client's Close frame before it ends the connection. Some proxies drop what is
 /// under way to the client as soon as this side ends the connection.
-pub(super) async fn say_goodbye(
+pub(super) async fn close_websocket(
     socket: &mut impl Stream,
     last: &[u8],
     decoder: &mut Decoder,
     limits: &FrameLimits,
 ) {
-    let goodbye = async {
+    let closing = async {
         socket.write_all(last).await?;
         socket.flush().await?;
         loop {
@@ -140,14 +142,14 @@ pub(super) async fn say_goodbye(
             tokio::task::yield_now().await;
         }
     };
-    let _: Result<io::Result<()>, _> = timeout(END_TIMEOUT, goodbye).await;
+    let _: Result<io::Result<()>, _> = timeout(END_TIMEOUT, closing).await;
     end(socket, b"").await;
 }
 
 /// Sends the last bytes, and waits until the client has ended the connection. Closing a socket with unread input resets the
 /// connection, and the client might never see the last bytes. So the input is read and discarded.
 pub(super) async fn end(socket: &mut impl Stream, last: &[u8]) {
-    let goodbye = async {
+    let closing = async {
         socket.write_all(last).await?;
         socket.shutdown().await?;
         loop {
@@ -157,7 +159,7 @@ pub(super) async fn end(socket: &mut impl Stream, last: &[u8]) {
         }
     };
     // After the timeout the socket is closed anyway.
-    let _: Result<io::Result<()>, _> = timeout(END_TIMEOUT, goodbye).await;
+    let _: Result<io::Result<()>, _> = timeout(END_TIMEOUT, closing).await;
 }
 
 #[cfg(test)]
@@ -178,14 +180,14 @@ mod tests {
             fragments_max: 1,
         };
         let (mut decoder, start) = (Decoder::of_client(false), Instant::now());
-        let mut goodbye = pin!(say_goodbye(&mut socket, b"last", &mut decoder, &limits));
-        assert!(poll!(&mut goodbye).is_pending());
+        let mut closing = pin!(close_websocket(&mut socket, b"last", &mut decoder, &limits));
+        assert!(poll!(&mut closing).is_pending());
         let mut last = [0; 4];
         client.read_exact(&mut last).await.unwrap();
         assert_eq!(&last, b"last");
         client.write_all(b"\x88\x80\0\0\0\0").await.unwrap();
         drop(client);
-        goodbye.await;
+        closing.await;
         assert!(start.elapsed() < END_TIMEOUT);
     }
 }

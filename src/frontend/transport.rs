@@ -1,4 +1,4 @@
-//! What carries a session: a WebSocket, or a response without an end.
+//! What carries a session: a WebSocket, or a streaming response.
 
 use std::io;
 use std::task::{Context, Poll};

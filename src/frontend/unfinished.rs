@@ -15,7 +15,7 @@ use crate::websocket::handshake::Rejection;
 
 /// Bytes that each connection may hold outside the budget. Usual tokens and commands are smaller.
 const FREE_BYTES: usize = 4096;
-/// The reason for a client that is evicted.
+/// What a client is told if its request is dropped to make room in the budget for newer ones.
 pub(super) const EVICTED: &str = "too many large requests are unfinished: try again";
 /// Limits for the frames of a client that was refused. The node only looks for its Close frame.
 pub(super) const REFUSED_FRAMES: FrameLimits = FrameLimits {
@@ -30,13 +30,13 @@ pub(crate) fn budget(message_bytes_max: usize) -> Strangers {
 }
 
 /// The memory of one request, counted until this value is dropped.
-pub(super) struct Unfinished<'a> {
+pub(super) struct UnfinishedRequest<'a> {
     client: &'a Admitted,
     reservation: Option<Reservation>,
 }
 
-impl<'a> Unfinished<'a> {
-    /// Begins to count a request of this client.
+impl<'a> UnfinishedRequest<'a> {
+    /// Begins to count the memory of one of this client's requests.
     pub fn new(client: &'a Admitted) -> Self {
         let reservation = None;
         Self {
@@ -45,7 +45,7 @@ impl<'a> Unfinished<'a> {
         }
     }
 
-    /// Waits for `next` while the request holds `bytes`. Returns `None` if it has to give way to newer requests.
+    /// Waits for `next` while the request holds `bytes`. Returns `None` if it is dropped to make room for newer requests.
     pub async fn wait<T>(&mut self, bytes: usize, next: impl Future<Output = T>) -> Option<T> {
         if bytes <= FREE_BYTES {
             return Some(next.await);
@@ -69,7 +69,7 @@ pub(super) async fn read_body(
     bytes_max: usize,
 ) -> Result<Bytes, Rejection> {
     let reading = async {
-        let (mut read, mut unfinished) = (Vec::new(), Unfinished::new(client));
+        let (mut read, mut unfinished) = (Vec::new(), UnfinishedRequest::new(client));
         while !body.is_end_stream() {
             let next = unfinished.wait(read.capacity(), body.frame()).await;
             let Some(frame) = next.ok_or_else(|| Rejection::new(429, EVICTED))? else {

@@ -18,9 +18,11 @@ use crate::websocket::frame::{self, Compressor, Deflate};
 
 /// Maximum number of buffers in one write.
 const WRITE_BUFFERS: usize = 64;
-/// With several entries or so many bytes in the outbox, a write waits for more, up to half of [`BACKPRESSURE_BYTES`].
+/// An outbox with several entries or more than this many bytes counts as busy: more is likely to follow at once, so a write
+/// waits for it. See [`Writer::postpones`].
 const BUSY_BYTES: usize = 1024;
-/// The encoding of a reply with more bytes is timed. The cost of its request covers a smaller one.
+/// The user is charged the measured time of encoding a reply with more bytes. For a smaller one, the fixed cost of its
+/// request is enough.
 const LARGE_REPLY_BYTES: usize = 1024;
 /// Maximum number of times that a write is postponed. A higher number gained nothing.
 const POSTPONED_MAX: u8 = 4;
@@ -94,7 +96,7 @@ impl<'a> Writer<'a> {
         self.stalled_at
     }
 
-    /// Closes the session if its client has long taken nothing, and has missed something.
+    /// Closes the session if its client has read nothing for a heartbeat timeout, and its outbox has overflowed.
     pub fn on_deadline(&mut self, now: Instant) {
         if self.stalled_at.is_some_and(|at| now >= at) {
             self.stalled_at = Some(now + self.router.config.node.limits.heartbeat_timeout);
@@ -140,7 +142,7 @@ impl<'a> Writer<'a> {
             let written = if !self.buffers.is_empty() {
                 ready!(self.poll_write_buffers(cx, output))?
             } else if has_compressed {
-                // Others have their turn before the next batch is compressed.
+                // Compressing takes long, so other tasks run before the next batch is compressed.
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             } else if self.is_ending {
@@ -246,7 +248,8 @@ impl<'a> Writer<'a> {
 
     /// Gives the space of written bytes back to the outbox, and has the router refill it.
     fn release(&mut self, written: usize, is_held_back: bool) {
-        // The encoding has another size than what the outbox has counted. The end of a batch settles the difference.
+        // The outbox has counted an estimate, not the encoded size. So at least one byte stays counted until the whole batch is
+        // written, and then the rest is released.
         let released = match (is_held_back, self.buffers.is_empty()) {
             (true, _) => 0,
             (false, true) => self.counted,
@@ -257,7 +260,8 @@ impl<'a> Writer<'a> {
         if queued <= PACED_BYTES / 2 && self.session.take_delivery_paused() {
             self.router.resume_delivery(self.session);
         }
-        // The ping waits behind other bytes, or reading is paused. But the write shows that the client is alive.
+        // With a full outbox, a ping waits behind other bytes, and the node would not read its answer. But this write shows that
+        // the client is alive.
         self.has_sign_of_life |= queued > BACKPRESSURE_BYTES;
     }
 }

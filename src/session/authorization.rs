@@ -1,7 +1,7 @@
 //! Whether a client may do what it asks: by its token and the node's rules, and by the backend where these say so.
 //!
 //! Nothing is read from a client while the backend is asked, so a slow answer delays only the requests of that session.
-//! Rights end on time meanwhile, because that needs no task of a session.
+//! Tokens and leases still end on time meanwhile, because another task ends them; see [`Rights`](super::Rights).
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -44,12 +44,12 @@ fn membership_unknown() -> Refusal {
 
 /// An action, and the basis on which the session asks for it.
 #[derive(Clone, Copy)]
-pub(super) struct Wanted<'a> {
+pub(super) struct WantedAction<'a> {
     pub basis: Basis,
     pub action: Action<'a>,
 }
 
-impl<'a> From<Action<'a>> for Wanted<'a> {
+impl<'a> From<Action<'a>> for WantedAction<'a> {
     fn from(action: Action<'a>) -> Self {
         let basis = Basis::Request;
         Self { basis, action }
@@ -60,14 +60,15 @@ impl<'a> From<Action<'a>> for Wanted<'a> {
 pub(super) type Permission = Result<Option<Lease>, Refusal>;
 
 impl ClientSession<'_> {
-    /// Checks a send. Returns what the right depends on, for the owner of the room.
+    /// Checks a send. Returns the condition that the room's owner has to check, if the right depends on a membership.
     pub(super) fn check_send(&mut self, action: Action<'_>) -> Result<SendCondition, Denial> {
         self.check(Basis::Request, action, |access, decision, status| {
             access.send_condition(decision, status.grant().is_some())
         })
     }
 
-    /// Checks an action that may last. One that only a membership allows gets a lease.
+    /// Checks an action that lasts, such as a join. If only a membership allows it, it gets a lease, so that it ends with the
+    /// membership.
     fn check_for_lease(
         &mut self,
         basis: Basis,
@@ -88,13 +89,15 @@ impl ClientSession<'_> {
         let (access, claims) = (self.router().config.access.load(), self.session.claims());
         let subject =
             |rights| Subject::new(self.session.user(), claims.as_deref()).with_membership(rights);
-        // In the other order, the session could enter its rooms in between, and an outdated `NoMember` would count as certain.
+        // The index lists the rooms of which the user is a member, and another task reads it for a new session. If the status
+        // were read first, that task could finish in between, and a `NoMember` from before would count as certain.
         let has_read_index = self.session.has_read_index();
         let status = (action.room()).map(|room| self.session.member_status(room));
         let status = status.unwrap_or_default();
         let known = subject(status.grant().map(|grant| grant.rights));
         (self.usage.work).add(work::of_check(access.patterns(&known)));
         let decision = access.decide_on(basis, &known, action);
+        // Whether a membership with these rights would change the verdict.
         let differs = |rights| {
             access
                 .decide_on(basis, &subject(Some(rights)), action)
@@ -111,7 +114,8 @@ impl ClientSession<'_> {
             }
             MemberStatus::NoMember | MemberStatus::Member(_) => false,
         };
-        // After `not_allowed` a client gives up, so that must wait for the index. A right of the session's own need not.
+        // A client gives up after `not_allowed`. So until the index is read, a refusal that a membership would lift is only
+        // temporary. An action that is allowed without a membership need not wait for the index.
         let may_be_member =
             || status == MemberStatus::NoMember && !has_read_index && differs(Rights::ReadWrite);
         match decision.verdict {
@@ -129,25 +133,28 @@ impl ClientSession<'_> {
         }
     }
 
-    /// Returns the final outcome for an action that [`Self::check`] has denied, or `None` if the session loses its rights
-    /// meanwhile.
-    pub(super) async fn appeal(&mut self, denial: Denial) -> Option<Permission> {
+    /// Returns the final outcome for an action that [`Self::check`] has not allowed, asking the backend if that decides. Returns
+    /// `None` if the session loses its rights meanwhile.
+    pub(super) async fn resolve_denial(&mut self, denial: Denial) -> Option<Permission> {
         let (router, backend) = (self.router(), self.context.backend.as_deref());
-        let permission = (self.wait_for_backend(decide(Err(denial), backend))).await?;
+        let permission = (self.wait_unless_revoked(decide(Err(denial), backend))).await?;
         (router.counters().not_allowed).add_many(permission.is_err().into());
         Some(permission)
     }
 
     /// Returns the outcome for each action of a request, or `None` if the session loses its rights meanwhile.
-    pub(super) async fn authorize(&mut self, actions: &[Wanted<'_>]) -> Option<Vec<Permission>> {
+    pub(super) async fn authorize(
+        &mut self,
+        actions: &[WantedAction<'_>],
+    ) -> Option<Vec<Permission>> {
         let backend = self.context.backend.as_deref();
         let deadline = Instant::now() + backend.map_or(Duration::ZERO, Backend::patience);
         let (mut all, mut is_unanswered) = (Vec::with_capacity(actions.len()), false);
-        for some in actions.chunks(QUESTIONS_OF_USER_MAX) {
-            self.give_way().await;
-            let checks = some
+        for chunk in actions.chunks(QUESTIONS_OF_USER_MAX) {
+            self.yield_if_due().await;
+            let checks = chunk
                 .iter()
-                .map(|it| self.check_for_lease(it.basis, it.action));
+                .map(|wanted| self.check_for_lease(wanted.basis, wanted.action));
             let checks: Vec<_> = checks.collect();
             if checks.iter().all(Result::is_ok) {
                 all.extend(checks.into_iter().flatten().map(Ok));
@@ -158,10 +165,12 @@ impl ClientSession<'_> {
             let backend = backend.filter(|_| {
                 !is_unanswered && Instant::now() < deadline && !self.session.outbox().is_closing()
             });
-            let decided = checks.into_iter().map(|it| decide(it, backend));
-            let decided = self.wait_for_backend(join_all(decided)).await?;
-            let mut refusals = decided.iter().filter_map(|it| it.as_ref().err());
-            is_unanswered |= refusals.any(|it| it.code == ErrorCode::Unreachable);
+            let decided = checks.into_iter().map(|check| decide(check, backend));
+            let decided = self.wait_unless_revoked(join_all(decided)).await?;
+            let mut refusals = decided
+                .iter()
+                .filter_map(|permission| permission.as_ref().err());
+            is_unanswered |= refusals.any(|refusal| refusal.code == ErrorCode::Unreachable);
             all.extend(decided);
         }
         Some(all)
@@ -174,7 +183,7 @@ impl ClientSession<'_> {
         id: &str,
         actions: &[Action<'_>],
     ) -> Option<Vec<Option<Lease>>> {
-        let wanted: Vec<_> = actions.iter().copied().map(Wanted::from).collect();
+        let wanted: Vec<_> = actions.iter().copied().map(WantedAction::from).collect();
         let permissions = self.authorize(&wanted).await?;
         let mut leases = Vec::with_capacity(actions.len());
         for (permission, action) in permissions.into_iter().zip(actions) {
@@ -193,12 +202,13 @@ impl ClientSession<'_> {
     fn refuse_action(&self, id: &str, action: Action<'_>, refusal: Refusal) {
         self.router().counters().not_allowed.add();
         let id = id.into();
-        self.session
-            .send_reply(if self.is_decided(action, |it| it.is_turned_off()) {
+        self.session.send_reply(
+            if self.is_decided(action, |decision| decision.is_turned_off()) {
                 Reply::TurnedOff { id, refusal }
             } else {
                 Reply::Failed { id, refusal }
-            });
+            },
+        );
     }
 
     /// Decides for each room that the session may join whether it may also hear of the room's clients, if it asks to. A
@@ -216,15 +226,18 @@ impl ClientSession<'_> {
                 is_subscriber,
             }
         }
-        let mut open: Vec<_> = rooms.into_iter().zip(permissions).collect();
-        open.retain(|(entry, permission)| {
+        let mut asking: Vec<_> = rooms.into_iter().zip(permissions).collect();
+        asking.retain(|(entry, permission)| {
             entry.presence.asks
                 && permission.is_ok()
-                && self.is_decided(following(entry), |it| it.has_own_rule())
+                && self.is_decided(following(entry), |decision| decision.has_own_rule())
         });
-        let wanted: Vec<Wanted<'_>> = open.iter().map(|(it, _)| following(it).into()).collect();
+        let wanted: Vec<WantedAction<'_>> = asking
+            .iter()
+            .map(|(entry, _)| following(entry).into())
+            .collect();
         let answers = self.authorize(&wanted).await?;
-        for ((entry, permission), answer) in open.into_iter().zip(answers) {
+        for ((entry, permission), answer) in asking.into_iter().zip(answers) {
             match answer {
                 Err(refusal) if refusal.code.retry() => *permission = Err(refusal),
                 answer => entry.presence.asks = answer.is_ok(),
@@ -242,8 +255,9 @@ impl ClientSession<'_> {
         ))
     }
 
-    /// Waits for the backend. Returns `None` as soon as the token has expired or a backend has closed the session.
-    pub(super) async fn wait_for_backend<T>(
+    /// Waits for the backend, or for anything else that may take long. Returns `None` as soon as
+    /// the token has expired or a backend has closed the session.
+    pub(super) async fn wait_unless_revoked<T>(
         &mut self,
         answer: impl Future<Output = T>,
     ) -> Option<T> {
@@ -273,7 +287,7 @@ impl ClientSession<'_> {
         for leased in self.session.leased() {
             let cost = self.context.rights.review(self.session, &leased, change);
             self.usage.work.add(cost.max(work::FRAME));
-            self.give_way().await;
+            self.yield_if_due().await;
         }
     }
 
@@ -282,8 +296,10 @@ impl ClientSession<'_> {
         self.router().config.access.load_full()
     }
 
-    /// Checks the session again if the node no longer has the `rules` of a request. The node's check of all sessions
-    /// may have come before the request was carried out.
+    /// Checks the session again if the rules have changed since a request was checked against these `rules`.
+    ///
+    /// When the rules change, the node checks the leases of all sessions. If that happens between the check of a request and
+    /// the moment at which it gets its lease, the node's check misses that lease.
     pub(super) async fn recheck_if_changed(&mut self, rules: &Arc<Access>) {
         if !Arc::ptr_eq(rules, &self.rules()) {
             self.recheck(Change::Rules).await;

@@ -45,6 +45,6 @@ pub(crate) enum Decision {
     Rewrite { to: Recipient, body: Box<str> },
     /// Answer with this error.
     Refuse(Refusal),
-    /// Send nothing, and answer that it was sent.
+    /// The handler has dealt with the message itself. Send nothing, and answer that it was sent.
     Taken,
 }

@@ -1,9 +1,26 @@
 //! One client: its requests, its rights and its limits, for all protocols and without a socket.
 //!
-//! The connection in `frontend` decodes a request and gives it to [`ClientSession::handle`]. The session counts it
-//! (`throttle`), refuses it or lets it wait under overload (`overload`), checks the rights (`authorization`), shows a message to the backend if a rule says so (`moderation`),
-//! asks the program's handler if there is one (`hooks`), and has the router carry it out (`requests`). Answers and messages return through the outbox of [`crate::router::Session`], which
-//! is the router's handle of the same client.
+//! The connection in `frontend` decodes a request and gives it to [`ClientSession::handle`]. The session then:
+//!
+//! 1. counts the request against its limits (`throttle`);
+//! 2. refuses it, or lets it wait, if the node is overloaded (`overload`);
+//! 3. checks the client's rights (`authorization`, `tokens`);
+//! 4. shows a message to the backend, if a rule says so (`moderation`);
+//! 5. asks the handler of the program that embeds the node, if there is one (`hooks`);
+//! 6. has the router carry it out (`requests`).
+//!
+//! Replies and messages return through the outbox of [`crate::router::Session`], which is the router's handle of the same
+//! client. Two parts serve all sessions of a node: `rights` ends tokens and leases on time, and `relay` passes on the commands
+//! of clients without a WebSocket.
+//!
+//! Some words that these files use:
+//!
+//! - *Work* is estimated CPU time. It is charged to the session and to its user, and a session that causes too much is not
+//!   read for a while; see [`crate::limits::work`].
+//! - A *lease* records why a session may be in a room or watch presence, and until when.
+//! - A *slot* is the permission to have a login, a list or a page under way. A node has a limited number.
+//! - A *page* is one part of a long answer, such as history or the members of a room.
+//! - The *backend* is the operator's service at `--access-url`.
 //!
 //! *Invariant:* the requests of a session are carried out in order, one at a time, and each has one check of its rights.
 

@@ -42,7 +42,7 @@ impl ClientSession<'_> {
         let Some(backend) = &self.context.backend else {
             return Some(Err(question.unanswered()));
         };
-        let answer = self.wait_for_backend(backend.check(question)).await?;
+        let answer = self.wait_unless_revoked(backend.check(question)).await?;
         Some(answer.and_then(|answer| match answer {
             CheckAnswer::Allow => Ok(()),
             CheckAnswer::Replace(body) if self.is_too_large(&body) => {
@@ -57,7 +57,7 @@ impl ClientSession<'_> {
             }
             CheckAnswer::Refuse { reason } => {
                 counters.moderation_refused.add();
-                let refusal = reason.map(|it| Refusal::new(ErrorCode::NotAllowed, it));
+                let refusal = reason.map(|reason| Refusal::new(ErrorCode::NotAllowed, reason));
                 Err(refusal.unwrap_or_else(|| question.refused()))
             }
         }))

@@ -18,13 +18,14 @@ use crate::runtime::random;
 /// How long the node waits for a repeat, in milliseconds. It is longer than a round trip, so that the client has seen the refusal
 /// by then. It varies, because many sessions are refused at the same moment, and should not all go on at the same moment.
 const REPEAT_MS: Range<u64> = 1000..2000;
-/// After that wait, at most so many messages are refused as sent before its end. That is twice what our clients leave unanswered.
+/// After that wait, the node still refuses what the client had sent before its end, but at most this many messages. That is twice
+/// what our clients leave unanswered.
 /// Without this bound, a client that always has more to send than its limits let the node read would be refused for ever.
 const REFUSED_LATE_MAX: u32 = 1024;
 /// A session is not read for this time after a refusal. To refuse messages one by one would cost nearly as much as to accept them.
 const READ_PAUSE: Duration = Duration::from_millis(250);
 
-/// Returns for what a request needs a slot, if it causes so much work at other nodes.
+/// Returns the kind of slot that a request needs. Only those that cause much work at other nodes need one.
 fn slot_use(request: &Request<'_>) -> Option<SlotUse> {
     match request {
         Request::Rooms { .. } => Some(SlotUse::AllRooms),
@@ -41,6 +42,7 @@ impl ClientSession<'_> {
     pub(super) fn shed(&mut self, send: &SendRequest<'_>) -> bool {
         let (router, is_stored) = (self.router(), send.qos == Qos::AtLeastOnce);
         let awaited = &mut self.usage.awaited_repeat;
+        // The wait ends with the repeat of the first refused message.
         awaited
             .take_if(|awaited| *awaited.id == *send.id || awaited.refused_late >= REFUSED_LATE_MAX);
         let would_overtake = is_stored && awaited.is_some();
@@ -67,16 +69,20 @@ impl ClientSession<'_> {
     /// Pauses reading if a message of this read was refused.
     pub(super) fn pause_after_shedding(&mut self) {
         if std::mem::take(&mut self.usage.has_shed) {
-            self.usage.read_at = self.usage.read_at.max(Some(Instant::now() + READ_PAUSE));
+            self.usage.paused_until = self
+                .usage
+                .paused_until
+                .max(Some(Instant::now() + READ_PAUSE));
         }
     }
 
-    /// Notes that all is read which the client has sent so far.
+    /// Records that the node has read all that the client has sent so far. If the time for a repeat is over, any further
+    /// message was sent after the client had seen the refusal, and need not be refused.
     pub fn on_no_input(&mut self) {
         (self.usage.awaited_repeat).take_if(|awaited| awaited.until.is_none());
     }
 
-    /// Returns the slot for which a request has to wait, if any. It takes one if it needs one, and one is free.
+    /// Takes a slot if the request needs one and one is free. Otherwise returns the kind of slot that it has to wait for.
     pub(super) fn missing_slot(&mut self, request: &Request<'_>) -> Option<SlotUse> {
         let used_for = slot_use(request)?;
         if self.slot.as_ref().is_none_or(Slot::has_ended) {
@@ -94,7 +100,7 @@ impl ClientSession<'_> {
         Box::pin(async move {
             let (router, user) = (self.router(), self.session.user());
             let Some(slot) = self
-                .wait_for_backend(router.slots.take(user, used_for))
+                .wait_unless_revoked(router.slots.take(user, used_for))
                 .await
             else {
                 return;
@@ -112,7 +118,7 @@ impl ClientSession<'_> {
     }
 
     /// Gives up the session's slot if it has its `welcome` and all its pages.
-    pub fn end_slot_if_done(&mut self) {
+    pub fn release_slot_if_done(&mut self) {
         let session = self.session;
         (self.slot).take_if(|_| !session.awaits_page() && !session.outbox().is_held());
     }

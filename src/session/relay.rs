@@ -26,8 +26,8 @@ const COMMAND_BYTES: usize = 64;
 
 /// Maximum number of remembered sessions that have ended at other nodes, about 32 bytes each. A full set is emptied.
 const ENDED_MAX: usize = 100_000;
-/// Commands may fill one part in so many of the queue to another node. Further ones are refused.
-const QUEUE_PARTS: usize = 4;
+/// Commands may fill the queue to another node up to its size divided by this. Further ones are refused.
+const QUEUE_DIVISOR: usize = 4;
 
 /// Length of the name of a session: 16 bytes of its id and 32 of the signature, in Base64.
 const NAME_CHARS: usize = 64;
@@ -125,15 +125,15 @@ pub(crate) enum RelayError {
 #[derive(Debug)]
 pub(crate) struct CommandRelay {
     signer: SessionSigner,
-    inlets: Mutex<HashMap<CommandKey, Inlet>>,
+    queues: Mutex<HashMap<CommandKey, CommandQueue>>,
     forwarded: Mutex<Forwarded>,
     /// The bound of the commands on their way to other nodes, in bytes.
     forwarded_bytes_max: usize,
 }
 
-/// The way into one session.
+/// The sending side of the queue of commands for one session.
 #[derive(Debug, Clone)]
-struct Inlet {
+struct CommandQueue {
     commands: mpsc::UnboundedSender<Command>,
     /// Free bytes for waiting commands. A command that finds too few is refused.
     space: Arc<Semaphore>,
@@ -147,9 +147,9 @@ impl CommandRelay {
     pub fn new(peer_queue_bytes_max: usize) -> Self {
         Self {
             signer: SessionSigner(rand::random()),
-            inlets: Mutex::default(),
+            queues: Mutex::default(),
             forwarded: Mutex::default(),
-            forwarded_bytes_max: peer_queue_bytes_max / QUEUE_PARTS,
+            forwarded_bytes_max: peer_queue_bytes_max / QUEUE_DIVISOR,
         }
     }
 
@@ -163,7 +163,7 @@ impl CommandRelay {
         let (commands, waiting) = mpsc::unbounded_channel();
         let key = rand::random();
         let space = Arc::new(Semaphore::new(WAITING_BYTES_MAX as usize));
-        locked(&self.inlets).insert(key, Inlet { commands, space });
+        locked(&self.queues).insert(key, CommandQueue { commands, space });
         Commands {
             relay: Arc::clone(self),
             key,
@@ -231,15 +231,15 @@ impl CommandRelay {
 
 impl CommandSink for CommandRelay {
     fn deliver(&self, key: &CommandKey, command: Bytes) -> Outcome {
-        let Some(inlet) = locked(&self.inlets).get(key).cloned() else {
+        let Some(queue) = locked(&self.queues).get(key).cloned() else {
             return Outcome::Offline;
         };
         let bytes = u32::try_from(command.len() + COMMAND_BYTES).unwrap_or(u32::MAX);
-        let space = (inlet.space).try_acquire_many_owned(bytes.min(WAITING_BYTES_MAX));
+        let space = (queue.space).try_acquire_many_owned(bytes.min(WAITING_BYTES_MAX));
         let Ok(space) = space else {
             return Outcome::Busy;
         };
-        match inlet.commands.send((command, space)) {
+        match queue.commands.send((command, space)) {
             Ok(()) => Outcome::Done,
             Err(_) => Outcome::Offline,
         }
@@ -269,13 +269,13 @@ impl Commands {
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
         self.waiting
             .poll_recv(cx)
-            .map(|it| it.map(|(command, _)| command))
+            .map(|next| next.map(|(command, _)| command))
     }
 }
 
 impl Drop for Commands {
     fn drop(&mut self) {
-        locked(&self.relay.inlets).remove(&self.key);
+        locked(&self.relay.queues).remove(&self.key);
     }
 }
 

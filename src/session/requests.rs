@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
-use super::authorization::{Denial, Permission, Wanted};
+use super::authorization::{Denial, Permission, WantedAction};
 use super::context::QUESTIONS_OF_USER_MAX;
 use super::hooks::Decision;
 use super::state::{ClientSession, PendingJoin};
@@ -29,15 +29,15 @@ use crate::util::hidden::Hidden;
 /// idle session reserves no memory for it.
 type Waiting<'s> = BoxFuture<'s, ()>;
 
-/// How often a `join` is authorized while backends unsubscribe the session. After that it fails for now.
-const JOIN_TRIES: usize = 3;
-/// For so long after its `welcome`, a session's messages wait for the owners of their rooms to confirm the membership. A client that
+/// Maximum number of times that a `join` is authorized; see [`ClientSession::join`]. After that it fails temporarily.
+const JOIN_TRIES_MAX: usize = 3;
+/// For this long after its `welcome`, a session's messages wait for the owners of their rooms to confirm the membership. A client that
 /// has moved repeats its messages at once, and some owners may be failing over just then. Later such a message fails at once, so
 /// that a room which is unavailable for long does not hold up the session's other requests.
-const MEMBERSHIP_TIME: Duration = Duration::from_secs(5);
+const MEMBERSHIP_WAIT: Duration = Duration::from_secs(5);
 
 /// A backend has unsubscribed the session from a room of a `join` while that was authorized. Nothing was joined or answered.
-struct Outdated;
+struct UnsubscribedMeanwhile;
 
 impl ClientSession<'_> {
     /// Begins to handle what was read from the client.
@@ -51,7 +51,7 @@ impl ClientSession<'_> {
         if let Some(position) = self.ack.take() {
             self.router().ack(self.session, position);
         }
-        self.settle_work();
+        self.charge_work_and_pause();
         self.pause_after_shedding();
     }
 
@@ -66,7 +66,8 @@ impl ClientSession<'_> {
             Input::Raw(message) if self.admit_raw(bytes) => {
                 return Some(self.pass_raw(message).boxed());
             }
-            // These are over the rate, or refused because of overload.
+            // These are over the rate, or refused because of overload, and have their answers. After a refused part of a streamed
+            // text the router must refuse the next parts, too, or the text would have a hole.
             Input::Request(Request::Send(send)) if send.meta.kind.is_part_of_text() => {
                 self.flush();
                 (self.router()).note_over_rate(self.session.user(), Some(self.session), &send);
@@ -86,6 +87,7 @@ impl ClientSession<'_> {
         None
     }
 
+    /// Carries out a request that is within the limits. The result is like that of [`Self::handle`].
     pub(super) fn carry_out<'s>(&'s mut self, request: Request<'s>) -> Option<Waiting<'s>> {
         let is_join = matches!(request, Request::Join(_) | Request::JoinWithToken { .. });
         if !self.joins.is_empty() && !is_join {
@@ -206,17 +208,18 @@ impl ClientSession<'_> {
 
     /// Returns whether a new session has yet to hear if its user is a member of the room of a message.
     fn awaits_membership(&self, send: &SendRequest<'_>) -> bool {
-        let is_new = (self.usage.opened_at).is_some_and(|at| self.usage.now < at + MEMBERSHIP_TIME);
+        let is_new = (self.usage.opened_at).is_some_and(|at| self.usage.now < at + MEMBERSHIP_WAIT);
         is_new
             && matches!(send.to.key(), Some(StreamKey::Room(room))
                 if self.session.member_status(room) == MemberStatus::Unknown)
     }
 
+    /// Sends a message once the membership is known, or [`MEMBERSHIP_WAIT`] is over.
     fn send_when_known<'s>(&'s mut self, send: SendRequest<'s>) -> Waiting<'s> {
         Box::pin(async move {
             while self.awaits_membership(&send) {
                 if self
-                    .wait_for_backend(tokio::time::sleep(TICK))
+                    .wait_unless_revoked(tokio::time::sleep(TICK))
                     .await
                     .is_none()
                 {
@@ -229,6 +232,7 @@ impl ClientSession<'_> {
         })
     }
 
+    /// Sends a message that the backend or the handler has to see first, or answers with its `denial`.
     async fn send_if_approved(
         &mut self,
         mut send: SendRequest<'_>,
@@ -264,7 +268,7 @@ impl ClientSession<'_> {
         moderation: Option<Question>,
     ) -> Option<Decision> {
         if let Some(denial) = denial
-            && let Err(refusal) = self.appeal(denial).await?
+            && let Err(refusal) = self.resolve_denial(denial).await?
         {
             return Some(Decision::Refuse(refusal));
         }
@@ -274,7 +278,7 @@ impl ClientSession<'_> {
             return Some(Decision::Refuse(refusal));
         }
         match self.hooks.clone() {
-            Some(hooks) => self.call(hooks.on_send(send)).await,
+            Some(hooks) => self.call_handler(hooks.on_send(send)).await,
             None => Some(Decision::Pass),
         }
     }
@@ -290,10 +294,15 @@ impl ClientSession<'_> {
         }
     }
 
-    /// Adds a `join` to those of this read. Some clients send one for each room, all at once.
+    /// Adds a `join` to those of this read. Some clients send one for each room, all at once. If these are collected, the backend
+    /// can be asked about them in parallel.
     fn add_join(&mut self, join: PendingJoin) -> Option<Waiting<'_>> {
         self.joins.push(join);
-        let rooms: usize = self.joins.iter().map(|it| it.join.rooms.len()).sum();
+        let rooms: usize = self
+            .joins
+            .iter()
+            .map(|pending| pending.join.rooms.len())
+            .sum();
         let may_wait = self.context.backend.is_some() && rooms < QUESTIONS_OF_USER_MAX;
         if may_wait { None } else { self.finish_joins() }
     }
@@ -305,6 +314,7 @@ impl ClientSession<'_> {
         (!joins.is_empty()).then(|| self.join(joins).boxed())
     }
 
+    /// Carries out the collected joins and then another request, which must not overtake them.
     fn carry_out_after_joins<'s>(&'s mut self, request: Request<'s>) -> Waiting<'s> {
         Box::pin(async move {
             if let Some(joins) = self.finish_joins() {
@@ -330,7 +340,8 @@ impl ClientSession<'_> {
             ..Join::list(id, vec![room])
         };
         let join = PendingJoin::new(join, Some(token.lease));
-        // The token leaves only the room's presence to the backend. Without that, the join need not wait for others.
+        // The token allows the join, so the backend can only be asked about the room's presence. If the client does not want
+        // that, there is no question that could be asked together with those of other joins.
         if !asks_for_presence {
             self.join(vec![join]).await;
         } else if let Some(joins) = self.add_join(join) {
@@ -340,15 +351,21 @@ impl ClientSession<'_> {
 
     /// Joins the rooms that are allowed.
     ///
-    /// A backend's `unsubscribe` finds nothing of a join that still waits for its permission. So that join is authorized
-    /// again. The order has made the node forget the backend's answers.
+    /// This guards against a race: the backend allows a join, then revokes the right and calls `unsubscribe`, and that call
+    /// arrives before the backend's answer does. It would find the session in no room, and the old answer would let it in. So the
+    /// session registers the rooms that it waits for, and a join that an `unsubscribe` has hit is authorized again. That call also
+    /// makes the node forget the backend's cached answers.
     async fn join(&mut self, mut joins: Vec<PendingJoin>) {
-        for _ in 0..JOIN_TRIES {
-            let rooms = joins.iter().flat_map(|it| &it.join.rooms);
-            self.session.set_awaited(rooms.map(|it| it.room.clone()));
+        for _ in 0..JOIN_TRIES_MAX {
+            let rooms = joins.iter().flat_map(|pending| &pending.join.rooms);
+            self.session
+                .set_awaited(rooms.map(|entry| entry.room.clone()));
             let outdated = self.try_joins(joins.clone()).await;
             self.session.set_awaited([]);
-            joins = outdated.into_iter().map(|it| joins[it].clone()).collect();
+            joins = outdated
+                .into_iter()
+                .map(|index| joins[index].clone())
+                .collect();
             if joins.is_empty() {
                 return;
             }
@@ -359,7 +376,7 @@ impl ClientSession<'_> {
         }
     }
 
-    /// Authorizes joins and carries them out. Returns the indexes of those that are [`Outdated`].
+    /// Authorizes joins and carries them out. Returns the indexes of those that have to be authorized again.
     async fn try_joins(&mut self, mut joins: Vec<PendingJoin>) -> Vec<usize> {
         let rules = self.rules();
         let mut wanted = Vec::new();
@@ -369,13 +386,16 @@ impl ClientSession<'_> {
                     self.session.set_room_data(room, data.clone());
                 }
                 let (basis, action) = (pending.basis_of(entry), Action::Join(room));
-                wanted.push(Wanted { basis, action });
+                wanted.push(WantedAction { basis, action });
             }
         }
         let Some(mut permissions) = self.authorize(&wanted).await else {
             return Vec::new();
         };
-        let rooms = joins.iter_mut().flat_map(|it| &mut it.join.rooms).collect();
+        let rooms = joins
+            .iter_mut()
+            .flat_map(|pending| &mut pending.join.rooms)
+            .collect();
         if self
             .authorize_following(rooms, &mut permissions)
             .await
@@ -386,7 +406,11 @@ impl ClientSession<'_> {
         let mut outdated = Vec::new();
         for (index, pending) in joins.into_iter().enumerate() {
             let permissions = permissions.drain(..pending.join.rooms.len()).collect();
-            if self.enter(pending, permissions, &rules).await.is_err() {
+            if self
+                .join_authorized(pending, permissions, &rules)
+                .await
+                .is_err()
+            {
                 outdated.push(index);
             }
         }
@@ -394,16 +418,16 @@ impl ClientSession<'_> {
     }
 
     /// Carries out a `join` whose rooms have got these permissions under the `rules`.
-    async fn enter(
+    async fn join_authorized(
         &mut self,
         pending: PendingJoin,
         permissions: Vec<Permission>,
         rules: &Arc<Access>,
-    ) -> Result<(), Outdated> {
+    ) -> Result<(), UnsubscribedMeanwhile> {
         let (router, session, basis) = (self.router(), self.session, pending.basis());
         let PendingJoin { mut join, granted } = pending;
         let has_refusal = permissions.iter().any(Result::is_err);
-        // Only the backend needs the data again, and only for a room that the session is in.
+        // The data of a join is kept only to ask the backend again when its lease is renewed.
         let mut kept = Vec::new();
         for (entry, permission) in join.rooms.iter_mut().zip(&permissions) {
             if let Some(data) = entry.data.take() {
@@ -415,18 +439,18 @@ impl ClientSession<'_> {
         let mut leases = Vec::new();
         for (entry, mut permission) in join.rooms.iter_mut().zip(permissions) {
             if let (Some(hooks), Ok(_)) = (&hooks, &permission) {
-                let Some(answer) = self.call(hooks.on_join(&entry.room)).await else {
+                let Some(answer) = self.call_handler(hooks.on_join(&entry.room)).await else {
                     return Ok(());
                 };
                 permission = answer.and(permission);
                 self.usage.work.step(work::ROOM);
-                self.give_way().await;
+                self.yield_if_due().await;
             }
-            let on_basis = |it: Lease| {
-                if it.basis == Basis::Membership {
-                    it
+            let on_basis = |lease: Lease| {
+                if lease.basis == Basis::Membership {
+                    lease
                 } else {
-                    it.on(basis)
+                    lease.on(basis)
                 }
             };
             match permission.map(|given| given.map(on_basis).or(granted)) {
@@ -437,9 +461,11 @@ impl ClientSession<'_> {
                 Err(refusal) => entry.refused = Some(refusal),
             }
         }
-        let rooms: Vec<_> = join.rooms.iter().map(|it| it.room.clone()).collect();
+        let rooms: Vec<_> = join.rooms.iter().map(|entry| entry.room.clone()).collect();
         let begin = || router.begin_join_of(session, join, basis == Basis::ChannelClaim);
-        let joining = session.unless_unsubscribed(&rooms, begin).ok_or(Outdated)?;
+        let joining = session
+            .unless_unsubscribed(&rooms, begin)
+            .ok_or(UnsubscribedMeanwhile)?;
         router.counters().not_allowed.add_many(has_refusal.into());
         let Some(mut joining) = joining else {
             return Ok(());
@@ -453,7 +479,7 @@ impl ClientSession<'_> {
         self.recheck_if_changed(rules).await;
         while router.join_next(&mut joining) {
             self.usage.work.step(work::ROOM);
-            self.give_way().await;
+            self.yield_if_due().await;
         }
         Ok(())
     }
@@ -492,7 +518,8 @@ impl ClientSession<'_> {
             self.router()
                 .room_presence(self.session, id, room.clone(), after);
         }
-        // The session may have lost the room before the subscription was there.
+        // The right to watch may rest on being in the room. If the session has lost the room or the membership during the
+        // check, that loss found no presence subscription to end. So it is checked now.
         if is_subscriber && !self.session.is_in(&room)
             || status != self.session.member_status(&room)
         {
@@ -541,7 +568,7 @@ impl ClientSession<'_> {
         if wait >= work::PAUSE_MIN {
             self.router().counters().reads_put_off.add();
             let turn = tokio::time::sleep(wait);
-            if self.wait_for_backend(turn).await.is_none() {
+            if self.wait_unless_revoked(turn).await.is_none() {
                 return;
             }
         }
@@ -554,7 +581,8 @@ impl ClientSession<'_> {
             room,
             is_subscriber: self.session.is_in(room),
         });
-        // Read before the check, so that a right by the membership never goes to the owner without it.
+        // The room's owner hides from a member what was sent before the membership began, and needs the grant for that. The
+        // membership may change during the check, so the grant is also read before it.
         let before = (room.as_ref()).and_then(|room| self.session.member_status(room).grant());
         let Some(leases) = self.authorize_all(id, action.as_slice()).await else {
             return;
@@ -563,13 +591,13 @@ impl ClientSession<'_> {
             leases
                 .iter()
                 .flatten()
-                .any(|it| it.basis == Basis::Membership)
+                .any(|lease| lease.basis == Basis::Membership)
                 || self.session.has_joined_as_member(room)
         };
         let as_member = room.as_ref().filter(is_of_member);
         let grant = as_member.and_then(|room| self.session.member_status(room).grant().or(before));
         if as_member.is_some() && grant.is_none() {
-            // Without the membership the owner would hide nothing.
+            // Without the grant, the owner would show the whole history.
             let message = "the user's membership is changing";
             return (self.session).fail(id, Refusal::new(ErrorCode::Unreachable, message));
         }
@@ -603,7 +631,9 @@ impl ClientSession<'_> {
             return Some(Err(Refusal::new(ErrorCode::NotAllowed, message)));
         }
         if let Some(hooks) = self.hooks.clone()
-            && let Some(result) = self.call(hooks.on_call(&call.method, &call.body)).await?
+            && let Some(result) = self
+                .call_handler(hooks.on_call(&call.method, &call.body))
+                .await?
         {
             return Some(result);
         }
@@ -616,12 +646,12 @@ impl ClientSession<'_> {
             let subject = Subject::new(self.session.user(), claims.as_deref());
             Question::call(&subject, &call.method, &call.body)
         };
-        (self.wait_for_backend(backend.call(&question))).await
+        (self.wait_unless_revoked(backend.call(&question))).await
     }
 
     async fn pass_raw(&mut self, message: RawMessage) {
         if let Some(hooks) = self.hooks.clone() {
-            self.call(hooks.on_raw(message)).await;
+            self.call_handler(hooks.on_raw(message)).await;
         }
     }
 }

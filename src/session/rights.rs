@@ -1,4 +1,4 @@
-//! The end of rights: of a session's token, and of the leases of its rooms and presence subscriptions.
+//! Ends a session's rights on time: its token, and the leases of its rooms and presence subscriptions.
 //!
 //! Nothing here needs the task of the session, which may wait for its client, the backend or a handler for any time.
 
@@ -77,7 +77,7 @@ impl Rights {
         Ok(joined)
     }
 
-    /// Returns the moment of a time in milliseconds since the Unix epoch; `None` if it is too far away.
+    /// Converts milliseconds since the Unix epoch to an `Instant`. Returns `None` if that is too far in the future.
     pub fn instant_of(&self, unix_ms: u64) -> Option<Instant> {
         let left = Duration::from_millis(unix_ms.saturating_sub(self.router.unix_ms()));
         self.router.now().checked_add(left)
@@ -90,14 +90,14 @@ impl Rights {
         };
         let left = Duration::from_millis(expires_at.saturating_sub(self.router.unix_ms()));
         if !left.is_zero() {
-            self.check_at(session, self.router.now() + left.min(TOKEN_CHECK_MAX));
+            self.plan_check(session, self.router.now() + left.min(TOKEN_CHECK_MAX));
         } else if session.expire() {
             self.router.counters().tokens_expired.add();
         }
     }
 
     /// Plans a check of the session's rights, unless an earlier one is planned.
-    fn check_at(&self, session: &Arc<Session>, at: Instant) {
+    fn plan_check(&self, session: &Arc<Session>, at: Instant) {
         let mut planned = locked(&session.rights_due_at);
         if session.is_gone() || planned.is_some_and(|planned| planned <= at) {
             return;
@@ -138,7 +138,7 @@ impl Rights {
             let mut timers = locked(&self.timers);
             let session = timers
                 .first_entry()
-                .filter(|it| it.key().0 <= now)?
+                .filter(|timer| timer.key().0 <= now)?
                 .remove();
             drop(timers);
             if let Some(session) = session.upgrade() {
@@ -155,7 +155,7 @@ impl Rights {
         let now = self.router.now();
         let (due, next) = session.leases_due(now);
         if let Some(next) = next {
-            self.check_at(session, next);
+            self.plan_check(session, next);
         }
         let mut to_ask = Vec::new();
         for leased in due {
@@ -195,7 +195,8 @@ impl Rights {
             lease.is_asking = ask_at.is_some();
             Ok(lease)
         });
-        // Read after the lease: if the token changes from here on, `ask_at` changes, too.
+        // The claims are read after the lease. A new token after this point changes `ask_at`, so `end_renewal` drops the answer to
+        // a question with the old claims.
         let claims = session.claims();
         let subject = Subject::new(session.user(), claims.as_deref());
         ask_at.is_some().then(|| Renewal {
@@ -240,7 +241,7 @@ impl Rights {
             .unwrap_or_default();
         self.update_lease(session, leased, |lease| {
             let membership = match status {
-                // What rests on it ends if the check finds that it is gone.
+                // Assume that the membership still holds. If it turns out to be gone, the leases that rest on it end then.
                 MemberStatus::Unknown | MemberStatus::Changing
                     if lease.basis == Basis::Membership =>
                 {
@@ -264,7 +265,8 @@ impl Rights {
                 }
             }
         });
-        // The membership may have ended before the lease rested on it.
+        // The membership may have ended after `status` was read. Its end did not find this lease if that rests on it only since
+        // the update above. So check again.
         if let Some(room) = room
             && status != MemberStatus::NoMember
             && session.member_status(room) == MemberStatus::NoMember
@@ -314,14 +316,14 @@ impl Rights {
         };
         let changed = session.update_lease(leased, change);
         if let Some(room) = kept {
-            // The info has come with the right that has ended.
+            // What others see of the client in this room came from the token or the backend whose right has ended.
             self.router.renew_room_info(session, room, None);
             session.push(Event::KeptAsMember(room.clone()));
         }
         match changed {
             Some(Ok(lease)) => {
                 if let Some(at) = lease.due_at() {
-                    self.check_at(session, at);
+                    self.plan_check(session, at);
                 }
             }
             Some(Err(refusal)) => self.withdraw(session, leased, refusal),
@@ -387,7 +389,7 @@ mod tests {
         let rights = Rights::new(Arc::clone(&router));
         let plan = |user, hours| {
             let session = session(&router, &UserId::new(user).unwrap());
-            rights.check_at(&session, Instant::now() + TOKEN_CHECK_MAX * hours);
+            rights.plan_check(&session, Instant::now() + TOKEN_CHECK_MAX * hours);
         };
         assert!(rights.wait_until_due().now_or_never().is_none());
         plan("alice", 2);

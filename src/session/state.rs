@@ -27,7 +27,7 @@ use crate::util::span;
 #[derive(Debug, Clone)]
 pub(super) struct PendingJoin {
     pub join: Join<'static>,
-    /// If a token names the rooms: their lease, unless the backend gives one. The handler is not asked then.
+    /// Set if a token names the rooms. They get this lease, unless the backend gives one, and the handler is not asked.
     pub granted: Option<Lease>,
 }
 
@@ -90,20 +90,21 @@ pub(super) struct AwaitedRepeat {
 /// What a session has used of its limits.
 #[derive(Debug, Default)]
 pub(super) struct Usage {
-    /// The time of the rates. It is not read from the clock for each message.
+    /// The present time on the clock of the rates. It is updated once for each read, not for each message.
     pub now: Duration,
-    /// That time at the `welcome`.
+    /// The value of `now` when the client got its `welcome`.
     pub opened_at: Option<Duration>,
     pub work: Work,
+    /// How much of the message rate is used.
     pub messages: Used,
     /// Messages over the rate minus accepted ones, at least 0.
     pub refused: u32,
     /// Malformed messages in a row.
     pub malformed: u8,
-    /// Reading is paused, because too many sends lack receipts, or too many requests for pages answers.
-    pub lacks_answers: bool,
+    /// Reading is paused, because too many sends or requests for pages have no answer yet.
+    pub has_too_many_unanswered: bool,
     /// Nothing is read before this time, because the session has caused more work than it may.
-    pub read_at: Option<Instant>,
+    pub paused_until: Option<Instant>,
     /// A message of this read was refused because of overload.
     pub has_shed: bool,
     /// Boxed, because an idle session must stay small.
@@ -140,7 +141,7 @@ impl<'a> ClientSession<'a> {
     /// Tells the program's handler of the session, and lets it take part from now on.
     pub async fn attach(&mut self, hooks: Arc<dyn Hooks>) {
         self.hooks = Some(Arc::clone(&hooks));
-        self.call(hooks.on_open()).await;
+        self.call_handler(hooks.on_open()).await;
     }
 
     /// Closes the session for all others, and then tells the handler, which may take long.
@@ -153,7 +154,7 @@ impl<'a> ClientSession<'a> {
             router.counters().slow_readers.add();
         }
         outbox.answer_close(None);
-        // All sessions of a user may end at once, each with thousands of rooms, so they leave them in turns.
+        // All sessions of a user may end at once, each with thousands of rooms, so each yields to other tasks between rooms.
         for room in self.session.all_rooms() {
             router.vacate(self.session, &room);
             self.usage.work.step(work::ROOM);
@@ -164,9 +165,9 @@ impl<'a> ClientSession<'a> {
         self.context.rights.close_session(self.session);
         if let Some(hooks) = self.hooks.take() {
             if let Some(code) = code {
-                self.call(hooks.on_close_code(code)).await;
+                self.call_handler(hooks.on_close_code(code)).await;
             }
-            self.call(hooks.on_close()).await;
+            self.call_handler(hooks.on_close()).await;
         }
     }
 
@@ -178,7 +179,7 @@ impl<'a> ClientSession<'a> {
     /// Returns when the session wants [`Self::on_deadline`] to be called, or may be read again.
     pub fn deadline(&self) -> Option<Instant> {
         let repeat_by = (self.usage.awaited_repeat.as_deref()).and_then(|awaited| awaited.until);
-        let times = [self.warn_at, self.usage.read_at, repeat_by];
+        let times = [self.warn_at, self.usage.paused_until, repeat_by];
         times.into_iter().flatten().min()
     }
 
@@ -209,7 +210,7 @@ impl<'a> ClientSession<'a> {
         self.usage.now = self.context.started.elapsed();
     }
 
-    /// Catches up with the time that a handler or the backend has taken.
+    /// Updates the clock after a wait for a handler or the backend, and does what has become due meanwhile.
     pub(super) fn after_wait(&mut self) {
         self.read_clock();
         self.on_deadline(Instant::now());
@@ -222,7 +223,7 @@ impl<'a> ClientSession<'a> {
     }
 
     /// Waits for a call of the handler. Returns `None` if the call has panicked, which closes the session.
-    pub(super) async fn call<T>(&mut self, call: BoxFuture<'_, T>) -> Option<T> {
+    pub(super) async fn call_handler<T>(&mut self, call: BoxFuture<'_, T>) -> Option<T> {
         self.slot = None;
         let answer = AssertUnwindSafe(call).catch_unwind().await;
         self.after_wait();

@@ -1,5 +1,6 @@
-//! The limits of a session. Requests over the message rate are refused. A session that causes too much work, lacks too
-//! many answers or does not read is not read meanwhile; see [`work`].
+//! The limits of a session. Requests over the message rate are refused. The other limits refuse nothing, but pause
+//! reading: while the session has caused too much [`work`], while too many of its requests have no answer, and while its client
+//! does not read.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use crate::limits::work::{self, Work};
 use crate::protocol::{Event, InvalidRequest, Request};
 use crate::router::Session;
 
-/// While more bytes of replies and stored messages wait to be written to a client, nothing is read from it.
+/// While more than this many bytes of replies and stored messages wait to be written to a client, nothing is read from it.
 pub(crate) const BACKPRESSURE_BYTES: usize = 64 * 1024;
 /// A session with this many bytes of sends without a receipt, or 16 requests for pages without an answer, is not read. An
 /// estimate: more than a client needs for full throughput.
@@ -24,7 +25,8 @@ const MALFORMED_MAX: u8 = 10;
 const FAILED_PARTS_MAX: u32 = 2048;
 
 /// Charges a new session to its user. Returns how long the session must wait for its `welcome`, if the user has caused too
-/// much work. Otherwise each reconnect would bring a replay of the inbox and a request for free.
+/// much work. Otherwise a user could escape the limit by connecting again, which replays the inbox and allows another
+/// request.
 pub(crate) fn welcome_delay(context: &SessionContext, session: &Session) -> Option<Duration> {
     let router = &context.router;
     let pause = router.charge_user(session, work::SESSION);
@@ -42,35 +44,35 @@ impl ClientSession<'_> {
         &mut self.usage.work
     }
 
-    /// Returns whether reading is paused, for the limit of work or for answers. An answer wakes the session's task through
-    /// the outbox; [`Self::deadline`] has the end of the other pause.
+    /// Returns whether reading is paused, for too much work or too many unanswered requests. [`Self::deadline`] has the end of
+    /// the first pause. The second ends with an answer, which wakes the task through the outbox.
     pub fn is_paused(&mut self) -> bool {
-        let lacks_answers = self.lacks_answers();
-        if lacks_answers && !self.usage.lacks_answers {
+        let has_too_many_unanswered = self.has_too_many_unanswered();
+        if has_too_many_unanswered && !self.usage.has_too_many_unanswered {
             self.router().counters().sends_paused.add();
         }
-        self.usage.lacks_answers = lacks_answers;
-        self.usage.read_at.take_if(|at| Instant::now() >= *at);
-        lacks_answers || self.usage.read_at.is_some()
+        self.usage.has_too_many_unanswered = has_too_many_unanswered;
+        self.usage.paused_until.take_if(|at| Instant::now() >= *at);
+        has_too_many_unanswered || self.usage.paused_until.is_some()
     }
 
-    /// Returns whether the next request has to wait: for the limit of work, for answers, or until the client has read. One
-    /// read may have a thousand requests for pages.
+    /// Returns whether the next request has to wait: for the limit of work, for answers, or until the client has read. This
+    /// is checked before each request, because one read may bring a thousand requests for pages.
     pub fn has_to_wait(&self) -> bool {
-        self.usage.read_at.is_some()
-            || self.lacks_answers()
+        self.usage.paused_until.is_some()
+            || self.has_too_many_unanswered()
             || self.session.outbox().bytes() > BACKPRESSURE_BYTES
     }
 
     /// Returns whether the session has as many sends and requests for pages without an answer as it may have.
-    fn lacks_answers(&self) -> bool {
+    fn has_too_many_unanswered(&self) -> bool {
         let (pending, bytes) = self.session.pending();
         pending >= self.context.config.limits.pending_sends_max || bytes >= PENDING_BYTES_MAX
     }
 
     /// Yields to other tasks if this session has used up its turn. Tokio runs all ready tasks and polls all sockets
     /// before it returns to a task that yields.
-    pub async fn give_way(&mut self) {
+    pub async fn yield_if_due(&mut self) {
         if self.usage.work.ends_turn() {
             self.flush();
             tokio::task::yield_now().await;
@@ -84,14 +86,14 @@ impl ClientSession<'_> {
     }
 
     /// Charges the work so far, and pauses reading if the session or its user has caused more than it may.
-    pub fn settle_work(&mut self) {
+    pub fn charge_work_and_pause(&mut self) {
         let (router, usage) = (self.router(), &mut self.usage);
         let of_user = router.charge_user(self.session, usage.work.take_owed_by_user());
         let of_user = Some(of_user).filter(|pause| *pause >= work::PAUSE_MIN);
         let of_session = usage.work.pause(&self.context.work_rate, usage.now);
         if let Some(pause) = of_session.max(of_user) {
-            (router.counters().reads_put_off).add_many(u64::from(usage.read_at.is_none()));
-            usage.read_at = Some(Instant::now() + pause);
+            (router.counters().reads_put_off).add_many(u64::from(usage.paused_until.is_none()));
+            usage.paused_until = Some(Instant::now() + pause);
         }
     }
 

@@ -1,4 +1,4 @@
-//! Tokens that a client shows during its session: a fresh one for the session, or one for a single room.
+//! Tokens that a client sends during its session: a fresh one for the session, or one for a single room.
 
 use super::context::KeySource;
 use super::state::ClientSession;
@@ -17,7 +17,7 @@ use crate::util::map::Map;
 
 const NO_TOKENS: &str = "this node takes no tokens: it runs with --insecure-users";
 
-/// The terms of a valid token for a room.
+/// The contents of a valid token for a room.
 pub(super) struct RoomToken {
     pub lease: Lease,
     /// When it expires, in milliseconds since the Unix epoch, if ever.
@@ -35,7 +35,7 @@ impl ClientSession<'_> {
     ) -> Option<Result<SignedClaims, TokenError>> {
         let (router, context) = (self.router(), self.context);
         let check = keys.check_signature(token.reveal(), &context.config.users, router.unix_ms());
-        let check = self.wait_for_backend(check).await?;
+        let check = self.wait_unless_revoked(check).await?;
         self.usage.work.add(work::of_slow_signature(check.busy));
         let is_deferred = matches!(check.claims, Err(TokenError::KeysUnavailable));
         (router.counters().tokens_deferred).add_many(is_deferred.into());
@@ -80,7 +80,8 @@ impl ClientSession<'_> {
         }
     }
 
-    /// An error is the answer to the request `id`.
+    /// Gives the session the token with these `claims`, if it is valid and for the same user. An error is the reply to the
+    /// request `id`.
     fn replace_token(
         &self,
         id: &str,
@@ -89,7 +90,7 @@ impl ClientSession<'_> {
         let (wanted, now) = (&self.context.config.users, self.router().unix_ms());
         let verified = claims.and_then(|claims| claims.of_connection(wanted, now));
         // A token without a user renews an anonymous session.
-        let anonymous = Some(self.session.user()).filter(|it| it.is_anonymous());
+        let anonymous = Some(self.session.user()).filter(|user| user.is_anonymous());
         let verified = verified.and_then(|token| {
             let user = token.user.or_else(|| anonymous.cloned());
             ConnectionToken { user, ..token }.into_principal()
@@ -144,7 +145,7 @@ impl ClientSession<'_> {
         let verify = |claims: SignedClaims| {
             let (wanted, now) = (&context.config.users, router.unix_ms());
             let whose = (
-                Some(session.user()).filter(|it| !it.is_anonymous()),
+                Some(session.user()).filter(|user| !user.is_anonymous()),
                 room.as_str(),
             );
             let token = claims.of_subscription(whose, wanted, now)?;
@@ -161,7 +162,7 @@ impl ClientSession<'_> {
                 session.fail_join(room, failed(id, ErrorCode::NotAllowed, NO_TOKENS));
                 return None;
             }
-            // A user may join any room anyway.
+            // On a node that takes no tokens, a user may join any room anyway.
             None => Ok(SubscriptionToken::default()),
         };
         let refuse = |error| session.fail_join(room, refusal_of(id, &error));

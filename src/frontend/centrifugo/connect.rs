@@ -22,8 +22,8 @@ use crate::error::{CloseCode, ErrorCode};
 use crate::frontend::admitted::Admitted;
 use crate::frontend::authenticate::{AuthError, Authenticated, Credentials};
 use crate::frontend::driver::NewSession;
-use crate::frontend::login::{Login, NoLogin};
-use crate::frontend::unfinished::{EVICTED, Unfinished};
+use crate::frontend::login::{Login, NoFirstMessage};
+use crate::frontend::unfinished::{EVICTED, UnfinishedRequest};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::protocol::JoinRoom;
 use crate::protocol::centrifugo::{channel_of, stream_of};
@@ -101,7 +101,7 @@ impl Login for Handshake {
                 .map_err(AuthError::Unavailable)?;
             Ok((authenticated, slot))
         };
-        let authenticated = Unfinished::new(admitted).wait(held, login).await;
+        let authenticated = UnfinishedRequest::new(admitted).wait(held, login).await;
         let authenticated = authenticated.unwrap_or(Err(AuthError::Unavailable(EVICTED)));
         let (Authenticated { principal, data }, slot) =
             authenticated.map_err(|error| self.refusal(id, &error))?;
@@ -142,11 +142,11 @@ impl Login for Handshake {
         connect_limits(others)
     }
 
-    fn refuse(&self, failure: NoLogin) -> Bytes {
+    fn refuse(&self, failure: NoFirstMessage) -> Bytes {
         match failure {
-            NoLogin::TimedOut => self.close(STALE, "no connect command in time"),
-            NoLogin::Flooded => self.close(BAD_REQUEST, "no connect command"),
-            NoLogin::Closed(code, reason) => self.close(code.number(), reason),
+            NoFirstMessage::TimedOut => self.close(STALE, "no connect command in time"),
+            NoFirstMessage::Flooded => self.close(BAD_REQUEST, "no connect command"),
+            NoFirstMessage::Closed(code, reason) => self.close(code.number(), reason),
         }
     }
 }

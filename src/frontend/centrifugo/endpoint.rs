@@ -13,10 +13,10 @@ use super::format::Format;
 use super::proto::EmulationRequest;
 use crate::frontend::admitted::Admitted;
 use crate::frontend::driver;
-use crate::frontend::endpoint::{Answer, Endpoint, Next};
+use crate::frontend::endpoint::{AfterUpgrade, Answer, Endpoint};
 use crate::frontend::http_stream::HttpStream;
-use crate::frontend::login::{Login as _, NoLogin};
-use crate::frontend::response::{Answered, response};
+use crate::frontend::login::{Login as _, NoFirstMessage};
+use crate::frontend::response::{HttpResult, response};
 use crate::frontend::unfinished::read_body;
 use crate::id::NodeId;
 use crate::protocol::query::Query;
@@ -89,12 +89,17 @@ fn websocket(client: &Admitted, head: &Parts) -> Result<Answer, Rejection> {
         client,
         head,
         &upgrade,
-        Next::Login(Box::new(handshake)),
+        AfterUpgrade::Login(Box::new(handshake)),
     ))
 }
 
 /// Answers a client whose network breaks WebSockets.
-async fn plain_http(client: &Arc<Admitted>, path: &str, head: &Parts, body: Incoming) -> Answered {
+async fn plain_http(
+    client: &Arc<Admitted>,
+    path: &str,
+    head: &Parts,
+    body: Incoming,
+) -> HttpResult {
     match head.method.as_str() {
         "OPTIONS" => Ok(client.preflight("GET, POST", "Content-Type")),
         "GET" if path != SSE => Err(Rejection::new(405, "only POST is allowed here")),
@@ -117,7 +122,12 @@ async fn plain_http(client: &Arc<Admitted>, path: &str, head: &Parts, body: Inco
 }
 
 /// Opens a session over a streaming response, which carries all replies and pushes, and ends with the session.
-async fn open_stream(client: &Arc<Admitted>, path: &str, head: &Parts, body: Incoming) -> Answered {
+async fn open_stream(
+    client: &Arc<Admitted>,
+    path: &str,
+    head: &Parts,
+    body: Incoming,
+) -> HttpResult {
     let (format, media_type) = match path {
         SSE => (Format::EventStream, "text/event-stream; charset=utf-8"),
         _ if is_protobuf(head) => (Format::ProtobufStream, PROTOBUF),
@@ -135,7 +145,9 @@ async fn open_stream(client: &Arc<Admitted>, path: &str, head: &Parts, body: Inc
     let handshake = Handshake::new(format, user, commands.name(), headers);
     let accepted = match Event::message(format.is_json(), first.clone(), &limits) {
         Ok(message) => (handshake.accept(client, first).await).map(|session| (session, message)),
-        Err(violation) => Err(handshake.refuse(NoLogin::Closed(violation.code, violation.reason))),
+        Err(violation) => {
+            Err(handshake.refuse(NoFirstMessage::Closed(violation.code, violation.reason)))
+        }
     };
     match accepted {
         Ok((session, first)) => {

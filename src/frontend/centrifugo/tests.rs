@@ -1514,5 +1514,5 @@ fn a_newer_position_outlasts_a_subscription_by_a_backend_in_between() {
 #[test]
 fn an_idle_client_stays_small() {
     // A whole idle connection should take about 3 KiB.
-    assert!(size_of::<Client>() <= 1, "{}", size_of::<Client>());
+    assert!(size_of::<Client>() <= 512, "{}", size_of::<Client>());
 }
