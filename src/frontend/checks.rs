@@ -72,7 +72,8 @@ impl Admitted {
         })
     }
 
-    /// Answers a request that a page of another origin may send, and adds the CORS headers. `answer` runs only if the origin is allowed.
+    /// Answers a request that a page of another origin may send, and adds the CORS headers.
+    /// `answer` runs only if the origin is allowed.
     pub async fn with_cors(
         &self,
         head: &Parts,

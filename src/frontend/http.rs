@@ -59,15 +59,9 @@ pub(super) async fn serve<S: Stream>(client: Box<Admitted>, stream: S, deadline:
             let socket = WebSocket::new(stream, already_read, deflate);
             driver::spawn(client, session, socket, deflate);
         }
-        AfterUpgrade::Login(protocol) => {
-            Box::pin(login::serve(
-                client,
-                protocol,
-                stream,
-                already_read,
-                deflate,
-            ))
-            .await
+        AfterUpgrade::Login(login) => {
+            let serving = Box::pin(login::serve(client, login, stream, already_read, deflate));
+            serving.await;
         }
     }
 }
@@ -82,10 +76,8 @@ async fn serve_requests<S: Stream>(
     let accepted = Mutex::new(None);
     let (is_answered, session_end) = (AtomicBool::new(false), Mutex::new(None));
     let limits = &client.server.config.limits;
-    let (start, limit) = (
-        Instant::now(),
-        limits.handshake_timeout * HANDSHAKE_TIMEOUTS_MAX,
-    );
+    let start = Instant::now();
+    let limit = limits.handshake_timeout * HANDSHAKE_TIMEOUTS_MAX;
     let service = service_fn(|request: Request<Incoming>| {
         is_answered.store(true, Ordering::Relaxed);
         let (accepted, session_end) = (&accepted, &session_end);

@@ -9,7 +9,7 @@
 //! | `authenticate` | who a client is, for all protocols |
 //! | `login`, `unfinished` | clients whose credentials are in their first message, and the memory that they may use until then |
 //! | `driver`, `heartbeat`, `writer` | the task of a connection with a session |
-//! | `transport`, `socket`, `http_stream` | what carries a session: a WebSocket, or a streaming response (an HTTP response that lasts as long as the session) |
+//! | `transport`, `socket`, `http_stream` | what carries a session: a WebSocket, or a streaming response, which lasts as long as the session |
 //!
 //! A new protocol is a folder with an [`Endpoint`](endpoint::Endpoint) and a
 //! [`ClientProtocol`](crate::protocol::ClientProtocol), and an entry in `ENDPOINTS` in `http.rs`.

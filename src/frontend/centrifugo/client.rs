@@ -159,13 +159,14 @@ impl ClientProtocol for Client {
 impl Client {
     /// Creates a client whose first request joins the rooms of its token.
     pub fn new(new: NewClient, clock: NodeClock, access: Arc<ArcSwap<Access>>) -> Self {
+        let random = random::bits();
         let mut client = Self {
             format: new.format,
             library: new.library,
             user: new.user,
             clock,
             access,
-            random: random::bits(),
+            random,
             connect_id: new.connect_id,
             has_read_connect: false,
             session: SessionId(0),
@@ -174,7 +175,7 @@ impl Client {
             pause: None,
             pending: PendingCommands::default(),
             own_requests: VecDeque::new(),
-            message_ids: MessageIds::new(random::bits()),
+            message_ids: MessageIds::new(random),
             inbox: new.inbox,
             subscriptions: new.subscriptions,
         };
@@ -371,7 +372,7 @@ impl Client {
             },
             Outgoing::Transient(transient) => match transient.to.key() {
                 Some(StreamKey::Room(room)) => {
-                    self.subscriptions.on_transient(room, transient, out)
+                    self.subscriptions.on_transient(room, transient, out);
                 }
                 Some(StreamKey::Inbox(_)) | None => out.send_transient(transient),
             },

@@ -216,13 +216,13 @@ enum Fallback {
 }
 
 impl Deferred {
-    fn new(room: RoomName, fallback: Fallback) -> Box<Self> {
-        Box::new(Self {
+    fn new(room: RoomName, fallback: Fallback) -> Self {
+        Self {
             room,
             fallback,
             held: Vec::new(),
             held_bytes: 0,
-        })
+        }
     }
 
     fn is_takeover(&self) -> bool {
@@ -406,10 +406,10 @@ impl Subscriptions {
             None => (None, None),
             Some(State::Interrupted(interruption)) => (Some(interruption), None),
             // The conversation keeps its part of the budget, because a library may go on naming it in `connect`.
-            Some(State::Active(mut taken))
-                if matches!(taken.origin, Origin::Conversation { .. }) =>
+            Some(State::Active(mut active))
+                if matches!(active.origin, Origin::Conversation { .. }) =>
             {
-                (taken.interruption.take(), Some(taken))
+                (active.interruption.take(), Some(active))
             }
             Some(state) => {
                 self.put(room, state);
@@ -431,9 +431,9 @@ impl Subscriptions {
         });
         // Without a position of its own, the client continues where the conversation is, and so misses nothing in the takeover.
         let since =
-            since.or((conversation.as_ref()).map(|taken| Resume::After(taken.sent.position)));
-        let deferred =
-            conversation.map(|taken| Deferred::new(room.clone(), Fallback::Conversation(taken)));
+            since.or((conversation.as_ref()).map(|active| Resume::After(active.sent.position)));
+        let deferred = conversation
+            .map(|active| Box::new(Deferred::new(room.clone(), Fallback::Conversation(active))));
         self.put(room, State::Joining { cause, deferred });
         Ok(since)
     }
@@ -859,7 +859,9 @@ impl Subscriptions {
         deferred.held.push(outgoing);
         if self.held_bytes > HELD_BYTES_MAX {
             self.change_all_deferred(|deferred| {
-                deferred.as_deref_mut().map_or((), Deferred::drop_stored)
+                if let Some(deferred) = deferred {
+                    deferred.drop_stored();
+                }
             });
         }
         if self.held_bytes > HELD_BYTES_MAX {
@@ -878,9 +880,9 @@ impl Subscriptions {
     }
 
     /// Replaces the deferred subscription to a room, if that is being joined. The new one holds nothing yet.
-    fn set_deferred(&mut self, room: &RoomName, new: Option<Box<Deferred>>) {
+    fn set_deferred(&mut self, room: &RoomName, new: Option<Deferred>) {
         if let Some(State::Joining { deferred, .. }) = self.states.get_mut(room)
-            && let Some(old) = std::mem::replace(deferred, new)
+            && let Some(old) = std::mem::replace(deferred, new.map(Box::new))
         {
             self.held_bytes -= old.held_bytes;
         }
@@ -892,9 +894,12 @@ impl Subscriptions {
         }
     }
 
+    /// Returns the rooms whose states pass a test. They are sorted, so that simulations with the same seed run alike.
     fn rooms_where(&self, test: impl Fn(&State) -> bool) -> Vec<RoomName> {
         let found = self.states.iter().filter(|(_, state)| test(state));
-        found.map(|(room, _)| room.clone()).collect()
+        let mut rooms: Vec<_> = found.map(|(room, _)| room.clone()).collect();
+        rooms.sort_unstable();
+        rooms
     }
 
     /// Removes the state of a room.

@@ -1449,7 +1449,7 @@ fn commands_with_the_same_id_get_their_own_replies_in_any_order() {
     // The second command is answered first.
     client.request_ids.get_mut(&5).unwrap().swap(0, 1);
     for field in ["presence_stats", "presence"] {
-        let (id, clients) = ("5".into(), Clients::default().into());
+        let (id, clients) = ("5".into(), Clients::default());
         let reply = &heard(&mut client, Reply::Clients { id, clients })[0];
         assert!(reply["id"] == 5 && reply[field].is_object(), "{reply}");
     }
