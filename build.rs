@@ -3,10 +3,8 @@
 #![cfg_attr(not(feature = "server"), allow(dead_code, unused_imports))]
 
 use std::error::Error;
-use std::path::PathBuf;
-use std::{env, fs};
 
-/// The API for backends. Its descriptors are also served by gRPC reflection.
+/// The API for backends.
 const API: &str = "ringpost/v1/api.proto";
 
 /// The calls between nodes and the format on disk. Both import what a partition stores.
@@ -71,10 +69,5 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".ringpost.centrifuge.Push.leave")
         .bytes(".ringpost")
         .compile_fds(descriptors)?;
-    let api = protox::Compiler::new(["proto"])?
-        .open_file(API)?
-        .encode_file_descriptor_set();
-    let out = PathBuf::from(env::var("OUT_DIR")?);
-    fs::write(out.join("api.bin"), api)?;
     Ok(())
 }

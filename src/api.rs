@@ -1,13 +1,19 @@
-//! The gRPC API for backends: the generated types of `proto/ringpost/v1/api.proto` and a client.
+//! The gRPC API with which backends send: the generated types of `proto/ringpost/v1/api.proto` and a client.
 //!
 //! ```no_run
-//! use ringpost::api::{GetUserRequest, api_client::ApiClient};
+//! use ringpost::api::{SendRequest, Target, api_client::ApiClient, target::To};
 //!
 //! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
 //! let mut api = ApiClient::connect("http://127.0.0.1:7201").await?;
-//! let user = "bob".to_owned();
-//! let bob = api.get_user(GetUserRequest { user }).await?.into_inner();
-//! println!("{} sessions", bob.sessions.len());
+//! let message = SendRequest {
+//!     from: "shop".into(),
+//!     to: Some(Target { to: Some(To::User("bob".into())) }),
+//!     id: "order-1".into(),
+//!     body: r#"{"text":"it is on its way"}"#.into(),
+//!     ..SendRequest::default()
+//! };
+//! let receipt = api.send(message).await?.into_inner();
+//! println!("{:?}", receipt.status());
 //! # Ok(())
 //! # }
 //! ```
@@ -18,6 +24,3 @@ pub use self::generated::*;
 mod generated {
     tonic::include_proto!("ringpost.v1");
 }
-
-/// Descriptors of the API, for gRPC reflection.
-pub const FILE_DESCRIPTOR_SET: &[u8] = tonic::include_file_descriptor_set!("api");

@@ -1,6 +1,4 @@
-//! The API for backends over gRPC: the service, its health and its descriptors.
-
-mod members;
+//! The API for backends over gRPC: `Send`, `SendBatch` and the standard health service.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -14,30 +12,23 @@ use tonic::{Code, Request, Response, Status};
 use tonic_health::ServingStatus;
 use tonic_health::pb::health_server;
 use tonic_health::server::HealthReporter;
-use tonic_reflection::pb::{v1, v1alpha};
 use tower_service::Service;
 
 use super::api::{Outcome, trace_of};
 use super::{Admin, Body};
 use crate::api::api_server::{self, Api, ApiServer};
-use crate::api::{
-    self, DisconnectRequest, DisconnectResponse, GetMessagesRequest, SendBatchRequest,
-    SendBatchResponse, SendRequest,
-};
+use crate::api::{self, SendBatchRequest, SendBatchResponse, SendRequest};
 use crate::error::ErrorCode;
-use crate::id::{StreamKey, UserId};
+use crate::id::StreamKey;
 use crate::protocol::api::order::{Item, Refused, check_count, push_for_users, too_large};
-use crate::protocol::api::route::{ROOM_USERS_MAX, position};
-use crate::protocol::api::user::{IdempotencyKey, Removal, UserSession};
 use crate::protocol::api::{Fault, bad, body_bytes_max, room_name, user_id};
 use crate::protocol::json::objects::millis_rounded_up;
 use crate::protocol::{
-    self, PAGE_MESSAGES_MAX, Page, Qos, REQUEST_ID_BYTES_MAX, Receipt, Recipient, SendKind,
-    SendMeta, StoredMessage, check_body, check_promise, checked_target, is_request_id,
+    self, Qos, REQUEST_ID_BYTES_MAX, Receipt, Recipient, SendKind, SendMeta, check_body,
+    check_promise, checked_target, is_request_id,
 };
-use crate::store::{MessageState, Position};
 
-/// Answers a gRPC call of any service: the API, health or reflection.
+/// Answers a gRPC call of either service: the API or health.
 pub(super) type Services = Arc<dyn Fn(hyper::Request<Incoming>) -> Answer + Send + Sync>;
 type Answer = BoxFuture<hyper::Response<Body>, Infallible>;
 type Reply<T> = Result<Response<T>, Status>;
@@ -51,15 +42,6 @@ pub(super) fn services(admin: &Arc<Admin>) -> Services {
     let health = health.max_decoding_message_size(1024);
     let reporting = report_health(Arc::clone(admin), reporter);
     admin.tasks.spawn_essential("gRPC health", reporting);
-    let reflection = || {
-        tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(api::FILE_DESCRIPTOR_SET)
-            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-    };
-    // Older tools support only the alpha version.
-    let (new, old) = (reflection().build_v1(), reflection().build_v1alpha());
-    let new = new.expect("the descriptors are of this very build");
-    let old = old.expect("the descriptors are of this very build");
     let admin = Arc::clone(admin);
     Arc::new(move |request: hyper::Request<Incoming>| -> Answer {
         let name = request.uri().path().split('/').nth(1);
@@ -69,8 +51,6 @@ pub(super) fn services(admin: &Arc<Admin>) -> Services {
                 Err(fault) => Status::from(fault),
             },
             health_server::SERVICE_NAME => return health.clone().call(request),
-            v1::server_reflection_server::SERVICE_NAME => return new.clone().call(request),
-            v1alpha::server_reflection_server::SERVICE_NAME => return old.clone().call(request),
             _ => Status::unimplemented("there is no such service"),
         };
         Box::pin(ready(Ok(refused.into_http())))
@@ -143,166 +123,6 @@ impl Api for ApiService {
         let receipts = sent.map(receipt_to_wire).collect();
         Ok(Response::new(SendBatchResponse { receipts }))
     }
-
-    async fn get_user(&self, request: Request<api::GetUserRequest>) -> Reply<api::User> {
-        let user = user_id(&request.into_inner().user)?;
-        let known = self.0.service.user(&user).await.map_err(Fault::from)?;
-        let session = |session: UserSession| api::Session {
-            node: session.node.to_string(),
-            session: session.session.to_string(),
-            since_ms: session.since_ms,
-        };
-        Ok(Response::new(api::User {
-            user: user.to_string(),
-            online: !known.sessions.is_empty(),
-            sessions: known.sessions.into_iter().map(session).collect(),
-        }))
-    }
-
-    /// Returns a page of the users in a room. Without a `limit` the page has the maximum size.
-    async fn get_room(&self, request: Request<api::GetRoomRequest>) -> Reply<api::Room> {
-        let request = request.into_inner();
-        let room = room_name(&request.room)?;
-        let after = (!request.after.is_empty()).then(|| user_id(&request.after));
-        let limit = match request.limit {
-            0 => ROOM_USERS_MAX,
-            limit @ 1..=ROOM_USERS_MAX => limit,
-            _ => return Err(bad(format!("`limit` must be at most {ROOM_USERS_MAX}")).into()),
-        };
-        let after = after.transpose()?;
-        let page = self.0.service.room(&room, after.as_ref(), limit).await;
-        let page = page.map_err(Fault::from)?;
-        let next = page.users.last().filter(|_| page.more);
-        Ok(Response::new(api::Room {
-            room: room.to_string(),
-            count: page.count,
-            users: page.users.iter().map(UserId::to_string).collect(),
-            next: next.map(UserId::to_string).unwrap_or_default(),
-        }))
-    }
-
-    async fn get_messages(&self, request: Request<GetMessagesRequest>) -> Reply<api::Messages> {
-        use api::get_messages_request::{At, Stream};
-        let request = request.into_inner();
-        let stream = match &request.stream {
-            None => return Err(bad("`inbox` or `room` is missing").into()),
-            Some(Stream::Inbox(user)) => StreamKey::Inbox(user_id(user)?),
-            Some(Stream::Room(room)) => StreamKey::Room(room_name(room)?),
-        };
-        let mut page = Page::default();
-        if let Some(At::Before(at) | At::Since(at)) = &request.at {
-            let resume = position(&at.epoch, at.offset);
-            page.at = resume.ok_or_else(|| bad("invalid position"))?.position();
-            page.is_latest = matches!(request.at, Some(At::Before(_)));
-        }
-        page.limit = request.limit.unwrap_or(page.limit);
-        if page.limit > PAGE_MESSAGES_MAX {
-            return Err(bad(format!("`limit` must be at most {PAGE_MESSAGES_MAX}")).into());
-        }
-        let page = self.0.service.messages(&stream, page).await;
-        let page = page.map_err(Fault::from)?;
-        Ok(Response::new(api::Messages {
-            messages: page.messages.iter().map(message_to_wire).collect(),
-            more: page.more,
-            position: Some(position_to_wire(page.position)),
-            recovered: page.recovered,
-            top: Some(position_to_wire(page.top)),
-        }))
-    }
-
-    async fn disconnect(&self, request: Request<DisconnectRequest>) -> Reply<DisconnectResponse> {
-        let user = request.into_inner().user;
-        let closed = self.0.disconnect(&user_id(&user)?).await?;
-        Ok(Response::new(DisconnectResponse { user, closed }))
-    }
-
-    async fn update_members(
-        &self,
-        request: Request<api::UpdateMembersRequest>,
-    ) -> Reply<api::UpdateMembersResponse> {
-        let request = request.into_inner();
-        let (room, update) = (room_name(&request.room)?, members::update_of(&request)?);
-        let count = self.0.service.update_members(&room, update).await;
-        let count = count.map_err(Fault::from)?;
-        Ok(Response::new(api::UpdateMembersResponse { count }))
-    }
-
-    async fn get_members(&self, request: Request<api::GetMembersRequest>) -> Reply<api::Members> {
-        let request = request.into_inner();
-        let (room, query) = (room_name(&request.room)?, members::members_of(&request)?);
-        let page = self.0.service.members(&room, query).await;
-        Ok(Response::new(members::members_to_wire(
-            &page.map_err(Fault::from)?,
-        )))
-    }
-
-    async fn get_user_rooms(
-        &self,
-        request: Request<api::GetUserRoomsRequest>,
-    ) -> Reply<api::UserRooms> {
-        let request = request.into_inner();
-        let (user, query) = (user_id(&request.user)?, members::rooms_of(&request)?);
-        let page = self.0.service.conversations(&user, query).await;
-        Ok(Response::new(members::rooms_to_wire(
-            &page.map_err(Fault::from)?,
-        )))
-    }
-
-    async fn erase_room(
-        &self,
-        request: Request<api::EraseRoomRequest>,
-    ) -> Reply<api::RemoveResponse> {
-        let request = request.into_inner();
-        let (room, key) = (room_name(&request.room)?, key_of(&request.idempotency_key)?);
-        let removed = self
-            .0
-            .service
-            .erase_room(&room, key.as_ref())
-            .await
-            .map_err(Fault::from)?;
-        Ok(Response::new(api::RemoveResponse { removed }))
-    }
-
-    async fn erase_user(
-        &self,
-        request: Request<api::EraseUserRequest>,
-    ) -> Reply<api::RemoveResponse> {
-        let request = request.into_inner();
-        let (user, key) = (user_id(&request.user)?, key_of(&request.idempotency_key)?);
-        let removed = self
-            .0
-            .service
-            .erase_user(&user, key.as_ref())
-            .await
-            .map_err(Fault::from)?;
-        Ok(Response::new(api::RemoveResponse { removed }))
-    }
-
-    async fn compact(&self, _: Request<api::CompactRequest>) -> Reply<api::CompactResponse> {
-        let nodes = self.0.compact().await?;
-        Ok(Response::new(api::CompactResponse { nodes }))
-    }
-
-    async fn remove(&self, request: Request<api::RemoveRequest>) -> Reply<api::RemoveResponse> {
-        use api::remove_request::What;
-        let request = request.into_inner();
-        let key = key_of(&request.idempotency_key)?;
-        let removal = match &request.what {
-            None => return Err(bad("`what` is missing").into()),
-            Some(What::Inbox(user)) => Removal::AllIn(StreamKey::Inbox(user_id(user)?)),
-            Some(What::Room(room)) => Removal::AllIn(StreamKey::Room(room_name(room)?)),
-            Some(What::SentBy(user)) => Removal::SentBy(user_id(user)?),
-        };
-        let removed = self.0.remove(&removal, key.as_ref()).await?;
-        Ok(Response::new(api::RemoveResponse { removed }))
-    }
-}
-
-/// Checks the field `idempotency_key`, which is empty if the call has none.
-fn key_of(field: &str) -> Result<Option<IdempotencyKey>, Fault> {
-    (!field.is_empty())
-        .then(|| IdempotencyKey::new(field))
-        .transpose()
 }
 
 /// Returns the recipients of a message to several users.
@@ -448,28 +268,6 @@ impl From<Fault> for Status {
             ErrorCode::NotAllowed => Code::PermissionDenied,
         };
         Self::new(code, fault.message)
-    }
-}
-
-fn position_to_wire(at: Position) -> api::Position {
-    api::Position {
-        epoch: at.epoch.to_string(),
-        offset: at.offset,
-    }
-}
-
-fn message_to_wire(stored: &StoredMessage) -> api::Message {
-    api::Message {
-        position: Some(position_to_wire(stored.position)),
-        id: stored.message.id().to_owned(),
-        from: stored.message.from().to_owned(),
-        body: stored.message.body().to_owned().into(),
-        ts_ms: stored.message.ts_ms,
-        state: stored
-            .message
-            .state()
-            .map_or("", MessageState::as_str)
-            .to_owned(),
     }
 }
 

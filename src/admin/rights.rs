@@ -7,8 +7,6 @@ use super::{Admin, centrifugo, grpc};
 use crate::credentials::KeyRights;
 use crate::websocket::handshake::single;
 
-/// The beginnings of the paths of the gRPC calls that change nothing.
-const GRPC_READS: [&str; 3] = ["/ringpost.v1.Api/Get", "/grpc.health.", "/grpc.reflection."];
 /// The methods of Centrifugo's API that change nothing. A batch and the old form may have any command.
 const CENTRIFUGO_READS: [&str; 5] = ["presence", "presence_stats", "history", "channels", "info"];
 
@@ -32,7 +30,7 @@ impl Admin {
 pub(super) fn needed<B>(request: &Request<B>) -> KeyRights {
     let path = request.uri().path();
     let is_read = if grpc::is_grpc(request) {
-        GRPC_READS.iter().any(|start| path.starts_with(start))
+        path.starts_with("/grpc.health.")
     } else if let Some(method) = centrifugo::method_of(path) {
         CENTRIFUGO_READS.contains(&method)
     } else {

@@ -3,22 +3,15 @@
 use std::time::{Duration, Instant};
 
 use ringpost::api::api_client::ApiClient;
-use ringpost::api::remove_request::What;
-use ringpost::api::{
-    self, DisconnectRequest, GetUserRequest, RemoveRequest, SendBatchRequest, SendRequest,
-};
+use ringpost::api::{self, SendBatchRequest, SendRequest};
 use tokio::runtime::Runtime;
 use tonic::Code;
 use tonic::transport::Channel;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
-use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
-use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
-use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
-use tonic_reflection::pb::v1::{ServerReflectionRequest, ServerReflectionResponse};
 
-use super::{GRACE, look_up, message, send, session_at};
+use super::{GRACE, message, send, session_at};
 use crate::support::{Cluster, Node, PATIENCE, Signal, wait_until, within};
 
 fn runtime() -> Runtime {
@@ -31,7 +24,8 @@ pub async fn channel(node: &Node) -> Channel {
     endpoint.connect().await.expect("the node listens")
 }
 
-fn request(to: &str, id: &str, body: &str) -> SendRequest {
+/// Returns a message of the user `shop` to a user.
+pub fn request(to: &str, id: &str, body: &str) -> SendRequest {
     SendRequest {
         from: "shop".to_owned(),
         to: Some(api::Target {
@@ -156,109 +150,6 @@ fn receipts_of_a_batch_are_in_its_order() {
     }
 }
 
-#[test]
-fn stored_messages_are_read_page_by_page() {
-    use api::get_messages_request::{At, Stream};
-    let cluster = Cluster::of(2, &[]);
-    let bob = cluster.user_of(1, "bob");
-    runtime().block_on(async {
-        let mut client = ApiClient::new(channel(&cluster.nodes[0]).await);
-        for number in 1..=5 {
-            let order = request(&bob, &format!("m{number}"), &format!("[ {number} ]"));
-            client.send(order).await.expect("a receipt");
-        }
-        let mut read = async |at, limit| {
-            let stream = Some(Stream::Inbox(bob.clone()));
-            let request = api::GetMessagesRequest { stream, at, limit };
-            let page = client.get_messages(request).await?.into_inner();
-            let ids = page
-                .messages
-                .iter()
-                .map(|it| it.id.clone())
-                .collect::<Vec<_>>();
-            Ok::<_, tonic::Status>((ids.join(" "), page))
-        };
-        let (ids, latest) = read(None, Some(2)).await.expect("a page");
-        assert_eq!(
-            (&*ids, latest.more, latest.recovered),
-            ("m4 m5", true, None)
-        );
-        assert_eq!(latest.messages[0].body, "[ 4 ]");
-        assert_eq!(latest.messages[0].from, "shop");
-        let fourth = latest.messages[0].position.clone().expect("a position");
-        let before = Some(At::Before(fourth.clone()));
-        let (ids, page) = read(before, None).await.expect("a page");
-        assert_eq!((&*ids, page.more), ("m1 m2 m3", false));
-        let (ids, page) = read(Some(At::Since(fourth)), None).await.expect("a page");
-        assert_eq!(
-            (&*ids, page.more, page.recovered),
-            ("m5", false, Some(true))
-        );
-        assert_eq!(page.position, latest.position);
-        let nowhere = api::Position::default();
-        for (at, limit) in [(Some(At::Since(nowhere)), None), (None, Some(1001))] {
-            let refused = read(at, limit).await.expect_err("the request is invalid");
-            assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
-        }
-    });
-}
-
-#[test]
-fn a_user_is_looked_up_and_disconnected() {
-    let cluster = Cluster::of(3, &[]);
-    let bob = cluster.user_of(1, "bob");
-    let mut home = session_at(&cluster, 1, &bob).0;
-    let mut guest = session_at(&cluster, 0, &bob).0;
-    let told = look_up(&cluster.nodes[0], &bob);
-    let user = || bob.clone();
-    runtime().block_on(async {
-        let mut client = ApiClient::new(channel(&cluster.nodes[2]).await);
-        let found = client.get_user(GetUserRequest { user: user() }).await;
-        let found = found.expect("the user is found").into_inner();
-        assert_eq!((found.user.as_str(), found.online), (bob.as_str(), true));
-        for (session, told) in found
-            .sessions
-            .iter()
-            .zip(told["sessions"].as_array().expect("a list"))
-        {
-            assert_eq!(told["node"], session.node.as_str());
-            assert_eq!(told["session"], session.session.as_str());
-            assert_eq!(told["since"], session.since_ms);
-        }
-        assert_eq!(found.sessions.len(), 2);
-        let closed = client.disconnect(DisconnectRequest { user: user() }).await;
-        assert_eq!(closed.expect("an answer").into_inner().closed, 2);
-        let removed = |what| client_removes(&cluster.nodes[0], what);
-        for what in [
-            What::Inbox(user()),
-            What::SentBy(user()),
-            What::Room("lobby".to_owned()),
-        ] {
-            assert_eq!(removed(Some(what)).await, Ok(0));
-        }
-        assert_eq!(removed(None).await, Err(Code::InvalidArgument));
-        let compacted = client.compact(api::CompactRequest {}).await;
-        let nodes = compacted.expect("an answer").into_inner().nodes;
-        assert_eq!(nodes, ["n1", "n2", "n3"]);
-        let nobody = client.get_user(GetUserRequest::default()).await;
-        assert_eq!(nobody.expect_err("no user").code(), Code::InvalidArgument);
-    });
-    for session in [&mut home, &mut guest] {
-        assert_eq!(session.read_to_close(PATIENCE).1, Some(4510));
-    }
-}
-
-async fn client_removes(node: &Node, what: Option<What>) -> Result<u64, Code> {
-    let mut client = ApiClient::new(channel(node).await);
-    let answer = client
-        .remove(RemoveRequest {
-            what,
-            ..RemoveRequest::default()
-        })
-        .await;
-    answer.map_or_else(|e| Err(e.code()), |answer| Ok(answer.into_inner().removed))
-}
-
 async fn health(node: &Node, service: &str) -> ServingStatus {
     let mut client = HealthClient::new(channel(node).await);
     let service = service.to_owned();
@@ -296,43 +187,5 @@ fn the_service_is_healthy_when_the_node_is_ready() {
     cluster.start_in_order(&[1]);
     wait_until(3 * PATIENCE, "the node is ready", || {
         all_are(&cluster.nodes[0], ServingStatus::Serving)
-    });
-}
-
-#[test]
-fn reflection_lists_the_services() {
-    let cluster = Cluster::of(1, &[]);
-    runtime().block_on(async {
-        let mut client = ServerReflectionClient::new(channel(&cluster.nodes[0]).await);
-        let ask = |message_request| ServerReflectionRequest {
-            host: String::new(),
-            message_request: Some(message_request),
-        };
-        let questions = tokio_stream::iter([
-            ask(MessageRequest::ListServices(String::new())),
-            ask(MessageRequest::FileContainingSymbol(
-                "ringpost.v1.Api.Send".into(),
-            )),
-        ]);
-        let answers = client.server_reflection_info(questions).await;
-        let mut answers = answers.expect("answers").into_inner();
-        let mut next = async || -> ServerReflectionResponse {
-            let answer = answers.message().await.expect("no error");
-            answer.expect("an answer")
-        };
-        let Some(MessageResponse::ListServicesResponse(services)) = next().await.message_response
-        else {
-            panic!("no list of services");
-        };
-        let names: Vec<_> = services.service.iter().map(|s| s.name.as_str()).collect();
-        for name in ["ringpost.v1.Api", "grpc.health.v1.Health"] {
-            assert!(names.contains(&name), "{names:?}");
-        }
-        let found = next().await.message_response;
-        assert!(
-            matches!(&found, Some(MessageResponse::FileDescriptorResponse(file))
-                if !file.file_descriptor_proto.is_empty()),
-            "{found:?}"
-        );
     });
 }

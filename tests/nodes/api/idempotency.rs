@@ -2,11 +2,7 @@
 
 use std::time::Duration;
 
-use ringpost::api::api_client::ApiClient;
-use ringpost::api::remove_request::What;
-use ringpost::api::{EraseRoomRequest, EraseUserRequest, RemoveRequest};
 use serde_json::{Value, json};
-use tokio::runtime::Runtime;
 
 use super::{call, send};
 use crate::support::node::runner_with_late_clock;
@@ -136,33 +132,4 @@ fn a_removal_with_a_key_covers_what_a_node_with_a_later_clock_has_accepted() {
     assert_eq!(removed(node, &sent, "k"), 1);
     store(node, &spammer, &json!({"user": spammer}), "new");
     assert_eq!(removed(node, &sent, "k"), 0);
-}
-
-#[test]
-fn grpc_takes_the_same_keys_in_a_field() {
-    let cluster = Cluster::of(1, &[]);
-    let node = &cluster.nodes[0];
-    for target in ["/v1/rooms/a/messages", "/v1/rooms/a", "/v1/users/shop"] {
-        removed(node, target, "k");
-    }
-    store(node, "shop", &json!({"room": "a"}), "new");
-    Runtime::new().expect("a runtime").block_on(async {
-        let mut api = ApiClient::new(super::grpc::channel(node).await);
-        let clear = RemoveRequest {
-            what: Some(What::Room("a".into())),
-            idempotency_key: "k".into(),
-        };
-        let room = EraseRoomRequest {
-            room: "a".into(),
-            idempotency_key: "k".into(),
-        };
-        let user = EraseUserRequest {
-            user: "shop".into(),
-            idempotency_key: "k".into(),
-        };
-        api.remove(clear).await.expect("an answer");
-        api.erase_room(room).await.expect("an answer");
-        api.erase_user(user).await.expect("an answer");
-    });
-    assert_eq!(listed(node, "/v1/rooms/a/messages", "id"), ["new"]);
 }

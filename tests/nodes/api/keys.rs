@@ -5,14 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use ringpost::api::api_client::ApiClient;
-use ringpost::api::{CompactRequest, GetUserRequest};
 use serde_json::json;
 use tonic::Code;
 use tonic::metadata::MetadataValue;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
-use tonic_reflection::pb::v1::ServerReflectionRequest;
-use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
 
 use super::message;
 use crate::support::node::{self, BINARY};
@@ -119,22 +116,16 @@ fn grpc_calls_require_a_key_and_health_checks_do_not() {
     runtime.block_on(async {
         let channel = super::grpc::channel(node).await;
         let mut api = ApiClient::new(channel.clone());
-        let about_bob = || GetUserRequest {
-            user: "bob".to_owned(),
-        };
-        let status = api.get_user(about_bob()).await.expect_err("no key");
+        let to_bob = || super::grpc::request("bob", "o1", "1");
+        let status = api.send(to_bob()).await.expect_err("no key");
         assert_eq!(status.code(), Code::Unauthenticated, "{status}");
         for (key, good) in [(OTHER, false), (KEY, true)] {
-            let mut request = tonic::Request::new(about_bob());
+            let mut request = tonic::Request::new(to_bob());
             let value = MetadataValue::try_from(bearer(key)).expect("the key is ASCII");
             request.metadata_mut().insert("authorization", value);
-            let answer = api.get_user(request).await;
+            let answer = api.send(request).await;
             assert_eq!(answer.is_ok(), good, "{answer:?}");
         }
-        let mut reflection = ServerReflectionClient::new(channel.clone());
-        let asked = tokio_stream::once(ServerReflectionRequest::default());
-        let refused = reflection.server_reflection_info(asked).await;
-        assert_eq!(refused.expect_err("no key").code(), Code::Unauthenticated);
         let mut health = HealthClient::new(channel);
         let asked = HealthCheckRequest::default();
         health.check(asked).await.expect("no key is needed");
@@ -145,7 +136,7 @@ fn grpc_calls_require_a_key_and_health_checks_do_not() {
         let endless = health.watch(HealthCheckRequest::default()).await;
         assert_eq!(endless.expect_err("no key").code(), Code::Unauthenticated);
     });
-    assert_eq!(counted(node, "api_unauthorized"), 4);
+    assert_eq!(counted(node, "api_unauthorized"), 3);
 }
 
 #[test]
@@ -213,14 +204,13 @@ fn a_marked_key_allows_only_reads_or_only_the_metrics() {
             (request.metadata_mut()).insert("authorization", bearer(KEY).parse().unwrap());
             request
         }
-        let mut api = ApiClient::connect(format!("http://{}", node.admin))
-            .await
-            .unwrap();
-        let user = "bob".to_owned();
-        api.get_user(with_key(GetUserRequest { user }))
-            .await
-            .unwrap();
-        let refused = api.compact(with_key(CompactRequest {})).await.unwrap_err();
+        let channel = super::grpc::channel(node).await;
+        let mut health = HealthClient::new(channel.clone());
+        let watched = health.watch(with_key(HealthCheckRequest::default())).await;
+        watched.expect("it changes nothing");
+        let mut api = ApiClient::new(channel);
+        let message = super::grpc::request("bob", "o1", "1");
+        let refused = api.send(with_key(message)).await.unwrap_err();
         assert_eq!(refused.code(), Code::PermissionDenied);
     });
 }

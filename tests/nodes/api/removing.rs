@@ -100,3 +100,19 @@ fn a_node_that_returns_does_not_bring_back_removed_messages() {
         session_at(&cluster, owner, user).0.assert_quiet_and_alive();
     }
 }
+
+#[test]
+fn removals_of_nothing_succeed_and_a_compaction_names_all_nodes() {
+    let cluster = Cluster::of(3, &[]);
+    let node = &cluster.nodes[2];
+    for target in [
+        "users/bob/messages",
+        "users/bob/sent",
+        "rooms/lobby/messages",
+    ] {
+        let answer = call(node, "DELETE", &format!("/v1/{target}"), "").json();
+        assert_eq!(answer["removed"], 0, "{target}");
+    }
+    let compacted = call(node, "POST", "/v1/compact", "").json();
+    assert_eq!(compacted, json!({"nodes": ["n1", "n2", "n3"]}));
+}

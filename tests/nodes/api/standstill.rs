@@ -5,9 +5,7 @@ use std::net::TcpStream;
 use std::thread;
 use std::time::Duration;
 
-use ringpost::api::RemoveRequest;
 use ringpost::api::api_client::ApiClient;
-use ringpost::api::remove_request::What;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
@@ -71,12 +69,8 @@ fn changes_that_reach_a_paused_node_are_refused_and_later_ones_are_not() {
     let command = request("POST", "/api/history_remove", r#"{"channel":"lobby"}"#);
     let mut centrifugo = written(node, &command);
     let mut read = written(node, &request("GET", "/v1/rooms/lobby/messages", ""));
-    let what = Some(What::Room("lobby".to_owned()));
-    let removal = RemoveRequest {
-        what,
-        ..RemoveRequest::default()
-    };
-    let by_grpc = runtime.spawn(async move { grpc.remove(removal).await });
+    let message = super::grpc::request("bob", "by-grpc", "1");
+    let by_grpc = runtime.spawn(async move { grpc.send(message).await });
     thread::sleep(PAUSE);
     node.signal(Signal::Continue);
 

@@ -155,3 +155,44 @@ fn a_lookup_gets_503_if_the_owner_does_not_answer() {
         call(&cluster.nodes[0], "GET", &format!("/v1/users/{bob}"), "").status == 200
     });
 }
+
+#[test]
+fn stored_messages_are_read_page_by_page() {
+    let cluster = Cluster::of(2, &[]);
+    let (node, bob) = (&cluster.nodes[0], cluster.user_of(1, "bob"));
+    for number in 1..=5 {
+        let message = format!(
+            r#"{{"from":"shop","to":{{"user":"{bob}"}},"id":"m{number}","body":[ {number} ]}}"#
+        );
+        assert_eq!(call(node, "POST", "/v1/send", &message).status, 200);
+    }
+    let read = |query: &str| {
+        call(
+            node,
+            "GET",
+            &format!("/v1/users/{bob}/messages?{query}"),
+            "",
+        )
+    };
+    let outline = |page: &Value| {
+        let messages = page["messages"].as_array().expect("a list");
+        let ids: Vec<_> = messages.iter().map(|message| &message["id"]).collect();
+        json!([ids, page["more"], page["recovered"]])
+    };
+    let response = read("limit=2");
+    assert!(response.text().contains(r#""body":[ 4 ]"#), "{response:?}");
+    let latest = response.json();
+    assert_eq!(outline(&latest), json!([["m4", "m5"], true, null]));
+    let fourth = &latest["messages"][0];
+    assert_eq!(fourth["from"], "shop");
+    let epoch = fourth["epoch"].as_str().expect("an epoch");
+    let fourth = format!("{epoch}:{}", fourth["offset"]);
+    let older = read(&format!("before={fourth}")).json();
+    assert_eq!(outline(&older), json!([["m1", "m2", "m3"], false, null]));
+    let newer = read(&format!("since={fourth}")).json();
+    assert_eq!(outline(&newer), json!([["m5"], false, true]));
+    assert_eq!(newer["offset"], latest["offset"]);
+    for wrong in ["since=:0", "limit=1001", "since=0:0&before=0:0"] {
+        assert_eq!(read(wrong).status, 400, "{wrong}");
+    }
+}

@@ -1,10 +1,6 @@
 //! The calls that change members, the index of a user's rooms, the lists, and read positions.
 
-use ringpost::api::api_client::ApiClient;
-use ringpost::api::{self, Rights};
 use serde_json::{Value, json};
-use tokio::runtime::Runtime;
-use tonic::Code;
 
 use crate::support::{Client, Cluster, Node, PATIENCE, Response, Signal, http, wait_until};
 
@@ -254,73 +250,41 @@ fn a_removal_whose_call_has_failed_still_reaches_the_index() {
 }
 
 #[test]
-fn grpc_has_the_calls_about_members() {
+fn the_calls_about_members_answer_with_counts_and_pages() {
     let cluster = Cluster::of(1, &["--max-room-members", "2"]);
-    let (node, runtime) = (&cluster.nodes[0], Runtime::new().expect("a runtime"));
-    let update = |add: &[&str], remove: &[&str]| api::UpdateMembersRequest {
-        room: "a".to_owned(),
-        add: add.iter().map(ToString::to_string).collect(),
-        remove: remove.iter().map(ToString::to_string).collect(),
-        rights: Rights::Read.into(),
-        history: Some(false),
-    };
-    let members = |after: &str| api::GetMembersRequest {
-        room: "a".to_owned(),
-        after: after.to_owned(),
-        limit: 1,
-    };
-    let rooms = || api::GetUserRoomsRequest {
-        user: "bob".to_owned(),
-        ..api::GetUserRoomsRequest::default()
+    let node = &cluster.nodes[0];
+    let update = |add: &[&str], remove: &[&str]| {
+        let body = json!({"add": add, "remove": remove, "rights": "r", "history": false});
+        call(node, "PATCH", "rooms/a/members", &body)
     };
     send(node, "shop", "a", "hidden");
-    runtime.block_on(async {
-        let mut api = ApiClient::connect(format!("http://{}", node.admin))
-            .await
-            .unwrap();
-        let added = api.update_members(update(&["ann", "bob"], &[])).await;
-        assert_eq!(added.unwrap().into_inner().count, 2);
-        let both = api.update_members(update(&["ann"], &["ann"])).await;
-        assert_eq!(both.unwrap_err().code(), Code::InvalidArgument);
-        assert!(api.update_members(update(&["cy"], &[])).await.is_err());
+    assert_eq!(update(&["ann", "bob"], &[]).json()["count"], 2);
+    assert_eq!(update(&["ann"], &["ann"]).status, 400);
+    assert_eq!(update(&["cy"], &[]).status, 413);
 
-        let first = api.get_members(members("")).await.unwrap().into_inner();
-        assert_eq!((first.count, first.members[0].rights()), (2, Rights::Read));
-        let second = api
-            .get_members(members(&first.next))
-            .await
-            .unwrap()
-            .into_inner();
-        assert_eq!((&*second.members[0].user, &*second.next), ("bob", ""));
+    let first = bare(node, "GET", "rooms/a/members?limit=1");
+    assert_eq!(first["count"], 2);
+    assert_eq!(each(&first["members"], "rights"), json!(["r"]));
+    let next = first["next"].as_str().expect("another page");
+    let second = bare(
+        node,
+        "GET",
+        &format!("rooms/a/members?limit=1&after={next}"),
+    );
+    assert_eq!(each(&second["members"], "user"), json!(["bob"]));
+    assert_eq!(second.get("next"), None);
 
-        let list = api.get_user_rooms(rooms()).await.unwrap().into_inner();
-        assert_eq!((list.unread, &list.rooms[0].last), (0, &None));
-        send(node, "cy", "a", "new");
-        let list = api.get_user_rooms(rooms()).await.unwrap().into_inner();
-        let newest = list.rooms[0].last.as_ref().expect("a last message");
-        assert_eq!(
-            (list.unread, &*list.rooms[0].room, &*newest.id),
-            (1, "a", "new")
-        );
+    let list = bare(node, "GET", "users/bob/rooms");
+    assert_eq!(list["unread"], 0);
+    assert_eq!(list["rooms"][0].get("last"), None);
+    send(node, "cy", "a", "new");
+    let list = bare(node, "GET", "users/bob/rooms");
+    assert_eq!(list["unread"], 1);
+    assert_eq!(list["rooms"][0]["room"], "a");
+    assert_eq!(list["rooms"][0]["last"]["id"], "new");
 
-        let removed = api.update_members(update(&[], &["ann"])).await;
-        assert_eq!(removed.unwrap().into_inner().count, 1);
-        let user = "cy".to_owned();
-        let erased = api
-            .erase_user(api::EraseUserRequest {
-                user,
-                ..Default::default()
-            })
-            .await;
-        assert_eq!(erased.unwrap().into_inner().removed, 1);
-        let room = "a".to_owned();
-        let erased = api
-            .erase_room(api::EraseRoomRequest {
-                room,
-                ..Default::default()
-            })
-            .await;
-        assert_eq!(erased.unwrap().into_inner().removed, 1);
-    });
+    assert_eq!(update(&[], &["ann"]).json()["count"], 1);
+    assert_eq!(bare(node, "DELETE", "users/cy")["removed"], 1);
+    assert_eq!(bare(node, "DELETE", "rooms/a")["removed"], 1);
     assert_eq!(rooms_of(node, "bob"), json!([]));
 }

@@ -7,8 +7,8 @@ use std::task::{Context, Poll};
 use hyper::Uri;
 use hyper_util::rt::TokioIo;
 use rcgen::CertificateParams;
-use ringpost::api::GetUserRequest;
 use ringpost::api::api_client::ApiClient;
+use ringpost::api::{SendBatchRequest, SendRequest};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
@@ -141,11 +141,13 @@ fn the_grpc_api_works_over_tls() {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let endpoint = Endpoint::from_shared(format!("https://{}", node.admin)).unwrap();
         let channel = endpoint.connect_with_connector(over_tls).await.unwrap();
-        let asked = GetUserRequest {
-            user: "alice".to_owned(),
-        };
-        let user = ApiClient::new(channel).get_user(asked).await.unwrap();
-        assert_eq!(user.into_inner().user, "alice");
+        let messages = vec![SendRequest {
+            id: "o1".to_owned(),
+            ..SendRequest::default()
+        }];
+        let mut api = ApiClient::new(channel);
+        let sent = api.send_batch(SendBatchRequest { messages }).await;
+        assert_eq!(sent.unwrap().into_inner().receipts[0].id, "o1");
     });
 }
 
