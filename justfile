@@ -36,6 +36,10 @@ features:
 doc:
     .ci/run doc
 
+# Writes api/openapi.json from the handlers in src/admin/http/.
+openapi:
+    RINGPOST_WRITE_OPENAPI=1 cargo test --locked --test nodes api::openapi::the_checked_in_description
+
 # Builds docs/ as a book in target/book, and checks its links.
 book:
     .ci/run book

@@ -132,6 +132,9 @@ pub mod websocket;
 pub mod wire;
 
 #[cfg(feature = "server")]
+#[doc(hidden)]
+pub use admin::openapi_json;
+#[cfg(feature = "server")]
 pub use async_trait::async_trait;
 #[cfg(feature = "server")]
 pub use config::Config;

@@ -5,8 +5,8 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::body::Incoming;
 use hyper::header::CONTENT_TYPE;
+use tonic::body::Body;
 use tonic::codegen::BoxFuture;
 use tonic::{Code, Request, Response, Status};
 use tonic_health::ServingStatus;
@@ -14,8 +14,9 @@ use tonic_health::pb::health_server;
 use tonic_health::server::HealthReporter;
 use tower_service::Service;
 
-use super::api::{Outcome, trace_of};
-use super::{Admin, Body};
+use super::Admin;
+use super::request::trace_of;
+use super::sending::IdAndReceipt;
 use crate::api::api_server::{self, Api, ApiServer};
 use crate::api::{self, SendBatchRequest, SendBatchResponse, SendRequest};
 use crate::error::ErrorCode;
@@ -29,7 +30,7 @@ use crate::protocol::{
 };
 
 /// Answers a gRPC call of either service: the API or health.
-pub(super) type Services = Arc<dyn Fn(hyper::Request<Incoming>) -> Answer + Send + Sync>;
+pub(super) type Services = Arc<dyn Fn(hyper::Request<axum::body::Body>) -> Answer + Send + Sync>;
 type Answer = BoxFuture<hyper::Response<Body>, Infallible>;
 type Reply<T> = Result<Response<T>, Status>;
 
@@ -43,10 +44,10 @@ pub(super) fn services(admin: &Arc<Admin>) -> Services {
     let reporting = report_health(Arc::clone(admin), reporter);
     admin.tasks.spawn_essential("gRPC health", reporting);
     let admin = Arc::clone(admin);
-    Arc::new(move |request: hyper::Request<Incoming>| -> Answer {
+    Arc::new(move |request: hyper::Request<axum::body::Body>| -> Answer {
         let name = request.uri().path().split('/').nth(1);
         let refused = match name.unwrap_or_default() {
-            api_server::SERVICE_NAME => match admin.has_cluster() {
+            api_server::SERVICE_NAME => match admin.check_has_cluster() {
                 Ok(()) => return api.clone().call(request),
                 Err(fault) => Status::from(fault),
             },
@@ -63,25 +64,19 @@ pub(super) fn is_grpc<B>(request: &hyper::Request<B>) -> bool {
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// Returns the answer to a call without a valid API key.
-pub(super) fn unauthorized() -> hyper::Response<Body> {
-    let message = "a key of --api-keys-file is needed, as metadata authorization: Bearer KEY";
-    Status::unauthenticated(message).into_http()
-}
-
 /// Reports the node as healthy while it is ready, like `/readyz`.
 async fn report_health(admin: Arc<Admin>, reporter: HealthReporter) {
-    let mut told = None;
+    let mut last_status = None;
     loop {
         let status = match admin.readiness.why_not_ready() {
             None => ServingStatus::Serving,
             Some(_) => ServingStatus::NotServing,
         };
-        if told != Some(status) {
+        if last_status != Some(status) {
             for service in ["", api_server::SERVICE_NAME] {
                 reporter.set_service_status(service, status).await;
             }
-            told = Some(status);
+            last_status = Some(status);
         }
         tokio::time::sleep(Duration::from_millis(250)).await;
     }
@@ -224,7 +219,7 @@ fn kind_of(message: &SendRequest) -> Result<SendKind, Fault> {
 }
 
 /// Converts a receipt. Only refused messages may have no id.
-fn receipt_to_wire((id, receipt): Outcome) -> api::Receipt {
+fn receipt_to_wire((id, receipt): IdAndReceipt) -> api::Receipt {
     let receipt_of = |status: api::Status| api::Receipt {
         id: id.unwrap_or_default(),
         status: status.into(),
@@ -345,32 +340,46 @@ mod tests {
     fn the_error_for_an_invalid_message_has_its_id() {
         use api::target::To;
         let bad = (Some("o1".to_owned()), ErrorCode::BadRequest);
-        assert_eq!(refused(|m| m.from = String::new()), bad);
-        assert_eq!(refused(|m| m.to = None), bad);
-        assert_eq!(refused(|m| m.qos = 7), bad);
-        assert_eq!(refused(|m| m.to = Some(api::Target { to: None })), bad);
-        assert_eq!(refused(|m| m.body = Bytes::new()), bad);
-        assert_eq!(refused(|m| m.body = Bytes::from_static(b"\xff")), bad);
-        assert_eq!(refused(|m| m.body = Bytes::from_static(b"1 2")), bad);
+        assert_eq!(refused(|message| message.from = String::new()), bad);
+        assert_eq!(refused(|message| message.to = None), bad);
+        assert_eq!(refused(|message| message.qos = 7), bad);
+        assert_eq!(
+            refused(|message| message.to = Some(api::Target { to: None })),
+            bad
+        );
+        assert_eq!(refused(|message| message.body = Bytes::new()), bad);
+        assert_eq!(
+            refused(|message| message.body = Bytes::from_static(b"\xff")),
+            bad
+        );
+        assert_eq!(
+            refused(|message| message.body = Bytes::from_static(b"1 2")),
+            bad
+        );
         let deep = "[".repeat(200) + &"]".repeat(200);
-        assert_eq!(refused(|m| m.body = deep.into()), bad);
-        let transient_notice = |m: &mut api::SendRequest| {
-            m.qos = api::Qos::AtMostOnce.into();
-            m.notify = true;
+        assert_eq!(refused(|message| message.body = deep.into()), bad);
+        let transient_notice = |message: &mut api::SendRequest| {
+            message.qos = api::Qos::AtMostOnce.into();
+            message.notify = true;
         };
         assert_eq!(refused(transient_notice), bad);
-        let to = |to| move |m: &mut api::SendRequest| m.to = Some(api::Target { to: Some(to) });
+        let to = |to| {
+            move |message: &mut api::SendRequest| message.to = Some(api::Target { to: Some(to) })
+        };
         assert_eq!(refused(to(To::Room("a\n".into()))), bad);
-        let stored_for_everyone = |m: &mut api::SendRequest| {
-            to(To::Everyone(api::Everyone {}))(m);
-            m.qos = api::Qos::AtLeastOnce.into();
+        let stored_for_everyone = |message: &mut api::SendRequest| {
+            to(To::Everyone(api::Everyone {}))(message);
+            message.qos = api::Qos::AtLeastOnce.into();
         };
         assert_eq!(refused(stored_for_everyone), bad);
         let nameless = (None, ErrorCode::BadRequest);
-        assert_eq!(refused(|m| m.id = String::new()), nameless);
-        assert_eq!(refused(|m| m.id = "m".repeat(65)), nameless);
+        assert_eq!(refused(|message| message.id = String::new()), nameless);
+        assert_eq!(refused(|message| message.id = "m".repeat(65)), nameless);
         let large = (Some("o1".to_owned()), ErrorCode::TooLarge);
-        assert_eq!(refused(|m| m.body = vec![b'1'; 1000].into()), large);
+        assert_eq!(
+            refused(|message| message.body = vec![b'1'; 1000].into()),
+            large
+        );
     }
 
     #[test]

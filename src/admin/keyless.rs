@@ -3,18 +3,18 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use axum::body::Body;
 use http_body_util::BodyExt as _;
 use hyper::{Response, Version};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::Body;
 use crate::net::strangers::{Reservation, Strangers};
 
 /// Most HTTP/2 requests of such a connection at a time; with more it is closed. The dashboard has fewer files.
 const REQUESTS_MAX: usize = 16;
 
-/// A connection that gives way to a new one if all places are taken.
+/// A connection that gives way to a new one if all slots are taken.
 pub(super) struct Keyless {
     reservation: Reservation,
     requests: Arc<Semaphore>,

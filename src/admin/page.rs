@@ -1,9 +1,9 @@
 //! `GET /`: the dashboard. Its files need no key, as they reveal nothing about the cluster; its requests for data do.
 
-use bytes::Bytes;
-use hyper::{Method, Response};
+use axum::response::Response;
+use hyper::Method;
 
-use super::{Body, respond, text};
+use super::response::{respond, text};
 use crate::websocket::handshake::set_headers;
 
 /// Forbids content of other origins, inline scripts and frames around the page.
@@ -40,7 +40,7 @@ const FILES: [(&str, &str); 15] = [
 ];
 
 /// Returns the answer if the path belongs to the page.
-pub(super) fn answer(method: &Method, path: &str) -> Option<Response<Body>> {
+pub(super) fn answer(method: &Method, path: &str) -> Option<Response> {
     let (_, content) = FILES.into_iter().find(|(at, _)| *at == path)?;
     let kind = match path.rsplit('.').next() {
         Some("css") => "text/css; charset=utf-8",
@@ -50,7 +50,7 @@ pub(super) fn answer(method: &Method, path: &str) -> Option<Response<Body>> {
     };
     let is_read = matches!(*method, Method::GET | Method::HEAD);
     let mut response = if is_read {
-        respond(200, kind, Bytes::from_static(content.as_bytes()))
+        respond(200, kind, content)
     } else {
         text(405, "this page is read-only\n")
     };
@@ -94,10 +94,10 @@ mod tests {
     #[test]
     fn the_page_is_read_only() {
         assert_eq!(
-            answer(&Method::GET, "/").map(|it| it.status()),
+            answer(&Method::GET, "/").map(|response| response.status()),
             Some(StatusCode::OK)
         );
-        let refused = answer(&Method::POST, "/").map(|it| it.status());
+        let refused = answer(&Method::POST, "/").map(|response| response.status());
         assert_eq!(refused, Some(StatusCode::METHOD_NOT_ALLOWED));
         assert!(answer(&Method::GET, "/dashboard/nothing.js").is_none());
     }

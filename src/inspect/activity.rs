@@ -1,9 +1,11 @@
 //! One thing that has happened to a message or a session. docs/inspecting.md describes its JSON.
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::error::ErrorCode;
 use crate::id::{NodeId, SessionId, StreamKey, UserId};
+use crate::protocol::json::schemas::Recipient;
 use crate::protocol::{Message, SendRequest};
 use crate::store::Position;
 
@@ -15,7 +17,7 @@ const DETAIL_BYTES_MAX: usize = 320;
 const FIXED_BYTES: usize = 200;
 
 /// What has happened.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ActivityKind {
     /// A stored message has its copies.
@@ -127,34 +129,42 @@ pub(crate) enum Addressee {
     Room(Box<str>),
 }
 
-/// An [`Observation`] with its kind, time and node, as operators get it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// Something that has happened to a message or a session, as operators get it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Activity {
     /// Milliseconds since the Unix epoch, by the clock of `node`.
     pub at: u64,
     pub node: Box<str>,
+    #[schema(inline)]
     pub event: ActivityKind,
+    /// The user of the client. Absent for a backend.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user: Option<Box<str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub session: Option<Box<str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from: Option<Box<str>>,
+    #[schema(value_type = Option<Recipient>)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub to: Option<Addressee>,
+    /// The id of the message or the request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<Box<str>>,
+    /// `EPOCH:OFFSET`
     #[serde(skip_serializing_if = "Option::is_none")]
     pub position: Option<Box<str>>,
+    /// The error code.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code: Option<Box<str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub close_code: Option<u16>,
+    /// An explanation for people.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<Box<str>>,
     /// How often it has happened, if more than once. For a gap: how much is missing, if that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
+    /// The JSON text of the body, cut after 1 KiB. Only in a tail with `bodies`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub body: Option<Box<str>>,
 }

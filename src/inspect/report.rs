@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use super::activity::Activity;
 use super::tail::TailRequest;
@@ -74,17 +75,18 @@ pub(crate) struct SubjectReport {
 }
 
 /// A room, as its owner knows it.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct RoomSummary {
     pub room: String,
     /// Users who have joined.
     pub users: u64,
+    #[schema(inline)]
     #[serde(flatten)]
     pub state: RoomState,
 }
 
 /// What is stored of a room, and where.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct RoomState {
     pub owner: String,
     pub members: usize,

@@ -5,6 +5,8 @@ use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use serde::Serialize;
+use utoipa::ToSchema;
+use utoipa::openapi::schema::{ObjectBuilder, Type};
 
 use self::Condition::{Above, Increased, Other};
 use super::exposition::Exposition;
@@ -12,16 +14,22 @@ use super::histogram::BOUNDS;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// A rule whose condition holds.
-#[derive(Debug, Clone, Serialize)]
+/// A rule of `contrib/prometheus/alerts.yml` whose condition holds on this node.
+#[derive(Debug, Clone, Serialize, ToSchema)]
 pub(super) struct Alert {
     name: &'static str,
+    #[schema(schema_with = severities)]
     severity: &'static str,
     /// Whether the condition has held for as long as the rule demands. Until then Prometheus calls it pending.
     firing: bool,
     active_seconds: u64,
     summary: String,
     description: &'static str,
+}
+
+fn severities() -> ObjectBuilder {
+    let text = ObjectBuilder::new().schema_type(Type::String);
+    text.enum_values(Some(["critical", "warning", "info"]))
 }
 
 /// The state of all rules.

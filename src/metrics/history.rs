@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use serde::Serialize;
+use utoipa::ToSchema;
 
 use super::alerts::{Alert, Alerts};
 use super::exposition::Exposition;
@@ -24,27 +25,36 @@ pub(crate) struct History {
     alerts: Alerts,
 }
 
-#[derive(Debug, Clone, Serialize)]
+/// Counts cover the `span_ms` before `at`. The other values are those at `at`.
+#[derive(Debug, Clone, Serialize, ToSchema)]
 struct Sample {
+    /// Milliseconds since the Unix epoch, a multiple of 5000.
     at: u64,
-    /// The time that `counts` covers: more than one step if the node stood still.
+    /// The time that the counts cover: more than one step if the node stood still.
     span_ms: u64,
+    #[schema(inline)]
     #[serde(flatten)]
     counts: Counts,
     sessions: u64,
     members_alive: u64,
     stored_bytes: u64,
+    /// The budget for `stored_bytes`.
     limit_bytes: u64,
+    /// 0 outside of Linux.
     resident_bytes: u64,
     webhook_lag_ms: u64,
     archive_lag_ms: u64,
 }
 
-#[derive(Debug, Clone, Default, Serialize)]
+#[derive(Debug, Clone, Default, Serialize, ToSchema)]
 struct Counts {
+    /// Messages from clients and backends.
     received: u64,
+    /// Messages queued for sessions.
     delivered: u64,
+    /// Messages queued for other nodes.
     forwarded: u64,
+    /// 0 outside of Linux.
     cpu_ms: u64,
     /// Receipts by the index of their bucket. Unlike percentiles, buckets of several nodes can be added.
     latency: BTreeMap<usize, u64>,
@@ -52,10 +62,13 @@ struct Counts {
     refusals: BTreeMap<&'static str, u64>,
 }
 
-#[derive(Serialize)]
-struct Report {
+/// One node's part of `GET /v1/stats`.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct Report {
     version: &'static str,
+    /// Upper bounds of the buckets, in seconds. One more bucket has no bound.
     latency_bounds: &'static [f64],
+    /// One for every 5 s, the oldest first.
     samples: Vec<Sample>,
     alerts: Vec<Alert>,
 }

@@ -18,8 +18,8 @@ mod tests;
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use axum::body::Body;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
-use hyper::body::Incoming;
 use hyper::header::AUTHORIZATION;
 use hyper::{Method, Request};
 use percent_encoding::percent_decode_str;
@@ -28,8 +28,10 @@ use tokio::sync::{Semaphore, oneshot};
 use self::methods::Call;
 use self::requests::{Batch, Command, Form, NotJson, OldCommand};
 use self::results::{BatchReplies, BatchReply, Response};
-use super::api::{check_content_type, trace_of};
-use super::{Admin, Answer, json, refuse_browsers};
+use super::Admin;
+use super::browsers::refuse_browsers;
+use super::request::{check_content_type, trace_of};
+use super::response::{Answer, encoded_json, wrong_method};
 use crate::error::ErrorCode;
 use crate::protocol::api::{Fault, bad};
 #[cfg(doc)]
@@ -44,7 +46,7 @@ const CALLS_MAX: usize = 1024;
 /// Number of the commands of a parallel batch that are in progress at a time.
 const PARALLEL_COMMANDS: usize = 64;
 
-/// The places for calls in progress. A call needs one because it outlives its connection.
+/// The slots for calls in progress. A call needs one because it outlives its connection.
 pub(crate) struct CallSlots(Arc<Semaphore>);
 
 impl Default for CallSlots {
@@ -66,7 +68,8 @@ pub(super) fn keys_of<B>(request: &Request<B>) -> Vec<Cow<'_, str>> {
     if method_of(request.uri().path()).is_none() {
         return Vec::new();
     }
-    let authorization = single(request.headers(), AUTHORIZATION).and_then(|it| it.split_once(' '));
+    let authorization =
+        single(request.headers(), AUTHORIZATION).and_then(|value| value.split_once(' '));
     let authorization = authorization.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("apikey"));
     let in_headers = [
         single(request.headers(), "x-api-key"),
@@ -84,8 +87,8 @@ pub(super) fn keys_of<B>(request: &Request<B>) -> Vec<Cow<'_, str>> {
 }
 
 impl Admin {
-    /// Answers a request for a path of this API. Its key is checked.
-    pub(super) async fn call_centrifugo(self: &Arc<Self>, request: Request<Incoming>) -> Answer {
+    /// Answers a request for a path of this API. The caller has checked its key.
+    pub(super) async fn call_centrifugo(self: &Arc<Self>, request: Request<Body>) -> Answer {
         let Some(form) = method_of(request.uri().path()).and_then(Form::of) else {
             return Err(Fault::with_status(
                 404,
@@ -94,22 +97,20 @@ impl Admin {
             ));
         };
         if request.method() != Method::POST {
-            let mut fault = Fault::with_status(405, ErrorCode::BadRequest, "this path takes POST");
-            fault.allow = Some("POST");
-            return Err(fault);
+            return Ok(wrong_method("this path", "POST"));
         }
         refuse_browsers(&request)?;
         if self.api_keys.is_none() {
             // Centrifugo takes any type. That is safe only with keys, which no form of another site has.
-            check_content_type(&request)?;
+            check_content_type(request.headers())?;
         }
-        self.has_cluster()?;
+        self.check_has_cluster()?;
         let wants_status =
             single(request.headers(), "x-centrifugo-error-mode") == Some("transport");
         let trace = trace_of(request.headers());
         let read_at = self.router.since_start();
         let slot = Arc::clone(&self.centrifugo_calls.0).acquire_owned().await;
-        let body = self.body(&mut request.into_body()).await?;
+        let body = self.read_body(request.into_body()).await?;
 
         // A backend that does not wait for the answer must not get half a broadcast, so the call has a task of its own.
         let (admin, (sender, answer)) = (Arc::clone(self), oneshot::channel());
@@ -133,8 +134,8 @@ async fn respond(call: &Call<'_>, form: Form, body: &[u8], wants_status: bool) -
         Form::Single(method) => {
             let command = Command::parse(method, body).map_err(unreadable)?;
             match call.execute(command).await {
-                Err(error) if wants_status => json(error.status(), to_vec(&error)),
-                outcome => json(200, to_vec(&Response::from(outcome))),
+                Err(error) if wants_status => encoded_json(error.status(), to_vec(&error)),
+                outcome => encoded_json(200, to_vec(&Response::from(outcome))),
             }
         }
         Form::Batch => {
@@ -151,7 +152,7 @@ async fn respond(call: &Call<'_>, form: Form, body: &[u8], wants_status: bool) -
                 1
             };
             let replies = replies.buffered(at_once).collect().await;
-            json(200, to_vec(&BatchReplies { replies }))
+            encoded_json(200, to_vec(&BatchReplies { replies }))
         }
         Form::Old => {
             let mut lines = Vec::new();
@@ -162,7 +163,7 @@ async fn respond(call: &Call<'_>, form: Form, body: &[u8], wants_status: bool) -
                     ..outcome.into()
                 }));
             }
-            json(200, lines.join(&b'\n'))
+            encoded_json(200, lines.join(&b'\n'))
         }
     })
 }

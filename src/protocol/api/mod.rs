@@ -1,4 +1,4 @@
-//! The HTTP API for backends: from a method, a path and a body to a status and a body.
+//! What backends ask for and get back, without sockets: the parts of their API that more than one handler needs.
 
 pub mod backup;
 pub mod order;
@@ -12,6 +12,7 @@ use std::time::Duration;
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, UserId};
 
+/// Maximum number of messages in one request of a backend.
 pub const BATCH_MESSAGES_MAX: usize = 1000;
 
 /// Maximum size of a request's body: 4 MiB, or that of a single message if it may be larger.
@@ -25,8 +26,6 @@ pub struct Fault {
     pub status: u16,
     pub code: ErrorCode,
     pub message: String,
-    /// The allowed methods, with status 405.
-    pub allow: Option<&'static str>,
     /// See [`Refusal::retry_after`].
     pub retry_after: Option<Duration>,
 }
@@ -37,25 +36,28 @@ impl Fault {
         Self::with_status(code.status(), code, message)
     }
 
+    /// A fault with another status than the usual one of its code.
     pub fn with_status(status: u16, code: ErrorCode, message: impl Into<String>) -> Self {
         Self {
             status,
             code,
             message: message.into(),
-            allow: None,
             retry_after: None,
         }
     }
 }
 
+/// Returns a `bad_request`.
 pub fn bad(message: impl Into<String>) -> Fault {
     Fault::new(ErrorCode::BadRequest, message)
 }
 
+/// Checks a user id that a backend has given.
 pub fn user_id(name: &str) -> Result<UserId, Fault> {
     UserId::new(name).map_err(|why| bad(format!("not a user id: {why}")))
 }
 
+/// Checks the name of a room that a backend has given.
 pub fn room_name(name: &str) -> Result<RoomName, Fault> {
     RoomName::new(name).map_err(|why| bad(format!("not a room: {why}")))
 }

@@ -1,9 +1,11 @@
 //! The JSON of conversations, which clients and backends share: the lists of members and of rooms, and changes of members.
 
 use serde::{Serialize, Serializer};
+use utoipa::ToSchema;
 
 use super::fields::{Fields, Text};
 use super::objects::{MessageObject, Place};
+use super::schemas;
 use crate::error::Refusal;
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::protocol::conversation::{
@@ -24,18 +26,24 @@ pub struct PageReply<'a, P> {
 }
 
 /// The fields of a page of the members of a room.
-#[derive(Serialize)]
+#[derive(Serialize, ToSchema)]
+#[schema(as = RoomMembers)]
 pub struct MemberList<'a> {
     room: &'a str,
+    /// Number of members on all pages.
     count: u64,
+    /// The members of this page.
+    #[schema(inline)]
     members: Vec<MemberObject<'a>>,
+    /// The `after` of the next page. Absent on the last page.
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<&'a str>,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, ToSchema)]
 struct MemberObject<'a> {
     user: &'a str,
+    #[schema(value_type = schemas::Rights)]
     rights: &'static str,
     read: Place,
 }
@@ -58,12 +66,20 @@ impl<'a> MemberList<'a> {
 }
 
 /// The fields of a page of the rooms of a user.
-#[derive(Serialize)]
+#[derive(Serialize, ToSchema)]
+#[schema(as = UserRooms)]
 pub struct RoomList<'a> {
+    /// Number of unread messages in the rooms of all pages.
     unread: u64,
+    /// Rooms without `last` come last.
+    #[schema(value_type = Vec<UserRoom>)]
     rooms: Vec<RoomObject<'a>>,
+    /// The `after` of the next page. Absent on the last page.
+    #[schema(value_type = Option<String>)]
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<AsText<&'a RoomCursor>>,
+    /// Rooms that wait for absent nodes, or whose owners did not answer within 5 s. They are on no page, and do not count in
+    /// `unread`. Absent if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     unavailable: Vec<&'a str>,
 }
@@ -79,25 +95,32 @@ impl<'a> From<&'a Conversations> for RoomList<'a> {
     }
 }
 
+#[derive(Serialize, ToSchema)]
+struct UserRoom<'a> {
+    room: &'a str,
+    #[schema(value_type = schemas::Rights)]
+    rights: &'static str,
+    /// Number of messages after `read`, also those that are no longer stored.
+    unread: u64,
+    read: Place,
+    /// The position for which the other fields are true.
+    top: Place,
+    /// Only for clients.
+    #[schema(ignore)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    start: Option<Place>,
+    /// Absent if the member may see no message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last: Option<MessageObject<'a>>,
+}
+
 struct RoomObject<'a>(&'a Conversation);
 
 impl Serialize for RoomObject<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        #[derive(Serialize)]
-        struct Listed<'a> {
-            room: &'a str,
-            rights: &'static str,
-            unread: u64,
-            read: Place,
-            top: Place,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            start: Option<Place>,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            last: Option<MessageObject<'a>>,
-        }
         let Self(it) = self;
         let stream = StreamKey::Room(it.room.clone());
-        let room = Listed {
+        let room = UserRoom {
             room: it.room.as_str(),
             rights: name_of(it.rights),
             unread: it.unread,

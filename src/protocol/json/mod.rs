@@ -5,6 +5,7 @@ mod encode;
 mod fields;
 pub(crate) mod objects;
 mod parse;
+pub(crate) mod schemas;
 #[cfg(test)]
 mod tests;
 

@@ -5,7 +5,9 @@ use std::io;
 use std::time::Duration;
 
 use serde::{Serialize, Serializer};
+use utoipa::ToSchema;
 
+use super::schemas;
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, SessionId, StreamKey, UserId};
 use crate::protocol::event::Reason;
@@ -168,28 +170,49 @@ impl<'a> From<&'a StreamKey> for Address<'a> {
     }
 }
 
-/// A `message`.
-#[derive(Serialize)]
-#[serde(tag = "type", rename = "message")]
+/// A `message`, in the form in which clients get it. A stored one is shown as it is now.
+#[derive(Serialize, ToSchema)]
+#[schema(as = StoredMessage)]
 pub struct MessageObject<'a> {
+    #[schema(inline)]
+    r#type: MessageTag,
+    /// `inbox` or `room:NAME`.
+    #[schema(value_type = String)]
     stream: StreamName<'a>,
+    #[schema(value_type = Place, inline)]
     #[serde(flatten)]
     position: Option<Place>,
     id: &'a str,
     from: &'a str,
+    #[schema(value_type = schemas::Recipient)]
     to: Address<'a>,
+    /// Any JSON value. `null` if the message is deleted.
+    #[schema(value_type = Value)]
     body: CheckedJson<'a>,
+    /// Present if a backend has given some.
+    #[schema(value_type = Option<BTreeMap<String, String>>)]
     #[serde(skip_serializing_if = "Option::is_none")]
     tags: Option<CheckedJson<'a>>,
+    /// Absent if the message is complete, and as it was sent.
+    #[schema(value_type = Option<schemas::MessageState>, inline)]
     #[serde(skip_serializing_if = "Option::is_none")]
     state: Option<&'static str>,
+    /// When it was accepted, in milliseconds since the Unix epoch.
     ts: u64,
+}
+
+// A field of its own, because the derived schema would lack the `tag` of a struct.
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+enum MessageTag {
+    Message,
 }
 
 impl<'a> From<Message<'a>> for MessageObject<'a> {
     fn from(message: Message<'a>) -> Self {
         let tags = message.meta.tags;
         Self {
+            r#type: MessageTag::Message,
             stream: StreamName(message.to),
             position: message.position.map(Place::from),
             id: message.id,
@@ -346,12 +369,16 @@ impl<'a> From<&'a JoinedRoom> for RoomEntry<'a> {
 }
 
 /// The fields of an error.
-#[derive(Serialize)]
+#[derive(Serialize, ToSchema)]
+#[schema(as = Error)]
 pub struct Fault<'a> {
+    #[schema(schema_with = schemas::error_code)]
     code: &'static str,
     message: &'a str,
     /// The same request may succeed later.
     pub retry: bool,
+    /// Only if the node is overloaded: it has done nothing, and wants the request again after this time. A response with the
+    /// status 429 or 503 has the same time as `Retry-After`, in whole seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_ms: Option<u64>,
 }
@@ -387,8 +414,10 @@ impl<'a> From<&'a Refusal> for Fault<'a> {
 }
 
 /// The fields of a position.
-#[derive(Serialize)]
+#[derive(Serialize, ToSchema)]
+#[schema(as = Position)]
 pub struct Place {
+    #[schema(value_type = String)]
     epoch: AsText<EpochId>,
     offset: u64,
 }
@@ -403,10 +432,12 @@ impl From<Position> for Place {
 }
 
 /// The fields that say where a client continues in a stream.
-#[derive(Serialize)]
+#[derive(Serialize, ToSchema)]
 pub struct StartFields {
+    #[schema(inline)]
     #[serde(flatten)]
     position: Place,
+    /// Present with `since`. False if messages behind the position are gone.
     #[serde(skip_serializing_if = "Option::is_none")]
     recovered: Option<bool>,
 }
@@ -422,11 +453,14 @@ impl From<Start> for StartFields {
 }
 
 /// The fields of a page of the users in a room.
-#[derive(Serialize)]
+#[derive(Serialize, ToSchema)]
 pub struct Roster<'a> {
     room: &'a str,
+    /// The number of users in the room.
     count: u64,
+    /// Some of them, sorted by their bytes.
     users: Vec<&'a str>,
+    /// Present if there are more users: the `after` of the next page.
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<&'a str>,
 }
@@ -443,13 +477,19 @@ impl<'a> Roster<'a> {
     }
 }
 
-/// The fields of a page of stored messages.
-#[derive(Serialize)]
+/// A page of stored messages. `epoch` and `offset` are the position up to which it reads: the `since` of the next page.
+#[derive(Serialize, ToSchema)]
 pub struct History<'a> {
+    #[schema(inline)]
     #[serde(flatten)]
     start: StartFields,
+    /// The oldest first.
+    #[schema(value_type = Vec<MessageObject>)]
     messages: Vec<StreamObject<'a>>,
+    /// There are older messages, or with `since` later ones.
     more: bool,
+    /// The messages have all their changes up to this position, and no later ones.
+    #[schema(inline)]
     top: Place,
 }
 

@@ -2,7 +2,7 @@
 
 use ringpost::protocol::api::order::{self, Order};
 use ringpost::protocol::api::reply;
-use ringpost::protocol::api::route::{ROOM_USERS_MAX, page_of, route};
+use ringpost::protocol::api::route::{ROOM_USERS_MAX, UserPageQuery, check_query, parse_query};
 use ringpost::protocol::api::{BATCH_MESSAGES_MAX, Fault, room_name, user_id};
 
 use super::requests::check_send;
@@ -14,14 +14,19 @@ pub fn api(data: &[u8]) {
     let split = data.iter().position(|&byte| byte == b'\n');
     let (line, body) = data.split_at(split.map_or(data.len(), |at| at + 1));
     if let Ok(line) = std::str::from_utf8(line) {
-        let (method, target) = line.trim_end().split_once(' ').unwrap_or(("GET", line));
+        let (_method, target) = line.trim_end().split_once(' ').unwrap_or(("GET", line));
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        let named =
-            route(method, path).and_then(|(_, [name, _])| Ok((user_id(&name)?, room_name(&name)?)));
-        let page = page_of(query);
-        for fault in [named.as_ref().err(), page.as_ref().err()] {
-            fault.into_iter().for_each(check_fault);
-        }
+        let name = path.rsplit('/').next().unwrap_or_default();
+        let known = ["after", "limit"].map(str::to_owned);
+        let page =
+            parse_query::<UserPageQuery>(query).and_then(|page| Ok((page.after()?, page.limit())));
+        let faults = [
+            user_id(name).err(),
+            room_name(name).err(),
+            check_query("GET", "/v1/rooms/{room}", &known, query).err(),
+            page.clone().err(),
+        ];
+        faults.iter().flatten().for_each(check_fault);
         assert!(
             page.is_err() || page.is_ok_and(|(_, limit)| (1..=ROOM_USERS_MAX).contains(&limit))
         );

@@ -1,6 +1,7 @@
 //! The server behaves as `api/openapi.json` describes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::{env, fs};
 
 use serde_json::{Value, json};
 
@@ -11,7 +12,7 @@ use crate::support::{Cluster, Response};
 const METHODS: [&str; 5] = ["GET", "POST", "PUT", "DELETE", "PATCH"];
 
 fn description() -> Value {
-    serde_json::from_str(include_str!("../../../api/openapi.json")).expect("valid JSON")
+    serde_json::from_str(&ringpost::openapi_json()).expect("valid JSON")
 }
 
 /// Returns the methods of each path, in capitals. GET implies HEAD.
@@ -21,7 +22,6 @@ fn documented() -> BTreeMap<String, BTreeSet<String>> {
     let methods = |path: &Value| {
         let path = path.as_object().expect("methods");
         let mut methods: BTreeSet<_> = path.keys().map(|m| m.to_uppercase()).collect();
-        methods.remove("PARAMETERS");
         if methods.contains("GET") {
             methods.insert("HEAD".to_owned());
         }
@@ -110,6 +110,22 @@ fn assert_described(root: &Value, path: &str, method: &str, response: &Response)
         let fits = fits(root, content, &response.json());
         assert_eq!(fits, Ok(()), "{method} {path} {status}");
     }
+}
+
+#[test]
+fn the_checked_in_description_is_the_one_that_the_handlers_declare() {
+    let (file, declared) = (
+        concat!(env!("CARGO_MANIFEST_DIR"), "/api/openapi.json"),
+        ringpost::openapi_json(),
+    );
+    if env::var_os("RINGPOST_WRITE_OPENAPI").is_some() {
+        fs::write(file, &declared).expect("the file is writable");
+    }
+    let is_current = fs::read_to_string(file).expect("the file exists") == declared;
+    assert!(
+        is_current,
+        "api/openapi.json is outdated: run `just openapi`"
+    );
 }
 
 #[test]

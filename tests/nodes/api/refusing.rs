@@ -75,6 +75,35 @@ fn errors_are_json() {
 }
 
 #[test]
+fn a_wrong_name_in_a_path_gets_400_and_an_unknown_path_404() {
+    let cluster = Cluster::of(1, &[]);
+    let too_long = format!("/v1/users/{}", "u".repeat(257));
+    for (method, target, status) in [
+        ("GET", "/v1/users/%ff", 400),
+        ("GET", "/v1/users/%0a", 400),
+        ("GET", &too_long, 400),
+        ("DELETE", "/v1/users//messages", 400),
+        ("DELETE", "/v1/rooms/", 400),
+        ("DELETE", "/v1/rooms/lobby/members/", 400),
+        ("DELETE", "/v1/cluster/members/", 400),
+        ("GET", "/v1/rooms/lobby?after=%ff", 400),
+        ("GET", "/v1", 404),
+        ("GET", "/v1/send/", 404),
+        ("GET", "/v1/users", 404),
+        ("GET", "/v1/users/bob/x", 404),
+        ("GET", "/V1/send", 404),
+        ("get", "/healthz", 405),
+    ] {
+        let response = call(&cluster.nodes[0], method, target, "");
+        assert_eq!(
+            error(&response),
+            (status, "bad_request".to_owned()),
+            "{target}"
+        );
+    }
+}
+
+#[test]
 fn requests_and_messages_over_a_limit_get_413() {
     let cluster = Cluster::of(1, &["--max-message-bytes", "2000"]);
     let node = &cluster.nodes[0];

@@ -134,6 +134,19 @@ fn a_user_id_in_a_path_is_percent_encoded() {
         (&user["user"], &user["online"]),
         (&json!("a/b 🦀"), &json!(true))
     );
+    for name in ["a+b", "sessions", "%"] {
+        assert_eq!(look_up(&cluster.nodes[1], name)["user"], name);
+    }
+    let added = call(
+        &cluster.nodes[1],
+        "PUT",
+        "/v1/rooms/a%2Fb/members/members",
+        "",
+    );
+    assert_eq!(
+        added.json(),
+        json!({"room": "a/b", "user": "members", "member": true})
+    );
 }
 
 #[test]

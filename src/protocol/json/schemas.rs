@@ -1,0 +1,41 @@
+//! Describes for `api/openapi.json` the values that the objects of this folder write as plain strings or by hand.
+
+#![expect(dead_code, reason = "only the schemas of these types are used")]
+
+use clap::ValueEnum as _;
+use utoipa::ToSchema;
+use utoipa::openapi::schema::{ObjectBuilder, Type};
+
+use crate::error::ErrorCode;
+
+/// A member with `r` may not send.
+#[derive(ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Rights {
+    Rw,
+    R,
+}
+
+/// Has either `user` or `room`.
+#[derive(ToSchema)]
+pub(crate) struct Recipient {
+    user: Option<String>,
+    room: Option<String>,
+}
+
+#[derive(ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum MessageState {
+    Open,
+    Cancelled,
+    Edited,
+    Deleted,
+}
+
+/// Returns the schema of the `code` of an error.
+pub(super) fn error_code() -> ObjectBuilder {
+    let codes = ErrorCode::value_variants().iter().map(|code| code.as_str());
+    ObjectBuilder::new()
+        .schema_type(Type::String)
+        .enum_values(Some(codes))
+}
