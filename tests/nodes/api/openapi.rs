@@ -21,7 +21,7 @@ fn documented() -> BTreeMap<String, BTreeSet<String>> {
     let paths = description["paths"].as_object().expect("paths");
     let methods = |path: &Value| {
         let path = path.as_object().expect("methods");
-        let mut methods: BTreeSet<_> = path.keys().map(|m| m.to_uppercase()).collect();
+        let mut methods: BTreeSet<_> = path.keys().map(|name| name.to_uppercase()).collect();
         if methods.contains("GET") {
             methods.insert("HEAD".to_owned());
         }
@@ -33,66 +33,29 @@ fn documented() -> BTreeMap<String, BTreeSet<String>> {
     each.collect()
 }
 
-/// Resolves a `$ref` into the same document.
-fn resolve<'a>(root: &'a Value, value: &'a Value) -> &'a Value {
-    match value["$ref"].as_str() {
-        None => value,
-        Some(at) => {
-            let pointer = at.strip_prefix('#').expect("a local reference");
-            let found = root.pointer(pointer);
-            resolve(root, found.unwrap_or_else(|| panic!("{at} does not exist")))
-        }
-    }
+/// Validates a value against a schema of the description `root`.
+fn fits(root: &Value, schema: &Value, value: &Value) -> Result<(), String> {
+    // References lead into `components`.
+    let mut schema = json!({"allOf": [schema], "components": root["components"]});
+    forbid_other_fields(&mut schema);
+    let validator = jsonschema::draft202012::new(&schema).expect("a valid schema");
+    (validator.validate(value)).map_err(|error| format!("{}: {error}", error.instance_path()))
 }
 
-/// Validates a value. Supports only the parts of JSON Schema that the description uses.
-fn fits(root: &Value, schema: &Value, value: &Value) -> Result<(), String> {
-    let schema = resolve(root, schema);
-    if let Some(any) = schema["oneOf"].as_array() {
-        let tried: Vec<_> = any.iter().map(|one| fits(root, one, value)).collect();
-        let fitting = tried.iter().filter(|tried| tried.is_ok()).count();
-        return (fitting == 1)
-            .then_some(())
-            .ok_or_else(|| format!("{fitting} of oneOf fit {value}: {tried:?}"));
-    }
-    let right = match schema["type"].as_str() {
-        Some("object") => value.is_object(),
-        Some("array") => value.is_array(),
-        Some("string") => value.is_string(),
-        Some("integer") => value.is_u64(),
-        Some("number") => value.is_number(),
-        Some("boolean") => value.is_boolean(),
-        Some(other) => panic!("unknown type {other}"),
-        None => true,
-    };
-    if !right {
-        return Err(format!("{value} does not have the type {}", schema["type"]));
-    }
-    if let Some(constant) = schema.get("const").filter(|constant| *constant != value) {
-        return Err(format!("{value} is not {constant}"));
-    }
-    if let Some(values) = schema["enum"].as_array().filter(|v| !v.contains(value)) {
-        return Err(format!("{value} is not one of {values:?}"));
-    }
-    for name in schema["required"].as_array().into_iter().flatten() {
-        let name = name.as_str().expect("a name");
-        if value.get(name).is_none() {
-            return Err(format!("{name} is missing in {value}"));
+/// Closes each object in a schema. The description leaves them open for later versions, but must list every field of this one.
+fn forbid_other_fields(schema: &mut Value) {
+    match schema {
+        Value::Object(keywords) => {
+            keywords.values_mut().for_each(forbid_other_fields);
+            if keywords.get("type").is_some_and(|kind| kind == "object") {
+                keywords
+                    .entry("additionalProperties")
+                    .or_insert(false.into());
+            }
         }
+        Value::Array(schemas) => schemas.iter_mut().for_each(forbid_other_fields),
+        _ => {}
     }
-    for (name, part) in value.as_object().into_iter().flatten() {
-        let of_map = Some(&schema["additionalProperties"]).filter(|it| it.is_object());
-        match schema["properties"].get(name).or(of_map) {
-            Some(schema) => fits(root, schema, part)?,
-            // The description must list every field that the server sends.
-            None if schema["type"] == "object" => return Err(format!("{name} is not described")),
-            None => {}
-        }
-    }
-    for part in value.as_array().into_iter().flatten() {
-        fits(root, &schema["items"], part)?;
-    }
-    Ok(())
 }
 
 /// Asserts that the description has this status for the call, and a schema that fits the body.
@@ -100,7 +63,7 @@ fn fits(root: &Value, schema: &Value, value: &Value) -> Result<(), String> {
 fn assert_described(root: &Value, path: &str, method: &str, response: &Response) {
     let operation = &root["paths"][path][method.to_lowercase()];
     let status = response.status.to_string();
-    let described = resolve(root, &operation["responses"][&status]);
+    let described = &operation["responses"][&status];
     assert!(
         described.is_object(),
         "{method} {path}: {status} is not described"
@@ -166,7 +129,7 @@ fn every_call_refuses_what_it_does_not_take_and_changes_nothing() {
     let (node, root) = (&cluster.nodes[0], description());
     let mut bob = super::session_at(&cluster, 0, "bob").0;
     let to = |to, id| json!({"from": "bob", "to": to, "id": id, "body": 1});
-    let stored = [json!({"user": "bob"}), json!({"room": "lobby"})].map(|it| to(it, "m1"));
+    let stored = [json!({"user": "bob"}), json!({"room": "lobby"})].map(|target| to(target, "m1"));
     assert_eq!(super::send(node, &json!(stored)).0, 200);
     bob.expect_messages(&["m1"]);
     let new = to(json!({"user": "bob"}), "m2").to_string();
@@ -269,6 +232,18 @@ fn answers_fit_their_schemas() {
         let response = call(node, method, &target, "");
         assert_described(&root, path, method, &response);
     }
+}
+
+#[test]
+fn a_field_that_is_missing_or_not_described_does_not_fit() {
+    let (root, fault) = (description(), json!({"$ref": "#/components/schemas/Fault"}));
+    let check = |error: Value| fits(&root, &fault, &json!({"error": error}));
+    assert_eq!(
+        check(json!({"code": "offline", "message": "", "retry": true})),
+        Ok(())
+    );
+    assert!(check(json!({"code": "offline", "message": ""})).is_err());
+    assert!(check(json!({"code": "offline", "message": "", "retry": true, "why": 1})).is_err());
 }
 
 #[test]
