@@ -61,8 +61,9 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
     let topology = router.topology();
     let members = |which: fn(&&Member) -> bool| topology.view.members.iter().filter(which).count();
     let depths = topology.links().map(|link| link.depth());
-    let (link_waiting, link_unanswered) =
-        depths.fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1));
+    let (link_waiting, link_unanswered) = depths.fold((0, 0), |sum, (waiting, unanswered)| {
+        (sum.0 + waiting, sum.1 + unanswered)
+    });
     NodeReadings {
         log_lines_dropped: dropped_lines(),
         sessions,
@@ -81,9 +82,9 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
         streams_under_replicated: router.under_replicated(),
         messages_pending: router.pending_sends(),
         ready: readiness.why_not_ready().is_none(),
-        members_alive: members(|it| it.state == MemberState::Alive),
-        members_suspect: members(|it| it.state == MemberState::Suspect),
-        members_draining: members(|it| it.draining && it.state != MemberState::Down),
+        members_alive: members(|member| member.state == MemberState::Alive),
+        members_suspect: members(|member| member.state == MemberState::Suspect),
+        members_draining: members(|member| member.draining && member.state != MemberState::Down),
         members_unsteady: members(|member| {
             member.unsteady.is_some() && member.state != MemberState::Down
         }),

@@ -25,18 +25,19 @@ use crate::util::trace::TraceContext;
 
 /// Maximum bytes of messages from backends without a receipt on one node, a guess. Above it they get `rate_limited`.
 const PENDING_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// The part of that which paced messages may take. They wait for capacity, and would leave none for those that do not.
+/// The share of that for [`BackendService::send_paced`]. Its callers wait for capacity, so without a bound they would take all
+/// of it, and other messages would be refused.
 const PACED_BYTES_MAX: usize = PENDING_BYTES_MAX / 2;
 /// Maximum number of users in the calls about members that one node has under way, a guess. Further calls wait.
 const MEMBER_CALLS_MAX: usize = 16_384;
 /// Approximate memory of a message in addition to its body, in bytes.
-const MESSAGE_BYTES: usize = 256;
+const MESSAGE_OVERHEAD_BYTES: usize = 256;
 /// Maximum number of rooms in a list of the cluster's rooms.
 pub(crate) const ROOMS_MAX: usize = 100_000;
 /// Shortest pause before a question is repeated, because a new view may lead to an answer.
-const ASK_AGAIN: Duration = Duration::from_millis(50);
+const RETRY_PAUSE_MIN: Duration = Duration::from_millis(50);
 /// Longest such pause.
-const ASK_AGAIN_MAX: Duration = Duration::from_millis(500);
+const RETRY_PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// The calls of backends. Each may involve other nodes, and ends within `--request-timeout`. A compaction and the search
 /// for a sender's messages take as long as they make progress.
@@ -116,8 +117,8 @@ impl BackendService {
         self.send_with(memory.ok(), read_at, from, send, trace)
     }
 
-    /// Like [`Self::send`], for the program that runs this node. Its messages are sent after a standstill too: it has stood
-    /// still as well, and need not look at their receipts.
+    /// Like [`Self::send`], for the program that runs this node. The standstill rule does not apply: the program was paused
+    /// together with the node, and it may not read the receipt that would tell it to repeat the message.
     pub fn send_for_program(
         &self,
         from: &UserId,
@@ -436,7 +437,8 @@ impl BackendService {
                 removed += messages;
                 is_done &= has_searched_all;
             }
-            // A new view may have changed the owners of streams. A node that is cut off has asked nobody who matters.
+            // A new view may have changed the owners of streams. A node that is cut off from the majority does
+            // not know the present owners, so its search may have missed some.
             let is_same = Arc::ptr_eq(&self.router.topology(), &topology);
             if is_done && is_same && !self.router.is_cut_off() {
                 return Ok(removed);
@@ -469,7 +471,7 @@ impl BackendService {
             };
             removed += messages;
             is_done &= outcome == Outcome::Done;
-            // The places of an honest node rise until the search ends.
+            // `next` rises until the search ends with 0. Any other value would make this loop endless.
             if next <= from {
                 return (removed, is_done && next == 0);
             }
@@ -552,13 +554,13 @@ impl BackendService {
         }
     }
 
-    /// Waits before the next try, for an eighth of the time that the tries have taken. Fails with `late` if the deadline is
-    /// too close.
-    async fn pause(&self, deadline: Instant, late: ErrorCode) -> Result<(), ErrorCode> {
+    /// Waits before the next try, for an eighth of the time that the tries have taken. Fails with `on_timeout` if the
+    /// deadline is too close.
+    async fn pause(&self, deadline: Instant, on_timeout: ErrorCode) -> Result<(), ErrorCode> {
         let spent = self.router.deadline().saturating_duration_since(deadline);
-        let pause = (spent / 8).clamp(ASK_AGAIN, ASK_AGAIN_MAX);
+        let pause = (spent / 8).clamp(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX);
         if self.router.now() + pause >= deadline {
-            return Err(late);
+            return Err(on_timeout);
         }
         tokio::time::sleep(pause).await;
         Ok(())
@@ -567,6 +569,6 @@ impl BackendService {
 
 /// Returns the bytes of capacity that a message takes until its receipt.
 fn memory_of(send: &SendRequest<'_>) -> u32 {
-    let bytes = MESSAGE_BYTES + send.body.len() + send.meta.tags.as_str().len();
+    let bytes = MESSAGE_OVERHEAD_BYTES + send.body.len() + send.meta.tags.as_str().len();
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }

@@ -1,6 +1,6 @@
 //! Backup and restore: the node that an operator calls asks the owners of all partitions.
 //!
-//! The node keeps nothing between two calls. A backup carries its place in a cursor. A restore keeps its progress in the
+//! The node keeps nothing between two calls. A backup carries its position in a cursor. A restore keeps its progress in the
 //! cluster, as a keyed entry, which it changes only when a block is on the disks of its copies.
 
 use std::collections::BTreeMap;
@@ -35,7 +35,7 @@ const PAGE_TIME: Duration = Duration::from_secs(1);
 /// trip after the other for thousands of them would take longer than all the rest.
 const AHEAD_MAX: usize = 31;
 /// Pause before an owner is asked again.
-const ASK_AGAIN: Duration = Duration::from_millis(50);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of partitions that are restored at once. Their owners write them to disk together.
 const RESTORES_MAX: usize = 512;
 
@@ -129,7 +129,8 @@ impl BackupService {
         Ok(page)
     }
 
-    /// Returns true if a restore has begun and is not finished. For a new id, each restore is that of another backup.
+    /// Returns true if a restore has begun and is not finished. It asks for the progress of a random id, so that any such
+    /// restore counts as that of another backup.
     async fn is_restoring(&self) -> Result<bool, BackupError> {
         match self.progress(rand::random()).await {
             Err(BackupError::OtherRestore) => Ok(true),
@@ -148,7 +149,7 @@ impl BackupService {
             Some(text) => URL_SAFE_NO_PAD
                 .decode(text)
                 .ok()
-                .and_then(|it| Cursor::decode(&it).ok()),
+                .and_then(|bytes| Cursor::decode(&bytes).ok()),
         };
         let mut next = Some(cursor.ok_or(BackupError::InvalidCursor)?);
         let (mut page, mut bytes) = (BackupPage::default(), 0);
@@ -166,7 +167,8 @@ impl BackupService {
             let parts = try_join_all(cursors.iter().map(|cursor| self.part(cursor))).await?;
             ahead = (2 * ahead + 1).min(AHEAD_MAX);
             for (cursor, mut part) in cursors.iter().zip(parts) {
-                part.streams.retain(|it| progress_in(it).next().is_none());
+                part.streams
+                    .retain(|saved| progress_in(saved).next().is_none());
                 let size = part.streams.iter().map(SavedStream::size).sum::<usize>();
                 bytes += size;
                 page.block.0.append(&mut part.streams);
@@ -183,8 +185,9 @@ impl BackupService {
         // A node that has never met its cluster has nothing, and does not know who is absent.
         let has_met_nobody = self.router.topology().view.members.len() <= 1;
         page.may_lack |= has_met_nobody && self.readiness.is_alone_in_spite_of_seeds();
-        page.percent =
-            (next.as_ref()).map_or(100, |it| 100 * u32::from(it.partition.0) / partitions);
+        page.percent = (next.as_ref()).map_or(100, |cursor| {
+            100 * u32::from(cursor.partition.0) / partitions
+        });
         page.next = next.map(|cursor| URL_SAFE_NO_PAD.encode(cursor.encode_to_vec()));
         Ok(page)
     }
@@ -272,7 +275,7 @@ impl BackupService {
             let is_past = part
                 .streams
                 .iter()
-                .any(|it| progress_in(it).next().is_none());
+                .any(|saved| progress_in(saved).next().is_none());
             next = part.next.filter(|_| !is_past);
         }
         Ok(progress)
@@ -292,7 +295,11 @@ impl BackupService {
         let view = Arc::clone(&self.router.topology().view);
         let mut by_partition: BTreeMap<PartitionId, Vec<SavedStream>> = BTreeMap::new();
         for saved in block.0 {
-            if !saved.messages.iter().all(|it| is_well_formed(&it.message)) {
+            if !saved
+                .messages
+                .iter()
+                .all(|stored| is_well_formed(&stored.message))
+            {
                 return Err(BackupError::InvalidBody);
             }
             let partition = view.partition(saved.stream.as_str());
@@ -314,9 +321,9 @@ impl BackupService {
         let (mut rest, mut skipped) = (&streams[..], Skipped::default());
         while !rest.is_empty() {
             let mut bytes = 0;
-            let has_space = |it: &&SavedStream| {
+            let has_space = |saved: &&SavedStream| {
                 let before = bytes;
-                bytes += it.size();
+                bytes += saved.size();
                 before < SAVED_BYTES
             };
             let part;
@@ -369,10 +376,10 @@ impl BackupService {
 
     /// Waits before the next try. Fails if the deadline is too close.
     async fn pause(&self, deadline: Instant, partition: PartitionId) -> Result<(), BackupError> {
-        if self.router.now() + ASK_AGAIN >= deadline {
+        if self.router.now() + RETRY_PAUSE >= deadline {
             return Err(BackupError::Unanswered(partition.0));
         }
-        tokio::time::sleep(ASK_AGAIN).await;
+        tokio::time::sleep(RETRY_PAUSE).await;
         Ok(())
     }
 }
@@ -400,7 +407,7 @@ fn progress_key(backup: u64) -> Key {
 fn progress_in(saved: &SavedStream) -> impl Iterator<Item = &SavedEntry> {
     let is_room = saved.stream.is_room() && saved.stream.as_str() == PROGRESS_ROOM;
     let is_progress = |key: &Key| matches!(key, Key::Named(name) if name.starts_with(PROGRESS_KEY));
-    (saved.keyed.iter()).filter(move |it| is_room && is_progress(&it.key))
+    (saved.keyed.iter()).filter(move |entry| is_room && is_progress(&entry.key))
 }
 
 #[cfg(test)]

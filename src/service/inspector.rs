@@ -91,7 +91,7 @@ impl Inspector {
         let Ok(_permit) = tokio::time::timeout(ANSWER_TIMEOUT, permits.acquire()).await else {
             return nodes.into_iter().map(|node| (node, None)).collect();
         };
-        let answers = join_all(nodes.iter().map(|it| self.ask(it, inspection.clone()))).await;
+        let answers = join_all(nodes.iter().map(|node| self.ask(node, inspection.clone()))).await;
         nodes.into_iter().zip(answers).collect()
     }
 
@@ -104,8 +104,9 @@ impl Inspector {
             .await;
         let (mut found, mut missing) = (SubjectReport::default(), survey.missing);
         let topology = self.router.topology();
-        let down = (topology.view.members.iter()).filter(|it| it.state == MemberState::Down);
-        missing.extend(down.map(|it| it.id.to_string()));
+        let down =
+            (topology.view.members.iter()).filter(|member| member.state == MemberState::Down);
+        missing.extend(down.map(|member| member.id.to_string()));
         missing.sort();
         missing.dedup();
         for report in survey.found.into_values() {
@@ -121,7 +122,7 @@ impl Inspector {
     pub async fn rooms(&self, prefix: &str, limit: u16) -> Survey<RoomRanking> {
         let _permit = self.room_lists.acquire().await;
         let nodes = self.router.live_nodes();
-        let rankings = join_all(nodes.iter().map(|it| self.rooms_of(it, prefix, limit))).await;
+        let rankings = join_all(nodes.iter().map(|node| self.rooms_of(node, prefix, limit))).await;
         let survey: Survey<BTreeMap<_, _>> = nodes.into_iter().zip(rankings).collect();
         let (mut found, mut missing) = (RoomRanking::default(), survey.missing);
         // No live node lists the rooms that wait for these.
@@ -129,7 +130,7 @@ impl Inspector {
         missing.extend((topology.availability().waiting_for.keys()).map(NodeId::to_string));
         missing.sort();
         missing.dedup();
-        (survey.found.into_values()).for_each(|it| found.merge(it, limit));
+        (survey.found.into_values()).for_each(|ranking| found.merge(ranking, limit));
         Survey { found, missing }
     }
 
@@ -202,7 +203,7 @@ impl Inspector {
         let mut activity: Vec<_> = join_all(polls).await.into_iter().flatten().collect();
         tail.cursors
             .retain(|node, _| live.binary_search(node).is_ok());
-        activity.sort_by_key(|it| it.at);
+        activity.sort_by_key(|activity| activity.at);
         activity
     }
 
@@ -216,7 +217,7 @@ impl Inspector {
             router
                 .topology()
                 .link(node)
-                .filter(|it| it.is_connected())?;
+                .filter(|link| link.is_connected())?;
             let deadline = router.now() + ANSWER_TIMEOUT;
             let answer = router.request_and_wait(node, Request::Inspect(inspection), deadline);
             match tokio::time::timeout(ANSWER_TIMEOUT, answer).await {

@@ -12,10 +12,10 @@ use crate::protocol::conversation::{
     Conversations, ENTRIES_MAX, MemberPage, MemberUpdate, MembersQuery, RoomsQuery,
 };
 
-/// The weight of a call that may involve any number of rooms or members.
-const LARGE: usize = ENTRIES_MAX as usize / 4;
-/// The weight of a call in addition to that of its users.
-const CALL: usize = 8;
+/// The capacity, counted in users, that a call takes if it may involve any number of rooms or members.
+const LARGE_CALL_WEIGHT: usize = ENTRIES_MAX as usize / 4;
+/// The capacity that each call takes in addition to that for its users.
+const BASE_WEIGHT: usize = 8;
 
 /// Takes the result of a call.
 type Done<T> = Box<dyn FnOnce(Result<T, Refusal>) + Send>;
@@ -40,7 +40,7 @@ impl BackendService {
     ) -> Result<MemberPage, Refusal> {
         check_limit(query.limit)?;
         let begin = |done| self.router.list_members(room.clone(), query, done);
-        self.call(LARGE, begin).await
+        self.call(LARGE_CALL_WEIGHT, begin).await
     }
 
     /// Returns a page of the rooms of a user.
@@ -51,7 +51,7 @@ impl BackendService {
     ) -> Result<Conversations, Refusal> {
         check_limit(query.limit)?;
         let begin = |done| self.router.list_rooms(user.clone(), query, done);
-        self.call(LARGE, begin).await
+        self.call(LARGE_CALL_WEIGHT, begin).await
     }
 
     /// Erases the messages and the members of a room, and returns the number of the messages. A repeat with the same `key`
@@ -63,7 +63,7 @@ impl BackendService {
     ) -> Result<u64, Refusal> {
         let id = key.map(|key| key.id(&StreamKey::Room(room.clone()), "erase room"));
         let begin = |done| self.router.erase_room(room.clone(), id, done);
-        self.call(LARGE, begin).await
+        self.call(LARGE_CALL_WEIGHT, begin).await
     }
 
     /// Erases the memberships, the inbox and the sent messages of a user, and returns the number of these messages. The
@@ -79,7 +79,7 @@ impl BackendService {
             self.router
                 .erase_memberships(user.clone(), id("erase memberships"), done);
         };
-        self.call(LARGE, begin).await?;
+        self.call(LARGE_CALL_WEIGHT, begin).await?;
         let mut removed = 0;
         for (removal, part) in [
             (Removal::AllIn(user.into()), "erase inbox"),
@@ -99,7 +99,7 @@ impl BackendService {
         weight: usize,
         begin: impl FnOnce(Done<T>),
     ) -> Result<T, Refusal> {
-        let weight = u32::try_from(CALL + weight).unwrap_or(u32::MAX);
+        let weight = u32::try_from(BASE_WEIGHT + weight).unwrap_or(u32::MAX);
         let permit = Arc::clone(&self.member_calls).acquire_many_owned(weight);
         let permit = tokio::time::timeout_at(self.router.deadline().into(), permit).await;
         let Ok(Ok(permit)) = permit else {

@@ -111,7 +111,11 @@ impl Readiness {
     /// Returns whether this node's clock is probably wrong. Other nodes must refuse it for its clock, and either it
     /// has not joined a cluster yet, or more nodes refuse it than are in its cluster.
     pub fn has_wrong_clock(&self) -> bool {
-        let refusals: usize = self.failed_seeds().list().map(|(_, it)| it.clocks).sum();
+        let refusals: usize = self
+            .failed_seeds()
+            .list()
+            .map(|(_, failure)| failure.clocks)
+            .sum();
         let nodes = self.router.topology().links().count() + 1;
         refusals > 0 && (!self.router.has_joined() || refusals > nodes)
     }

@@ -1,4 +1,8 @@
 //! Ends the calls of backends that have waited through a standstill of this node.
+//!
+//! A standstill is a time in which the whole process did not run, as under SIGSTOP or in a paused virtual machine. Meanwhile the
+//! backend may have given up, repeated its call at another node, and gone on. A removal that this node carried out only then
+//! would remove newer messages.
 
 use std::future::poll_fn;
 use std::pin::pin;

@@ -67,7 +67,7 @@ impl From<Refusal> for ApiError {
             Self::NOT_AVAILABLE,
             Self::TOO_MANY_REQUESTS,
         ];
-        let error = known.into_iter().find(|it| it.code == code);
+        let error = known.into_iter().find(|error| error.code == code);
         error.unwrap_or(Self::INTERNAL).because(refusal.message)
     }
 }

@@ -82,36 +82,39 @@ impl<'a> Call<'a> {
         let now_ms = self.admin.router.unix_ms();
         async move {
             match command {
-                Command::Publish(it) => self.publish(&it).await,
-                Command::Broadcast(it) => self.broadcast(&it).await,
-                Command::Subscribe(target, it) => self.subscribe(&target, &it, now_ms).await,
-                Command::Unsubscribe(target, it) => self.unsubscribe(&target, &it).await,
-                Command::Disconnect(target, it) => {
-                    let (spared, close) = (it.spared()?, it.close()?);
+                Command::Publish(params) => self.publish(&params).await,
+                Command::Broadcast(params) => self.broadcast(&params).await,
+                Command::Subscribe(target, params) => {
+                    self.subscribe(&target, &params, now_ms).await
+                }
+                Command::Unsubscribe(target, params) => self.unsubscribe(&target, &params).await,
+                Command::Disconnect(target, params) => {
+                    let (spared, close) = (params.spared()?, params.close()?);
                     let sessions = target.selection()?.map(|all| Selection { spared, ..all });
                     self.order(sessions, SessionAction::Close(Some(close)))
                         .await
                 }
-                Command::Refresh(target, it) => {
-                    self.order(target.selection()?, it.action(now_ms)?).await
+                Command::Refresh(target, params) => {
+                    self.order(target.selection()?, params.action(now_ms)?)
+                        .await
                 }
-                Command::Presence(it) => self.presence(&it).await,
-                Command::PresenceStats(it) => self.presence_stats(&it).await,
-                Command::History(it) => self.history(&it).await,
-                Command::HistoryRemove(it) => {
-                    let removal = Removal::AllIn(self.stream(it.channel.as_deref())?);
+                Command::Presence(params) => self.presence(&params).await,
+                Command::PresenceStats(params) => self.presence_stats(&params).await,
+                Command::History(params) => self.history(&params).await,
+                Command::HistoryRemove(params) => {
+                    let removal = Removal::AllIn(self.stream(params.channel.as_deref())?);
                     self.service
                         .remove(&removal, None)
                         .await
                         .map_err(unanswered)?;
                     Ok(encoded(&Empty {}))
                 }
-                Command::Channels(it) => self.channels(given(it.pattern.as_deref())).await,
+                Command::Channels(params) => self.channels(given(params.pattern.as_deref())).await,
                 Command::Info => {
                     let reports = self.service.node_reports().await.map_err(unanswered)?;
                     let nodes = reports
                         .iter()
-                        .map(|(id, it)| results::Node::new(id, it))
+                        .map(|(id, report)| results::Node::new(id, report))
                         .collect();
                     self.counted(&results::Info { nodes })
                 }
@@ -130,15 +133,15 @@ impl<'a> Call<'a> {
             .inspect_err(|_| self.is_shed.store(true, Ordering::Relaxed))
     }
 
-    async fn publish(&self, it: &Publish<'_>) -> Outcome {
-        let stream = self.stream(it.channel.as_deref())?;
-        let message = it.message(self.admin.message_bytes_max)?;
+    async fn publish(&self, params: &Publish<'_>) -> Outcome {
+        let stream = self.stream(params.channel.as_deref())?;
+        let message = params.message(self.admin.message_bytes_max)?;
         self.admit(&message, std::slice::from_ref(&stream))?;
         Ok(encoded(&self.send(stream, &message).await?))
     }
 
-    async fn broadcast(&self, it: &Publish<'_>) -> Outcome {
-        let channels = it.channels.as_deref().unwrap_or_default();
+    async fn broadcast(&self, params: &Publish<'_>) -> Outcome {
+        let channels = params.channels.as_deref().unwrap_or_default();
         if channels.is_empty() {
             return Err(ApiError::BAD_REQUEST);
         }
@@ -146,7 +149,7 @@ impl<'a> Call<'a> {
             return Err(ApiError::LIMIT_EXCEEDED
                 .because(format!("a broadcast may have {CHANNELS_MAX} channels")));
         }
-        let message = &it.message(self.admin.message_bytes_max)?;
+        let message = &params.message(self.admin.message_bytes_max)?;
         let streams = channels
             .iter()
             .flat_map(|channel| self.stream(Some(channel)));
@@ -184,23 +187,23 @@ impl<'a> Call<'a> {
         }
     }
 
-    async fn subscribe(&self, target: &Target, it: &Subscribe<'_>, now_ms: u64) -> Outcome {
+    async fn subscribe(&self, target: &Target, params: &Subscribe<'_>, now_ms: u64) -> Outcome {
         let sessions = target.selection()?;
-        let room = match self.stream(it.channel.as_deref())? {
+        let room = match self.stream(params.channel.as_deref())? {
             StreamKey::Room(room) => room,
             StreamKey::Inbox(user) => {
                 let is_own = sessions.is_none_or(|all| all.user == Some(user));
-                let is_done = is_own && !it.has_options();
+                let is_done = is_own && !params.has_options();
                 return is_done.then(|| encoded(&Empty {})).ok_or_else(fixed_inbox);
             }
         };
-        let terms = it.terms(room, now_ms, self.admin.message_bytes_max)?;
+        let terms = params.terms(room, now_ms, self.admin.message_bytes_max)?;
         self.order(sessions, SessionAction::Subscribe(Box::new(terms)))
             .await
     }
 
-    async fn unsubscribe(&self, target: &Target, it: &OfChannel) -> Outcome {
-        let stream = given(it.channel.as_deref()).map(|name| self.stream(Some(name)));
+    async fn unsubscribe(&self, target: &Target, params: &OfChannel) -> Outcome {
+        let stream = given(params.channel.as_deref()).map(|name| self.stream(Some(name)));
         let room = match stream.transpose()? {
             None => None,
             Some(StreamKey::Room(room)) => Some(room),
@@ -229,8 +232,8 @@ impl<'a> Call<'a> {
         Ok(encoded(&Empty {}))
     }
 
-    async fn presence(&self, it: &OfChannel) -> Outcome {
-        let stream = self.stream(it.channel.as_deref())?;
+    async fn presence(&self, params: &OfChannel) -> Outcome {
+        let stream = self.stream(params.channel.as_deref())?;
         let found = self
             .service
             .clients(&stream, true)
@@ -242,12 +245,12 @@ impl<'a> Call<'a> {
             return Err(ApiError::LIMIT_EXCEEDED.because(cause));
         }
         let clients = found.entries.iter().map(results::ClientInfo::from);
-        let presence = clients.map(|it| (it.client.clone(), it)).collect();
+        let presence = clients.map(|info| (info.client.clone(), info)).collect();
         self.counted(&results::Presence { presence })
     }
 
-    async fn presence_stats(&self, it: &OfChannel) -> Outcome {
-        let stream = self.stream(it.channel.as_deref())?;
+    async fn presence_stats(&self, params: &OfChannel) -> Outcome {
+        let stream = self.stream(params.channel.as_deref())?;
         let found = self
             .service
             .clients(&stream, false)
@@ -260,11 +263,11 @@ impl<'a> Call<'a> {
     }
 
     /// Reads page after page, until the limit or the end of the stream.
-    async fn history(&self, it: &requests::History) -> Outcome {
-        let stream = self.stream(it.channel.as_deref())?;
-        let since = it.since.as_ref().map(StreamPosition::given);
-        let limit = u32::try_from(it.limit.unwrap_or_default()).unwrap_or(u32::MAX);
-        let mut reader = HistoryReader::new(since, it.reverse == Some(true), limit)?;
+    async fn history(&self, params: &requests::History) -> Outcome {
+        let stream = self.stream(params.channel.as_deref())?;
+        let since = params.since.as_ref().map(StreamPosition::given);
+        let limit = u32::try_from(params.limit.unwrap_or_default()).unwrap_or(u32::MAX);
+        let mut reader = HistoryReader::new(since, params.reverse == Some(true), limit)?;
         loop {
             let page = self.service.messages(&stream, reader.next_page());
             let page = page.await.map_err(unanswered)?;
@@ -278,7 +281,10 @@ impl<'a> Call<'a> {
         }
         let (all, top) = (reader.messages(), reader.top());
         Ok(encoded(&results::History {
-            publications: all.iter().map(|it| it.view(&stream).into()).collect(),
+            publications: all
+                .iter()
+                .map(|stored| stored.view(&stream).into())
+                .collect(),
             epoch: top.epoch.to_string(),
             offset: top.offset,
         }))

@@ -33,7 +33,7 @@ const COMMANDS_MAX: usize = 10_000;
 /// End of a connection, for good: a backend has closed it, and has named no code.
 const FORCE_DISCONNECT: u16 = 3503;
 
-/// The methods. The places of the first 13 are their numbers in the old form.
+/// The methods. The indexes of the first 13 are their numbers in the old form.
 const METHODS: [&str; 20] = [
     "publish",
     "broadcast",
@@ -331,7 +331,7 @@ impl Target {
         let mut selection = Selection::of(user);
         for text in [&self.client, &self.session]
             .into_iter()
-            .filter_map(|it| given(it.as_deref()))
+            .filter_map(|id| given(id.as_deref()))
         {
             match session_id(text) {
                 Some(id) if selection.includes(id) => selection.only = Some(id),
@@ -377,7 +377,7 @@ impl Subscribe<'_> {
     /// Returns whether the command asks for more than the channel's messages from now on.
     pub fn has_options(&self) -> bool {
         let mut encoded = [&self.b64info, &self.b64data].into_iter();
-        encoded.any(|it| given(it.as_deref()).is_some())
+        encoded.any(|text| given(text.as_deref()).is_some())
             || self.info.or(self.data).is_some()
             || unix_ms(self.expire_at).is_some()
             || self.recover_since.is_some()
@@ -396,7 +396,7 @@ impl Subscribe<'_> {
             return Err(ApiError::BAD_REQUEST.because("`expire_at` is in the past"));
         }
         let overrides = self.overrides.unwrap_or_default();
-        let value = |option: Option<BoolValue>| option.map(|it| it.value == Some(true));
+        let value = |option: Option<BoolValue>| option.map(|flag| flag.value == Some(true));
         let info = payload(self.info, self.b64info.as_deref(), INFO_BYTES_MAX)?;
         let is_recoverable = value(overrides.force_recovery) != Some(false);
         let since = self.recover_since.as_ref().map(StreamPosition::position);
@@ -438,7 +438,7 @@ impl Disconnect {
             .whitelist
             .iter()
             .flatten()
-            .filter_map(|it| session_id(it))
+            .filter_map(|id| session_id(id))
             .collect();
         if ids.len() > SPARED_MAX {
             return Err(ApiError::LIMIT_EXCEEDED
@@ -452,9 +452,9 @@ impl Disconnect {
         let given_code = self
             .disconnect
             .as_ref()
-            .and_then(|it| it.code)
+            .and_then(|close| close.code)
             .filter(|code| *code != 0);
-        let other_code = given_code.map_or(FORCE_DISCONNECT, |it| it.try_into().unwrap_or(0));
+        let other_code = given_code.map_or(FORCE_DISCONNECT, |code| code.try_into().unwrap_or(0));
         let code = match other_code {
             3000..3500 => CloseCode::TryLater.number(),
             3500..4000 => CloseCode::Disconnected.number(),
@@ -462,7 +462,10 @@ impl Disconnect {
             4000..5000 => other_code,
             _ => return Err(ApiError::BAD_REQUEST.because("the code must be 3000 to 4999")),
         };
-        let reason = self.disconnect.as_ref().and_then(|it| it.reason.as_deref());
+        let reason = self
+            .disconnect
+            .as_ref()
+            .and_then(|close| close.reason.as_deref());
         let reason = given(reason)
             .or(given_code.map(|_| ""))
             .unwrap_or("force disconnect");
@@ -540,11 +543,11 @@ pub(super) struct Channels {
 
 /// Returns a text unless it is empty, which means the same as absent.
 pub(super) fn given(text: Option<&str>) -> Option<&str> {
-    text.filter(|it| !it.is_empty())
+    text.filter(|text| !text.is_empty())
 }
 
 fn known_method(name: &str) -> Option<&'static str> {
-    METHODS.into_iter().find(|it| *it == name)
+    METHODS.into_iter().find(|method| *method == name)
 }
 
 /// Reads an object. Without the check, serde would also take a list, as the values of the fields in their order.
@@ -601,7 +604,9 @@ fn session_id(text: &str) -> Option<SessionId> {
 
 /// Converts seconds since the Unix epoch to milliseconds. 0 and less mean never.
 fn unix_ms(seconds: Option<i64>) -> Option<u64> {
-    let seconds = u64::try_from(seconds?).ok().filter(|it| *it > 0)?;
+    let seconds = u64::try_from(seconds?)
+        .ok()
+        .filter(|seconds| *seconds > 0)?;
     // Links refuse larger numbers.
     Some(seconds.saturating_mul(1000).min(OFFSET_END - 1))
 }

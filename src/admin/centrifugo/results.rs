@@ -31,7 +31,8 @@ pub(super) struct Response<T> {
 
 impl<T> From<Result<T, ApiError>> for Response<T> {
     fn from(outcome: Result<T, ApiError>) -> Self {
-        let (error, result) = outcome.map_or_else(|it| (Some(it), None), |it| (None, Some(it)));
+        let (error, result) =
+            outcome.map_or_else(|error| (Some(error), None), |result| (None, Some(result)));
         Self {
             id: 0,
             error,
@@ -148,7 +149,7 @@ impl<'a> ClientInfo<'a> {
     ) -> Self {
         Self {
             user,
-            client: session.map_or_else(|| user.to_owned(), |it| it.to_string()),
+            client: session.map_or_else(|| user.to_owned(), |session| session.to_string()),
             conn_info: raw(conn_info),
             chan_info: raw(chan_info),
         }
@@ -163,8 +164,8 @@ impl<'a> From<&'a ClientEntry> for ClientInfo<'a> {
             profile,
         }: &'a ClientEntry,
     ) -> Self {
-        let [conn_info, chan_info] =
-            [&profile.session_info, &profile.room_info].map(|it| it.as_deref().unwrap_or_default());
+        let [conn_info, chan_info] = [&profile.session_info, &profile.room_info]
+            .map(|info| info.as_deref().unwrap_or_default());
         Self::new(user.as_str(), Some(*session), conn_info, chan_info)
     }
 }

@@ -15,14 +15,14 @@ fn code<T>(result: Result<T, ApiError>) -> Option<u32> {
 
 fn message(json: &str) -> Result<SendRequest<'_>, ApiError> {
     match Command::parse("publish", json.as_bytes()) {
-        Ok(Command::Publish(it)) => it.message(20),
+        Ok(Command::Publish(params)) => params.message(20),
         other => panic!("{other:?}"),
     }
 }
 
 fn terms(params: &Value) -> Result<Subscription, ApiError> {
     match Command::parse("subscribe", params.to_string().as_bytes()) {
-        Ok(Command::Subscribe(_, it)) => it.terms(RoomName::new("r").unwrap(), NOW_MS, 20),
+        Ok(Command::Subscribe(_, params)) => params.terms(RoomName::new("r").unwrap(), NOW_MS, 20),
         other => panic!("{other:?}"),
     }
 }
@@ -109,9 +109,9 @@ fn an_id_that_no_session_can_have_selects_none_and_never_all() {
 #[test]
 fn a_close_code_tells_clients_of_both_protocols_whether_to_come_back() {
     let close = |params: Value| match Command::parse("disconnect", params.to_string().as_bytes()) {
-        Ok(Command::Disconnect(_, it)) => it
+        Ok(Command::Disconnect(_, params)) => params
             .close()
-            .map(|it| (it.code, it.other_code, String::from(it.reason))),
+            .map(|close| (close.code, close.other_code, String::from(close.reason))),
         other => panic!("{other:?}"),
     };
     let with = |code: u32| close(json!({"disconnect": {"code": code, "reason": "r"}}));
@@ -133,7 +133,7 @@ fn a_close_code_tells_clients_of_both_protocols_whether_to_come_back() {
 #[test]
 fn an_expiry_is_in_seconds_and_one_in_the_past_ends_a_connection() {
     let action = |params: Value| match Command::parse("refresh", params.to_string().as_bytes()) {
-        Ok(Command::Refresh(_, it)) => it.action(NOW_MS).unwrap(),
+        Ok(Command::Refresh(_, params)) => params.action(NOW_MS).unwrap(),
         other => panic!("{other:?}"),
     };
     assert_eq!(
@@ -148,7 +148,7 @@ fn an_expiry_is_in_seconds_and_one_in_the_past_ends_a_connection() {
             ..
         }
     ));
-    let end = |at: i64| terms(&json!({"expire_at": at})).map(|it| it.expires_at);
+    let end = |at: i64| terms(&json!({"expire_at": at})).map(|terms| terms.expires_at);
     assert_eq!(end(2000), Ok(Some(2_000_000)));
     assert_eq!(end(i64::MAX), Ok(Some((1 << 53) - 1)));
     assert_eq!(code(end(1)), Some(107));
@@ -195,7 +195,7 @@ fn the_old_form_names_methods_in_any_case_or_by_number() {
     let json = b"{\"id\":3,\"method\":\"INFO\"}\n{\"method\":11,\"params\":{}}\n{\"params\":{}}\n{\"method\":13}\n";
     let all = OldCommand::parse_all(json).unwrap();
     assert_eq!(all[0].id, 3);
-    let all: Vec<_> = all.into_iter().map(|it| it.command).collect();
+    let all: Vec<_> = all.into_iter().map(|old| old.command).collect();
     assert!(
         matches!(
             all[..],

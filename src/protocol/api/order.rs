@@ -119,7 +119,10 @@ fn json_of(body: &[u8]) -> Result<&RawValue, Fault> {
 fn item(text: &str, message_bytes_max: usize) -> (Result<Item<'_>, Refused>, Option<&str>) {
     let BackendMessage { users, message } = parse_of_backend(text);
     let item = match message {
-        Err(it) => Err((it.id, Fault::new(it.refusal.code, it.refusal.message))),
+        Err(invalid) => Err((
+            invalid.id,
+            Fault::new(invalid.refusal.code, invalid.refusal.message),
+        )),
         Ok((_, send)) if text.len() - users.map_or(0, str::len) > message_bytes_max => {
             Err((Some(send.id.into_owned()), too_large(message_bytes_max)))
         }
@@ -301,7 +304,7 @@ mod tests {
             let parts = split(body.as_bytes(), 1000).unwrap();
             let parts = parts
                 .iter()
-                .map(|it| parse(it.as_bytes(), 1000).unwrap().into_items());
+                .map(|part| parse(part.as_bytes(), 1000).unwrap().into_items());
             let whole = parse(body.as_bytes(), 1000).unwrap().into_items();
             assert!(parts.eq(whole.chunks(1)), "{body}");
         }
