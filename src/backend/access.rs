@@ -10,14 +10,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hyper::StatusCode;
+use reqwest::StatusCode;
 use serde_json::value::RawValue;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinError;
 use tokio::time::{Instant, timeout};
 
-use super::http::{ANSWER_BYTES_MAX, BackendConnection, RequestError, read_at_most};
-use super::signed::Receiver;
+use super::http::{ANSWER_BYTES_MAX, Connections, RequestError, read_at_most};
+use super::signed::SigningClient;
 use crate::auth::access::{Answer, AnswerError, Answered, Answers, CheckAnswer, Lease, Question};
 use crate::auth::login::LoginAnswer;
 use crate::config::Config;
@@ -109,14 +109,15 @@ impl AccessBackend {
     /// Creates the configured backend, or returns `None` without `--access-url`.
     pub fn new(config: &Config, trust: &Trust, counters: &Arc<Counters>) -> Option<Self> {
         let url = config.access.url.as_ref()?;
+        let timeout = config.access.timeout;
         Some(Self {
             answers: Mutex::default(),
             counters: Arc::clone(counters),
             pool: Arc::new(Pool {
-                receiver: Receiver::new(url, trust),
-                timeout: config.access.timeout,
+                reusing: SigningClient::new(url, trust, Connections::Reused, timeout),
+                single_use: SigningClient::new(url, trust, Connections::SingleUse, timeout),
+                timeout,
                 message_bytes_max: config.limits.message_bytes_max,
-                idle: Mutex::default(),
             }),
             turns: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
             calls: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
@@ -255,38 +256,36 @@ impl AccessBackend {
 
 /// The connections to the backend.
 struct Pool {
-    receiver: Receiver,
+    reusing: SigningClient,
+    single_use: SigningClient,
     timeout: Duration,
     message_bytes_max: usize,
-    /// At most one for each turn.
-    idle: Mutex<Vec<BackendConnection>>,
 }
 
 impl Pool {
-    /// Returns the body of the backend's answer. A call gets a new connection: the backend may be closing an idle one, and
-    /// then nobody knows whether it has read the question.
+    /// Returns the body of the backend's answer. A call gets a new connection, because it cannot be repeated if an idle one fails.
     async fn post(&self, question: &Bytes, kind: RequestKind) -> Result<Bytes, BackendError> {
         let deadline = Instant::now() + self.timeout;
-        let repeatable = kind != RequestKind::Call;
         let bytes_max = match kind {
             RequestKind::Question | RequestKind::Call => ANSWER_BYTES_MAX,
             // A backend may escape each character, in up to six bytes. Its answer is valid then, and the body too large.
             RequestKind::Check => ANSWER_BYTES_MAX + 6 * self.message_bytes_max,
         };
-        let idle = locked(&self.idle).pop_if(|_| repeatable);
-        let body = question.clone();
-        let mut posted = self.receiver.post(body.clone(), idle, deadline).await;
-        if posted.is_err() && repeatable && Instant::now() < deadline {
-            // The backend may have closed the idle connection.
-            posted = self.receiver.post(body, None, deadline).await;
-        }
-        let (answer, connection) = posted.map_err(BackendError::Transport)?;
+        let answer = if kind == RequestKind::Call {
+            self.single_use.post(question.clone(), deadline).await
+        } else {
+            match self.reusing.post(question.clone(), deadline).await {
+                // The backend may have closed the idle connection.
+                Err(RequestError::Request { .. } | RequestError::Connect { .. }) => {
+                    self.single_use.post(question.clone(), deadline).await
+                }
+                answer => answer,
+            }
+        };
+        let answer = answer.map_err(BackendError::Transport)?;
         let status = answer.status();
-        let body = read_at_most(answer.into_body(), bytes_max, deadline).await;
+        let body = read_at_most(answer, bytes_max).await;
         let body = body.ok_or(BackendError::Incomplete)?;
-        if repeatable {
-            locked(&self.idle).push(connection);
-        }
         if status != StatusCode::OK {
             return Err(BackendError::Status(status));
         }

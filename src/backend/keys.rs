@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{OptionFuture, join, join_all};
-use http_body_util::Full;
-use hyper::{Method, StatusCode, header};
+use reqwest::{Method, RequestBuilder, StatusCode, header};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-use super::http::{HttpClient, RequestError, read_at_most};
+use super::http::{Connections, HttpClient, RequestError, read_at_most};
 use crate::auth::login::KeySet;
 use crate::auth::login::provider::{DocumentError, Issuer, discovery_url, key_set, lifetime};
 use crate::config::address::{is_local_url, without_query};
@@ -260,19 +259,17 @@ impl KeyFetcher {
 
     /// Returns the body at a URL, and the time after which to ask again.
     async fn get(&self, url: &str, deadline: Instant) -> Result<(Bytes, Duration), FetchError> {
-        let client = HttpClient::new(url, &self.roots);
-        let request = (client.request(Method::GET))
-            .header(header::ACCEPT, "application/json, */*;q=0.5")
-            .body(Full::default())
-            .expect("a URL is visible ASCII");
-        let (answer, _connection) = client.send(request, None, deadline).await?;
+        let client = HttpClient::new(url, &self.roots, Connections::SingleUse, TIMEOUT);
+        let accept_json =
+            |request: RequestBuilder| request.header(header::ACCEPT, "application/json, */*;q=0.5");
+        let answer = client.send(Method::GET, deadline, accept_json).await?;
         let (url, status) = (without_query(url).to_owned(), answer.status());
         if status != StatusCode::OK {
             return Err(FetchError::Status { url, status });
         }
         let cache_control = answer.headers().get_all(header::CACHE_CONTROL).iter();
         let lifetime = lifetime(cache_control.filter_map(|value| value.to_str().ok()));
-        let body = read_at_most(answer.into_body(), BODY_BYTES_MAX, deadline).await;
+        let body = read_at_most(answer, BODY_BYTES_MAX).await;
         Ok((body.ok_or(FetchError::Body { url })?, lifetime))
     }
 }

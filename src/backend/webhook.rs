@@ -1,4 +1,4 @@
-//! Sends events to the operator's webhook, with a task and a connection for each queue.
+//! Sends events to the operator's webhook, with a task for each queue.
 //!
 //! [`crate::events`] decides about events, retries and answers.
 
@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use hyper::header;
+use reqwest::header;
 use tokio::sync::Notify;
 use tokio::time::timeout_at;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::http::{BackendConnection, read};
-use super::signed::Receiver;
+use super::http::{ANSWER_BYTES_MAX, Connections, RequestError, read_at_most};
+use super::signed::SigningClient;
 use crate::config::{Config, WebhookConfig, WebhookEvent};
 use crate::credentials::Trust;
 use crate::events::{
@@ -39,7 +39,7 @@ const FEED_QUEUE: QueueConfig = QueueConfig {
 
 /// The webhook of a node, and the events outside the feed that it has not accepted yet.
 pub(crate) struct Webhooks {
-    receiver: Receiver,
+    receiver: SigningClient,
     config: WebhookConfig,
     node: NodeId,
     generation: Generation,
@@ -85,7 +85,7 @@ impl Webhooks {
             wake: Notify::new(),
         };
         Some(Self {
-            receiver: Receiver::new(url, trust),
+            receiver: SigningClient::new(url, trust, Connections::Reused, webhook.timeout),
             config: webhook.clone(),
             node: config.id.clone(),
             generation,
@@ -102,17 +102,17 @@ impl Webhooks {
 
     /// Sends the events of one of the [`QUEUES`], one request at a time. Never returns.
     pub async fn send(self: Arc<Self>, queue: usize) {
-        let (slot, mut idle) = (&self.queues[queue], None);
+        let slot = &self.queues[queue];
         loop {
             let body = self.next_body(slot).await;
             let settle = |response, why: &str| self.settle(slot, response, why);
-            idle = self.post(body, idle, settle).await;
+            self.post(body, settle).await;
         }
     }
 
     /// Sends one of [`QUEUES`] parts of the feed, one request at a time. Never returns.
     pub async fn send_feed(self: Arc<Self>, router: Arc<Router>, part: usize) {
-        let (dedupe_ms, mut idle) = (router.config.streams.ids_ms, None);
+        let dedupe_ms = router.config.streams.ids_ms;
         let mut reader = FeedReader::new(router, Consumer::Webhook, (part, QUEUES), FEED_QUEUE);
         loop {
             let body = feed_body(&self.node, &reader.batch().await, dedupe_ms);
@@ -121,40 +121,28 @@ impl Webhooks {
                     reader.settle(response, &mut locked(&self.feed_health), rand::random());
                 self.count(settled, why);
             };
-            idle = self.post(body.into(), idle, settle).await;
+            self.post(body.into(), settle).await;
         }
     }
 
-    /// Makes one request, and calls `settle` with the response and a reason for the log. Returns the connection if it can
-    /// take another one.
-    async fn post(
-        &self,
-        body: Bytes,
-        idle: Option<BackendConnection>,
-        settle: impl FnOnce(Response, &str),
-    ) -> Option<BackendConnection> {
+    /// Makes one request, and calls `settle` with the response and a reason for the log.
+    async fn post(&self, body: Bytes, settle: impl FnOnce(Response, &str)) {
         let deadline = tokio::time::Instant::now() + self.config.timeout;
-        let connection = match self.receiver.client.connect_until(idle, deadline).await {
-            Ok(connection) => connection,
-            Err(error) => {
-                settle(Response::Unreachable, &error.to_string());
-                return None;
-            }
-        };
-        match self.receiver.post(body, Some(connection), deadline).await {
-            Ok((answer, connection)) => {
-                let (head, body) = answer.into_parts();
-                let retry_after = head.headers.get(header::RETRY_AFTER);
+        match self.receiver.post(body, deadline).await {
+            Ok(answer) => {
+                let retry_after = answer.headers().get(header::RETRY_AFTER);
                 let retry_after = retry_after.and_then(|value| value.to_str().ok());
-                let response = Response::of(head.status.as_u16(), retry_after);
-                settle(response, &format!("it answered {}", head.status));
-                // Only the status counts, but an unread body would block the connection.
-                read(body, deadline).await.map(|_| connection)
+                let response = Response::of(answer.status().as_u16(), retry_after);
+                settle(response, &format!("it answered {}", answer.status()));
+                // Only the status counts, but a connection with an unread body cannot take another request.
+                read_at_most(answer, ANSWER_BYTES_MAX).await;
             }
-            Err(error) => {
-                // The receiver may or may not have the event.
+            Err(error @ (RequestError::Connect { .. } | RequestError::ConnectTimeout { .. })) => {
+                settle(Response::Unreachable, &error.to_string());
+            }
+            // The receiver may have the request, so one of its events may be the cause.
+            Err(error @ (RequestError::Request { .. } | RequestError::Timeout { .. })) => {
                 settle(Response::Refused, &error.to_string());
-                None
             }
         }
     }

@@ -112,9 +112,14 @@ pub(crate) fn path_of(client_url: &str) -> &str {
     split(client_url).2
 }
 
+/// Returns the `host[:port]` of a URL.
+pub(crate) fn authority_of(url: &str) -> &str {
+    split(without_query(url)).1
+}
+
 /// Says if the host of a URL is surely this machine.
 pub(crate) fn is_local_url(url: &str) -> bool {
-    host_and_port(split(without_query(url)).1).is_ok_and(|(host, _)| is_loopback(host))
+    host_and_port(authority_of(url)).is_ok_and(|(host, _)| is_loopback(host))
 }
 
 /// Says if a client with this `Host` has used this URL. Never true for URLs with a path: nodes may share their host.

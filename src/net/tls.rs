@@ -137,7 +137,7 @@ static SYSTEM: LazyLock<Result<Arc<ClientConfig>, SystemRootsError>> = LazyLock:
 });
 
 /// Explains a failed handshake, with advice for frequent mistakes.
-fn reason(error: &io::Error, advice: &Advice) -> String {
+pub(crate) fn reason(error: &io::Error, advice: &Advice) -> String {
     let Advice { ca, plain } = advice;
     let inner = error.get_ref();
     match inner.and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
@@ -215,7 +215,8 @@ impl fmt::Debug for RootCertificates {
     }
 }
 
-fn trusting(roots: RootCertStore) -> Result<Arc<ClientConfig>, rustls::Error> {
+/// Returns the configuration of an HTTP/1.1 client that trusts these certificates.
+pub(crate) fn trusting(roots: RootCertStore) -> Result<Arc<ClientConfig>, rustls::Error> {
     let config = ClientConfig::builder_with_provider(ring::default_provider().into())
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?;
     let mut config = config.with_root_certificates(roots).with_no_client_auth();

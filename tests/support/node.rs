@@ -96,6 +96,9 @@ impl Node {
         command.env("RINGPOST_OVERLOAD_DELAY", "0s");
         // Most tests that kill a node wait for the new copies.
         command.env("RINGPOST_REPAIR_AFTER", "0s");
+        // A node must ignore these. If it did not, each test with a backend or a provider would fail.
+        command.env("ALL_PROXY", "http://127.0.0.1:1");
+        command.env_remove("NO_PROXY").env_remove("no_proxy");
         command
     }
 
