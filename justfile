@@ -40,6 +40,10 @@ doc:
 book:
     .ci/run book
 
+# Writes the alerts for Prometheus and for the dashboard from their declaration, src/metrics/alerts/rules.rs.
+alerts:
+    RINGPOST_TEST_WRITE=1 cargo test --lib metrics::alerts::generate
+
 # Checks the licences of all packages against deny.toml, offline.
 licences:
     .ci/run licences

@@ -1,6 +1,8 @@
 # Alerts for a Ringpost cluster. Prometheus needs one job named "ringpost", with the admin address of every node as a
-# target. For several clusters, give each a label and add that label to the `by` clauses. docs/operations.md describes
-# how to react to each alert. Tests: `promtool test rules alerts_test.yml`.
+# target. For several clusters, give each a label and add that label to the `by` clauses. The page in `runbook_url`
+# describes how to react to each alert. Tests: `promtool test rules alerts_test.yml`.
+#
+# Generated from src/metrics/alerts/rules.rs by `just alerts`. Change your own copy as you like.
 groups:
   - name: ringpost-cluster
     rules:
@@ -11,7 +13,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} cannot be scraped"
-          description: "The node is down, or its admin address is not reachable."
+          description: "The node is down, its admin address cannot be reached, or Prometheus has no valid API key."
           runbook_url: docs/operations.md#alert-ringpostnodedown
 
       - alert: RingpostNotReady
@@ -21,7 +23,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} is not ready for clients"
-          description: "It has not found its cluster, is cut off, has not taken over the users that it owns, or drains."
+          description: "The node has not found its cluster, is cut off from it, has not taken over its users yet, or is draining."
           runbook_url: docs/operations.md#alert-ringpostnotready
 
       - alert: RingpostNoMajority
@@ -30,8 +32,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} has no majority of the voters"
-          description: "It stores nothing until enough voters are back or removed."
+          summary: "{{ $labels.instance }} cannot reach a majority of the voters"
+          description: "The node stores no messages until enough voters are back or have been removed."
           runbook_url: docs/operations.md#alert-ringpostnomajority
 
       - alert: RingpostPartitionsUnavailable
@@ -41,32 +43,18 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $value }} partitions are unavailable for {{ $labels.instance }}"
-          description: "Their stored messages wait until a node with an in-sync copy is back or removed."
+          description: "Requests for their stored messages fail until a node with an in-sync copy is back or has been removed."
           runbook_url: docs/operations.md#alert-ringpostpartitionsunavailable
 
       - alert: RingpostViewsDiffer
-        # The second condition detects a split into equal parts, where all nodes report the same number.
-        expr: |
-          max by (job) (ringpost_members_alive) != min by (job) (ringpost_members_alive)
-            or min by (job) (ringpost_members_alive + ringpost_members_suspect) < count by (job) (ringpost_members_alive)
+        expr: max by (job) (ringpost_members_alive) != min by (job) (ringpost_members_alive) or min by (job) (ringpost_members_alive + ringpost_members_suspect) < count by (job) (ringpost_members_alive)
         for: 2m
         labels:
           severity: critical
         annotations:
           summary: "The nodes of {{ $labels.job }} do not agree about which nodes are alive"
-          description: "A network partition, or nodes that cannot reach each other in one direction."
+          description: "The network is split, or some nodes reach each other in one direction only."
           runbook_url: docs/operations.md#alert-ringpostviewsdiffer
-
-      # Set the expected number of nodes, and remove the comment signs.
-      # - alert: RingpostTooFewNodes
-      #   expr: max by (job) (ringpost_members_alive) < 3
-      #   for: 5m
-      #   labels:
-      #     severity: warning
-      #   annotations:
-      #     summary: "{{ $labels.job }} has {{ $value }} nodes"
-      #     description: "A node is down, cannot be reached, or was not started again."
-      #     runbook_url: docs/operations.md#alert-ringposttoofewnodes
 
       - alert: RingpostMembersSuspect
         expr: sum by (job) (increase(ringpost_suspicions_total[2m])) > 0
@@ -74,8 +62,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Members of {{ $labels.job }} are suspected again and again"
-          description: "Probes are lost or late: an overloaded node or a bad network."
+          summary: "Some nodes keep missing their health probes"
+          description: "A node is overloaded or paused, or the network loses packets."
           runbook_url: docs/operations.md#alert-ringpostmemberssuspect
 
       - alert: RingpostLinkDown
@@ -84,8 +72,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} has no link to some live member"
-          description: "Gossip reaches the member, but the connection for messages fails, also through other nodes."
+          summary: "{{ $labels.instance }} cannot pass messages to another live node"
+          description: "Gossip still reaches that node, but the connection for messages fails, both directly and through other nodes."
           runbook_url: docs/operations.md#alert-ringpostlinkdown
 
       - alert: RingpostLinkRelayed
@@ -94,7 +82,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} reaches some member only through a third node"
+          summary: "{{ $labels.instance }} reaches another node only through a third one"
           description: "Messages arrive, but the direct connection between two nodes fails."
           runbook_url: docs/operations.md#alert-ringpostlinkrelayed
 
@@ -104,7 +92,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $value }} streams of {{ $labels.instance }} wait for a copy"
+          summary: "{{ $value }} inboxes and rooms of {{ $labels.instance }} have too few copies"
           description: "If the node dies now, accepted messages may be lost."
           runbook_url: docs/operations.md#alert-ringpostunderreplicated
 
@@ -113,8 +101,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} replaces a node that did not acknowledge copies"
-          description: "The node is alive, but does not store copies in time."
+          summary: "{{ $labels.instance }} has passed over a replica that was too slow"
+          description: "The replica's node is alive, but did not confirm copies in time. Another node takes them for now."
           runbook_url: docs/operations.md#alert-ringpostholderspassedover
 
       - alert: RingpostPeersRefused
@@ -123,53 +111,49 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} refuses connections of peers"
-          description: "Another cluster name or secret, a certificate that does not match, or a stranger at the peer address."
+          summary: "{{ $labels.instance }} refuses connections at its peer address"
+          description: "The caller has another cluster name or secret, has a certificate that does not match, or is not a node at all."
           runbook_url: docs/operations.md#alert-ringpostpeersrefused
 
       - alert: RingpostVersionsDiffer
         expr: count by (job) (count by (job, version) (ringpost_build_info)) > 1
-        for: 1h
+        for: 60m
         labels:
           severity: info
         annotations:
           summary: "The nodes of {{ $labels.job }} run different versions"
-          description: "An upgrade was not finished."
+          description: "An upgrade has not been finished."
           runbook_url: docs/operations.md#alert-ringpostversionsdiffer
 
   - name: ringpost-messages
     rules:
       - alert: RingpostMessagesFail
-        expr: |
-          sum by (job) (rate(ringpost_unreachable_total[5m]) + rate(ringpost_unknown_total[5m]))
-            > 0.01 * sum by (job) (rate(ringpost_receipt_seconds_count[5m]))
+        expr: sum by (job) (rate(ringpost_unreachable_total[5m]) + rate(ringpost_unknown_total[5m])) > 0.01 * sum by (job) (rate(ringpost_receipt_seconds_count[5m]))
         for: 5m
         labels:
           severity: critical
         annotations:
-          summary: "More than 1 % of the messages of {{ $labels.job }} end as unreachable or unknown"
+          summary: "Messages fail at {{ $labels.job }}: more than 1 in 100 ends as unreachable or unknown"
           description: "Senders get errors: their messages did not arrive, or may not have arrived."
           runbook_url: docs/operations.md#alert-ringpostmessagesfail
 
       - alert: RingpostDeliverySlow
-        expr: |
-          histogram_quantile(0.99, sum by (job, path, le) (rate(ringpost_delivery_seconds_bucket[5m]))) > 0.5
+        expr: histogram_quantile(0.99, sum by (job, path, le) (rate(ringpost_delivery_seconds_bucket[5m]))) > 0.5
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: "1 % of deliveries by path {{ $labels.path }} take {{ $value | humanizeDuration }} or more"
-          description: "Nodes or the network between them are overloaded, or a node that stores copies is slow."
+          summary: "Messages {{ if eq $labels.path `local` }}within a node{{ end }}{{ if eq $labels.path `hop` }}between nodes{{ end }}{{ if eq $labels.path `guest` }}to clients on other nodes{{ end }} are slow: 1 in 100 takes over {{ $value | humanizeDuration }}"
+          description: "Nodes or the network between them are overloaded, or a replica is slow."
           runbook_url: docs/operations.md#alert-ringpostdeliveryslow
 
       - alert: RingpostReplicationSlow
-        expr: |
-          histogram_quantile(0.99, sum by (job, instance, le) (rate(ringpost_replication_seconds_bucket[5m]))) > 0.25
+        expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(ringpost_replication_seconds_bucket[5m]))) > 0.25
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: "1 % of the copies of {{ $labels.instance }} take {{ $value | humanizeDuration }} or more"
+          summary: "Replication from {{ $labels.instance }} is slow: 1 in 100 copies takes over {{ $value | humanizeDuration }}"
           description: "Every stored message waits for its copies, so receipts are slow, too."
           runbook_url: docs/operations.md#alert-ringpostreplicationslow
 
@@ -179,12 +163,12 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The queue of {{ $labels.instance }} to a peer is full"
+          summary: "The queue from {{ $labels.instance }} to another node is full"
           description: "Further messages are refused or wait. The other node, or the network to it, is too slow."
           runbook_url: docs/operations.md#alert-ringpostpeerqueuefull
 
       - alert: RingpostInboxesFull
-        expr: sum by (job) (rate(ringpost_messages_inbox_full_total[5m])) > 0
+        expr: sum by (job) (increase(ringpost_messages_inbox_full_total[5m])) > 0
         for: 10m
         labels:
           severity: warning
@@ -195,12 +179,12 @@ groups:
 
       - alert: RingpostMessagesExpire
         expr: sum by (job) (increase(ringpost_expired_total[30m])) > 0
-        for: 1h
+        for: 60m
         labels:
           severity: info
         annotations:
-          summary: "Stored messages are dropped because they are too old"
-          description: "Nobody acknowledged them within --inbox-age."
+          summary: "Stored messages expire before they are read"
+          description: "Their recipients did not acknowledge them within --inbox-age, so they are dropped."
           runbook_url: docs/operations.md#alert-ringpostmessagesexpire
 
       - alert: RingpostWebhooksDropped
@@ -209,7 +193,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has dropped webhook events"
-          description: "The receiver refuses them, or was away for too long."
+          description: "The webhook's receiver refuses them, or was unreachable for too long."
           runbook_url: docs/operations.md#alert-ringpostwebhooksdropped
 
       - alert: RingpostWebhooksStuck
@@ -218,8 +202,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $value }} webhook events of {{ $labels.instance }} wait for their receiver"
-          description: "The receiver accepts none. Events are dropped when they are too old or too many."
+          summary: "The webhook accepts no events from {{ $labels.instance }}: its queue has {{ $value }}"
+          description: "Events are dropped when they have waited too long, or when too many wait."
           runbook_url: docs/operations.md#alert-ringpostwebhooksstuck
 
   - name: ringpost-node
@@ -230,7 +214,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} refuses clients: it has --max-connections already"
+          summary: "{{ $labels.instance }} refuses clients: it has reached --max-connections"
           description: "Add nodes, or raise --max-connections if there is memory for more."
           runbook_url: docs/operations.md#alert-ringpostoverconnectionlimit
 
@@ -241,7 +225,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} refuses requests: the cluster has more work than it can do"
-          description: "Add nodes or processors, or look for a slow disk. The node's log names the owner for which messages wait."
+          description: "Add nodes or processors, or look for a slow disk. The node's log names the node for which messages wait."
           runbook_url: docs/operations.md#alert-ringpostoverloaded
 
       - alert: RingpostSlowReaders
@@ -250,8 +234,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} closes sessions that read too slowly"
-          description: "Clients, or their networks, are too slow for what they get."
+          summary: "{{ $labels.instance }} disconnects clients that read too slowly"
+          description: "The clients, or their networks, cannot keep up with the messages that are sent to them."
           runbook_url: docs/operations.md#alert-ringpostslowreaders
 
       - alert: RingpostManyUnauthorized
@@ -261,7 +245,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} refuses many tokens"
-          description: "Keys were changed on one side only, clocks differ, or an attacker guesses tokens."
+          description: "Keys were changed at the issuer or at the nodes only, clocks differ, or an attacker guesses tokens."
           runbook_url: docs/operations.md#alert-ringpostmanyunauthorized
 
       - alert: RingpostKeyReloadFailed
@@ -271,7 +255,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} cannot use changed keys or certificates"
-          description: "It uses the old ones, which may expire soon."
+          description: "The node still uses the old ones, which may expire soon."
           runbook_url: docs/operations.md#alert-ringpostkeyreloadfailed
 
       - alert: RingpostKeyFetchFailing
@@ -281,7 +265,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} cannot fetch the keys of an identity provider"
-          description: "It uses the last ones. Tokens of a new key are refused until it can."
+          description: "The node still uses the last keys that it got, and refuses tokens that are signed with a newer key."
           runbook_url: docs/operations.md#alert-ringpostkeyfetchfailing
 
       - alert: RingpostNoKeys
@@ -300,7 +284,7 @@ groups:
           severity: warning
         annotations:
           summary: "The program's handler has panicked on {{ $labels.instance }}"
-          description: "Each panic closes its session."
+          description: "Each panic closes the session in which it happened."
           runbook_url: docs/operations.md#alert-ringposthandlerpanics
 
       - alert: RingpostFileDescriptors
@@ -309,8 +293,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} has opened most of the files that it may open"
-          description: "At the limit it cannot accept connections."
+          summary: "{{ $labels.instance }} has used over 80 % of its file descriptors"
+          description: "When none is left, the node cannot accept connections."
           runbook_url: docs/operations.md#alert-ringpostfiledescriptors
 
       - alert: RingpostAcceptErrors
@@ -320,7 +304,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} cannot accept connections"
-          description: "Most often it may not open more files."
+          description: "Most often the node has reached its limit of open files."
           runbook_url: docs/operations.md#alert-ringpostaccepterrors
 
       - alert: RingpostDiskErrors
@@ -337,8 +321,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The network threads of {{ $labels.instance }} stood still"
-          description: "The node has left its users to the other nodes for that time."
+          summary: "The network threads of {{ $labels.instance }} have stalled"
+          description: "Other nodes have served its users during that time."
           runbook_url: docs/operations.md#alert-ringpostnetworkstalled
 
       - alert: RingpostConnectionPanics
@@ -346,8 +330,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A connection of {{ $labels.instance }} has ended by a panic"
-          description: "This is a bug in Ringpost. The node goes on."
+          summary: "A panic has ended a connection of {{ $labels.instance }}"
+          description: "This is a bug in Ringpost. The node keeps running."
           runbook_url: docs/operations.md#alert-ringpostconnectionpanics
 
       - alert: RingpostLogLinesDropped
@@ -356,7 +340,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} drops lines of its log"
-          description: "Its standard error is not read in time, or is closed."
+          description: "The program that reads the node's standard error is too slow, or has closed it."
           runbook_url: docs/operations.md#alert-ringpostloglinesdropped
 
       - alert: RingpostBackendUnanswered
@@ -366,7 +350,7 @@ groups:
           severity: critical
         annotations:
           summary: "The backend at --access-url does not answer {{ $labels.instance }}"
-          description: "Requests of clients that need the backend fail."
+          description: "Clients' requests fail if they need a decision of the backend."
           runbook_url: docs/operations.md#alert-ringpostbackendunanswered
 
       - alert: RingpostRecordsRefused
@@ -375,8 +359,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} refuses records of members"
-          description: "A node has an invalid address or a wrong clock, or sends invalid gossip."
+          summary: "{{ $labels.instance }} refuses gossip about another node"
+          description: "That node advertises an invalid address, has a wrong clock, or sends invalid gossip."
           runbook_url: docs/operations.md#alert-ringpostrecordsrefused
 
       - alert: RingpostRoomMessagesDropped
@@ -396,7 +380,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} cannot use PostgreSQL"
-          description: "The database is away, slow or full. The archive and the outbox may lag."
+          description: "The database is unreachable, slow or full. The archive and the outbox may fall behind."
           runbook_url: docs/operations.md#alert-ringpostpostgresfailing
 
       - alert: RingpostFeedLags
@@ -405,8 +389,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "An event of {{ $labels.instance }} has waited {{ $value }} s for the webhook"
-          description: "The receiver is away or too slow. Beyond --max-feed-share the events of the busiest senders are given up."
+          summary: "The webhook is behind: an event of {{ $labels.instance }} has waited {{ $value | humanizeDuration }}"
+          description: "The receiver is unreachable or too slow. When waiting events fill --max-feed-share, those of the busiest senders are dropped."
           runbook_url: docs/operations.md#alert-ringpostfeedlags
 
       - alert: RingpostArchiveLags
@@ -415,8 +399,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "An event of {{ $labels.instance }} has waited {{ $value }} s for the archive"
-          description: "The database is away or too slow. Beyond --max-feed-share the events of the busiest senders are given up."
+          summary: "The archive is behind: an event of {{ $labels.instance }} has waited {{ $value | humanizeDuration }}"
+          description: "The database is unreachable or too slow. When waiting events fill --max-feed-share, those of the busiest senders are dropped."
           runbook_url: docs/operations.md#alert-ringpostarchivelags
 
       - alert: RingpostFeedGap
@@ -424,8 +408,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} has given up events of the feed"
-          description: "The webhook or the archive will never get them."
+          summary: "{{ $labels.instance }} has dropped events that waited for the webhook or the archive"
+          description: "The webhook or the archive will never get these events."
           runbook_url: docs/operations.md#alert-ringpostfeedgap
 
       - alert: RingpostArchiveUnanswered
@@ -444,8 +428,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A message of the outbox has waited for {{ $value }} s"
-          description: "An inbox is full, or rows come faster than they are sent."
+          summary: "The outbox is behind: a message has waited {{ $value | humanizeDuration }}"
+          description: "A recipient's inbox is full, or the backend inserts rows faster than they are sent."
           runbook_url: docs/operations.md#alert-ringpostoutboxlags
 
       - alert: RingpostOutboxFailed
@@ -453,6 +437,17 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} has set aside messages of the outbox"
-          description: "They can never be sent. The database has the reasons."
+          summary: "{{ $labels.instance }} has given up messages of the outbox"
+          description: "These messages can never be sent. The database has them in its table of failed messages, with the reasons."
           runbook_url: docs/operations.md#alert-ringpostoutboxfailed
+
+      # Set the expected number of nodes, and remove the comment signs.
+      # - alert: RingpostTooFewNodes
+      #   expr: max by (job) (ringpost_members_alive) < 3
+      #   for: 5m
+      #   labels:
+      #     severity: warning
+      #   annotations:
+      #     summary: "{{ $labels.job }} has only {{ $value }} nodes"
+      #     description: "A node is down, cannot be reached, or was not started again."
+      #     runbook_url: docs/operations.md#alert-ringposttoofewnodes

@@ -22,7 +22,7 @@ tests:
           - exp_labels: { severity: critical, job: ringpost }
             exp_annotations:
               summary: The nodes of ringpost do not agree about which nodes are alive
-              description: A network partition, or nodes that cannot reach each other in one direction.
+              description: The network is split, or some nodes reach each other in one direction only.
               runbook_url: docs/operations.md#alert-ringpostviewsdiffer
 
   - name: One node that sees less than the others is seen, and a suspect member is no split.
@@ -43,7 +43,7 @@ tests:
           - exp_labels: { severity: critical, job: a }
             exp_annotations:
               summary: The nodes of a do not agree about which nodes are alive
-              description: A network partition, or nodes that cannot reach each other in one direction.
+              description: The network is split, or some nodes reach each other in one direction only.
               runbook_url: docs/operations.md#alert-ringpostviewsdiffer
 
   - name: Members that are suspected for seconds, again and again, are seen; one that dies is not.
@@ -57,8 +57,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: flaps }
             exp_annotations:
-              summary: Members of flaps are suspected again and again
-              description: "Probes are lost or late: an overloaded node or a bad network."
+              summary: Some nodes keep missing their health probes
+              description: A node is overloaded or paused, or the network loses packets.
               runbook_url: docs/operations.md#alert-ringpostmemberssuspect
       - { eval_time: 4m, alertname: RingpostMembersSuspect }
 
@@ -74,7 +74,7 @@ tests:
           - exp_labels: { severity: warning, job: ringpost, instance: n1 }
             exp_annotations:
               summary: n1 cannot use changed keys or certificates
-              description: It uses the old ones, which may expire soon.
+              description: The node still uses the old ones, which may expire soon.
               runbook_url: docs/operations.md#alert-ringpostkeyreloadfailed
       - { eval_time: 55m, alertname: RingpostKeyReloadFailed }
 
@@ -100,7 +100,7 @@ tests:
           - exp_labels: { severity: warning, job: ringpost, instance: n1 }
             exp_annotations:
               summary: n1 cannot fetch the keys of an identity provider
-              description: It uses the last ones. Tokens of a new key are refused until it can.
+              description: The node still uses the last keys that it got, and refuses tokens that are signed with a newer key.
               runbook_url: docs/operations.md#alert-ringpostkeyfetchfailing
       - { eval_time: 11m, alertname: RingpostKeyFetchFailing }
       - { eval_time: 11m, alertname: RingpostNoKeys }
@@ -117,8 +117,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: ringpost, instance: n1 }
             exp_annotations:
-              summary: 5 webhook events of n1 wait for their receiver
-              description: The receiver accepts none. Events are dropped when they are too old or too many.
+              summary: "The webhook accepts no events from n1: its queue has 5"
+              description: Events are dropped when they have waited too long, or when too many wait.
               runbook_url: docs/operations.md#alert-ringpostwebhooksstuck
 
   - name: A single error of the disk is seen at once.
@@ -161,3 +161,18 @@ tests:
           - { labels: '{alertname="RingpostPostgresFailing"}', value: 1 }
           - { labels: '{alertname="RingpostOutboxLags"}', value: 1 }
           - { labels: '{alertname="RingpostOutboxFailed"}', value: 1 }
+
+  - name: Slow deliveries are described in words, with their path and their time.
+    interval: 15s
+    input_series:
+      - { series: 'ringpost_delivery_seconds_bucket{job="ringpost",instance="n1",path="hop",le="1"}', values: "0+50x80" }
+      - { series: 'ringpost_delivery_seconds_bucket{job="ringpost",instance="n1",path="hop",le="+Inf"}', values: "0+100x80" }
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: RingpostDeliverySlow
+        exp_alerts:
+          - exp_labels: { severity: warning, job: ringpost, path: hop }
+            exp_annotations:
+              summary: "Messages between nodes are slow: 1 in 100 takes over 1s"
+              description: Nodes or the network between them are overloaded, or a replica is slow.
+              runbook_url: docs/operations.md#alert-ringpostdeliveryslow

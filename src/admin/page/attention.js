@@ -1,6 +1,6 @@
 // What needs attention: the alerts of all nodes, and those that take a view of the whole cluster.
 
-import { LATE_MS } from "./stats.js";
+import { LATE_MS, STEP_MS } from "./stats.js";
 
 /**
  * @typedef {import("./stats.js").Alert} Alert
@@ -14,9 +14,34 @@ import { LATE_MS } from "./stats.js";
  * @typedef {{ node: string, coordinator?: string, voters: string[], majority: boolean, absent: string[], partitions: Partitions }} PartitionMap
  */
 
+// Generated from src/metrics/alerts/rules.rs by `just alerts`.
+const RULES = {
+  RingpostNodeDown: {
+    name: "RingpostNodeDown",
+    severity: "critical",
+    summary: "A node cannot be scraped",
+    description: "The node is down, its admin address cannot be reached, or Prometheus has no valid API key.",
+    minutes: 1,
+  },
+  RingpostViewsDiffer: {
+    name: "RingpostViewsDiffer",
+    severity: "critical",
+    summary: "The nodes of the cluster do not agree about which nodes are alive",
+    description: "The network is split, or some nodes reach each other in one direction only.",
+    minutes: 2,
+  },
+  RingpostVersionsDiffer: {
+    name: "RingpostVersionsDiffer",
+    severity: "info",
+    summary: "The nodes of the cluster run different versions",
+    description: "An upgrade has not been finished.",
+    minutes: 60,
+  },
+};
+// End of the generated part.
+
 const SEVERITIES = ["critical", "warning", "info"];
-/** Two minutes, as in the rule for Prometheus. */
-const VIEWS_DIFFER_STEPS = 24;
+const VIEWS_DIFFER_STEPS = (RULES.RingpostViewsDiffer.minutes * 60_000) / STEP_MS;
 
 /** @param {Member} member */
 export function stateOf({ state, draining }) {
@@ -44,7 +69,7 @@ function ofNodes({ reports }) {
 
 /** @param {Cluster} cluster @param {Stats} stats @returns {Generator<Alert>} */
 function* ofCluster({ node, members, warnings = [], failed_seeds = [] }, stats) {
-  const down = { name: "RingpostNodeDown", severity: "critical" };
+  const down = RULES.RingpostNodeDown;
   for (const member of members) {
     const { id } = member;
     if (stateOf(member) === "down") {
@@ -58,21 +83,10 @@ function* ofCluster({ node, members, warnings = [], failed_seeds = [] }, stats) 
   const differ = stats.steps().slice(-VIEWS_DIFFER_STEPS).map((samples) => new Set(samples.map((it) => it.members_alive)).size > 1);
   // Views differ for a moment at each change of members.
   if (differ.slice(-2).every(Boolean)) {
-    yield {
-      name: "RingpostViewsDiffer",
-      severity: "critical",
-      firing: differ.every(Boolean),
-      summary: "The nodes of the cluster do not agree about which nodes are alive",
-      description: "A network partition, or nodes that cannot reach each other in one direction.",
-    };
+    yield { ...RULES.RingpostViewsDiffer, firing: differ.every(Boolean) };
   }
   if (new Set([...stats.reports.values()].map(({ version }) => version)).size > 1) {
-    yield {
-      name: "RingpostVersionsDiffer",
-      severity: "info",
-      summary: "The nodes of the cluster run different versions",
-      description: "An upgrade was not finished.",
-    };
+    yield RULES.RingpostVersionsDiffer;
   }
   for (const summary of warnings) yield { severity: "warning", summary };
   for (const { seed, reason } of failed_seeds.filter(({ seed }) => !members.some(({ peer }) => peer === seed))) {
