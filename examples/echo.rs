@@ -48,14 +48,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     // A suite sends as fast as it can, and a message without an id cannot be refused.
     config.limits.message_rate = 1_000_000;
     config.limits.message_burst = 1_000_000;
-    // A suite may send its largest message in fragments of a few bytes.
-    config.limits.fragments_max = (args.max_message_bytes / 16).max(1024);
     // Space for the largest answer in addition to the previous one.
     config.limits.outbound_bytes_max = 1024 * 1024 + 2 * args.max_message_bytes;
-    config.limits.peer_queue_bytes_max = config
-        .limits
-        .peer_queue_bytes_max
-        .max(args.max_message_bytes);
     // Nothing is stored, but the node does not start if an inbox cannot hold the largest message.
     let inbox = &mut config.inbox;
     inbox.bytes_max = inbox.bytes_max.max(args.max_message_bytes);

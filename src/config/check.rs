@@ -76,11 +76,8 @@ impl Config {
         let events_min = usize::from(self.webhook.url.is_some());
         for (key, value, least) in [
             ("max-message-bytes", limits.message_bytes_max, 1),
-            ("max-fragments", limits.fragments_max, 1),
             // hyper's smallest read buffer, which bounds a request head.
             ("max-header-bytes", limits.header_bytes_max, 8192),
-            // The fields that RFC 6455 wants in a handshake, and space for a browser's few.
-            ("max-headers", limits.headers_max, 16),
             ("max-sessions-per-user", limits.sessions_per_user_max, 1),
             ("max-rooms-per-session", room.per_session_max, 1),
             ("max-room-members", room.members_max, 1),
@@ -91,7 +88,6 @@ impl Config {
             ("max-pending-sends", limits.pending_sends_max, 1),
             ("max-connections", limits.connections_max, 1),
             ("max-connections-per-address", per_address, 1),
-            ("peer-window", limits.peer_window, 1),
             ("webhook-events", self.webhook.events.len(), events_min),
             ("rebalance-rate", self.rebalance_rate as usize, 1),
             ("repair-rate", self.repair_rate, 64 * 1024),
@@ -108,7 +104,6 @@ impl Config {
         for (key, bytes, (other, least)) in [
             ("max-inbox-bytes", inbox.bytes_max, message),
             ("max-outbound-bytes", limits.outbound_bytes_max, message),
-            ("max-peer-queue-bytes", limits.peer_queue_bytes_max, message),
             ("webhook-queue-bytes", self.webhook.queue_bytes_max, message),
             ("max-node-inbox-bytes", inbox.node_bytes_max, one_inbox),
         ] {
@@ -123,7 +118,6 @@ impl Config {
             ("probe-period", gossip.probe_period, MOMENT),
             ("probe-timeout", gossip.probe_timeout, MOMENT),
             ("suspicion-timeout", gossip.suspicion_timeout, MOMENT),
-            ("exchange-interval", gossip.exchange_interval, MOMENT),
             ("handshake-timeout", limits.handshake_timeout, MOMENT),
             ("heartbeat-interval", limits.heartbeat_interval, MOMENT),
             ("heartbeat-timeout", limits.heartbeat_timeout, MOMENT),

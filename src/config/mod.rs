@@ -715,12 +715,6 @@ pub struct GossipConfig {
     /// about two probe periods after this time.
     #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "1.5s")]
     pub suspicion_timeout: Duration,
-
-    /// How often a node exchanges all that it knows with another one, a seed and a few lost nodes. Default: 2s
-    ///
-    /// After a network partition, nodes find each other again within this time.
-    #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "2s")]
-    pub exchange_interval: Duration,
 }
 
 /// Bounds of everything a client or a peer can make grow.
@@ -731,10 +725,6 @@ pub struct Limits {
     /// A larger message closes the connection with 1009.
     #[arg(id = "max_message_bytes", value_name = "BYTES", value_parser = number::<usize>, default_value_t = 64 * 1024)]
     pub message_bytes_max: usize,
-
-    /// Frames of one fragmented message; more close with 1009. Default: 1024
-    #[arg(id = "max_fragments", value_name = "N", value_parser = number::<usize>, default_value_t = 1024)]
-    pub fragments_max: usize,
 
     /// Bytes queued for a client that does not read; then it is closed with 4413. Default: 1048576
     #[arg(id = "max_outbound_bytes", value_name = "BYTES", value_parser = number::<usize>,
@@ -748,10 +738,6 @@ pub struct Limits {
     /// Bytes of a request's head, 8192 or more; a longer one gets 431. Default: 16384
     #[arg(id = "max_header_bytes", value_name = "BYTES", value_parser = number::<usize>, default_value_t = 16 * 1024)]
     pub header_bytes_max: usize,
-
-    /// Header fields of a request, 16 or more; one with more gets 431. Default: 64
-    #[arg(id = "max_headers", value_name = "N", value_parser = number::<usize>, default_value_t = 64)]
-    pub headers_max: usize,
 
     /// How often each client gets a ping, ± 10 %. Default: 25s
     ///
@@ -829,16 +815,21 @@ pub struct Limits {
     #[arg(value_name = "NET,...", value_parser = networks, default_value = "127.0.0.0/8,::1/128")]
     pub exempt_networks: std::vec::Vec<IpNet>,
 
-    /// Requests with messages that another node has not answered yet. Default: 8192
-    #[arg(value_name = "N", value_parser = number::<usize>, default_value_t = 8192,
-          help_heading = "Limits between nodes")]
+    /// Requests with messages that another node has not answered yet; the next ones wait. No setting: only tests change it.
+    #[doc(hidden)]
+    #[arg(skip = PEER_WINDOW)]
     pub peer_window: usize,
 
-    /// Bytes that wait for another node; then senders get unreachable. Default: 16777216
-    #[arg(id = "max_peer_queue_bytes", value_name = "BYTES", value_parser = number::<usize>,
-          default_value_t = 16 * 1024 * 1024, help_heading = "Limits between nodes")]
+    /// Bytes that wait for another node; then senders get `unreachable`. No setting: only tests change it.
+    #[doc(hidden)]
+    #[arg(skip = PEER_QUEUE_BYTES_MAX)]
     pub peer_queue_bytes_max: usize,
 }
+
+/// At a round trip of 10 ms, this lets 800,000 requests a second through one link.
+const PEER_WINDOW: usize = 8192;
+/// 16 MiB. The largest message that can be configured must fit, and that is the one which fills an inbox.
+const PEER_QUEUE_BYTES_MAX: usize = InboxConfig::BYTES_MAX;
 
 /// When to compress messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]

@@ -38,6 +38,9 @@ const LOCATE: &str = "/locate";
 /// requests, or do not read the answers.
 const HANDSHAKES: u32 = 6;
 
+/// Most header fields of a request; one with more gets 431. A browser's handshake has about 15, and each proxy adds a few.
+const HEADERS_MAX: usize = 64;
+
 /// Time for a client to read the last replies in a response without an end.
 const LAST_REPLIES: Duration = Duration::from_secs(5);
 
@@ -95,7 +98,7 @@ async fn shake_hands<S: Stream>(
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(deadline - Instant::now())
-        .max_headers(limits.headers_max)
+        .max_headers(HEADERS_MAX)
         .max_buf_size(limits.header_bytes_max)
         .serve_connection(TokioIo::new(stream), service)
         .without_shutdown();

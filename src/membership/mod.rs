@@ -62,6 +62,9 @@ const TRANSMISSIONS: NonZeroU8 = NonZeroU8::new(12).expect("a bound");
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(200);
 /// A member that is down is kept and contacted for this time.
 const FORGET_DOWN_AFTER: Duration = Duration::from_secs(3600);
+/// How often a node exchanges all that it knows with another one, a seed and a few lost nodes. After a network partition,
+/// nodes find each other again within this time.
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval of exchanges while others may be about to start: a node has no other members, or it is young and misses a seed,
 /// or it is young and its members have changed since the last round.
 const EAGER_INTERVAL: Duration = Duration::from_millis(400);
@@ -438,7 +441,6 @@ pub struct Membership<C: foca::Codec<Identity>> {
     view: Arc<View>,
     /// The seeds, as `host:port`.
     seeds: Vec<String>,
-    exchange_interval: Duration,
     exchange_at: Duration,
     /// Fingerprint of the members at the last round of exchanges.
     exchanged: u64,
@@ -495,7 +497,6 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             rng: StdRng::seed_from_u64(!random),
             view: Arc::new(view),
             seeds,
-            exchange_interval: config.exchange_interval,
             exchange_at: Duration::ZERO,
             exchanged: 0,
             ask_rival_at: Duration::ZERO,
@@ -736,7 +737,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
     /// A node never stops asking its seeds: after a network partition only they know members of the other side.
     fn exchange(&mut self) {
         let alone = self.foca.num_members() == 0;
-        let mut pause = self.exchange_interval;
+        let mut pause = EXCHANGE_INTERVAL;
         let (digest, members) = (self.digest(), &self.view.members);
         let has_changed = std::mem::replace(&mut self.exchanged, digest) != digest;
         // Compares texts. So a seed counts as missing if it is a name for several nodes, or not the advertised address.

@@ -141,10 +141,7 @@ impl Parts {
             readiness: Arc::clone(&self.readiness),
             program,
             handle: self.handle(tasks),
-            frames: FrameLimits {
-                message_bytes_max: limits.message_bytes_max,
-                fragments_max: limits.fragments_max,
-            },
+            frames: FrameLimits::for_messages_of(limits.message_bytes_max),
             tokens,
             anonymous_ids: AnonymousIds::default(),
             sessions,

@@ -132,9 +132,6 @@ fn the_failure_detector_has_time_for_an_answer() {
     refused("probe-period", "1ms", |c| {
         c.gossip.probe_period = Duration::ZERO;
     });
-    refused("exchange-interval", "24h", |c| {
-        c.gossip.exchange_interval = Duration::MAX;
-    });
 }
 
 #[test]
@@ -252,16 +249,8 @@ fn no_limit_is_zero() {
     refused("max-message-bytes", "at least 1", |c| {
         c.limits.message_bytes_max = 0;
     });
-    refused("max-fragments", "at least 1", |c| {
-        c.limits.fragments_max = 0;
-    });
     refused("max-outbound-bytes", "at least", |c| {
         c.limits.outbound_bytes_max = 0;
-    });
-    refused("max-headers", "at least 16", |c| c.limits.headers_max = 0);
-    refused("peer-window", "at least 1", |c| c.limits.peer_window = 0);
-    refused("max-peer-queue-bytes", "at least", |c| {
-        c.limits.peer_queue_bytes_max = 0;
     });
     refused("max-presence-users", "at least 1", |c| {
         c.limits.presence_users_max = 0;
@@ -293,9 +282,6 @@ fn no_limit_is_zero() {
 fn a_queue_fits_at_least_one_message() {
     refused("max-outbound-bytes", "--max-message-bytes, 65536", |c| {
         c.limits.outbound_bytes_max = 65535;
-    });
-    refused("max-peer-queue-bytes", "--max-message-bytes", |c| {
-        c.limits.peer_queue_bytes_max = 1;
     });
 }
 

@@ -16,6 +16,17 @@ pub struct FrameLimits {
     pub fragments_max: usize,
 }
 
+impl FrameLimits {
+    /// Returns the limits for clients whose messages may have this size. A message may have 1,024 fragments, or more if the
+    /// largest one needs that in fragments of 64 bytes. Without a bound, empty fragments could go on for ever.
+    pub fn for_messages_of(message_bytes_max: usize) -> Self {
+        Self {
+            message_bytes_max,
+            fragments_max: (message_bytes_max / 64).max(1024),
+        }
+    }
+}
+
 /// A complete message or a control frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {

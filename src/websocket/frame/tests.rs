@@ -462,3 +462,9 @@ fn only_the_first_message_may_have_other_limits() {
     assert_eq!(events[1], Ok(text("abc")));
     assert!(matches!(events[2..], [Err(_)]), "{events:?}");
 }
+
+#[test]
+fn a_larger_limit_for_messages_allows_more_fragments() {
+    let fragments = |bytes| FrameLimits::for_messages_of(bytes).fragments_max;
+    assert_eq!([100, 65_536, 1 << 20].map(fragments), [1024, 1024, 16_384]);
+}
