@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{ArgGroup, Args, Parser};
+use clap::{Arg, ArgAction, ArgGroup, Args, Command, Parser};
 use ringpost::Config;
 use ringpost::config::parse_duration;
 use ringpost::id::{NodeId, RoomName, UserId};
@@ -67,6 +67,11 @@ const CONFIGURATION: &str = "Configuration";
 #[derive(Debug, Args)]
 #[command(
     allow_negative_numbers = true,
+    arg = Arg::new("help_all")
+        .long("help-all")
+        .action(ArgAction::HelpLong)
+        .help_heading(None)
+        .help("Print all settings, by topic"),
     after_help = "\
 Every flag is also an environment variable, RINGPOST_ and its name (RINGPOST_PEER_LISTEN), and a key
 of the --config file, with _ for - (peer_listen; lists are arrays). A flag beats the environment,
@@ -103,6 +108,36 @@ pub struct ServeArgs {
     /// Only check the configuration: print it as TOML, with the source of each value, and exit 0
     #[arg(long, help_heading = CONFIGURATION)]
     pub check: bool,
+}
+
+/// The flags that `serve --help` shows: those of a first cluster in production.
+const COMMON_FLAGS: [&str; 15] = [
+    "id",
+    "listen",
+    "peer-listen",
+    "admin-listen",
+    "seeds",
+    "advertise-url",
+    "insecure-users",
+    "jwt-keys",
+    "jwt-secret-file",
+    "cluster-secret-file",
+    "api-keys-file",
+    "data-dir",
+    "config",
+    "check",
+    "help-all",
+];
+
+/// Shortens the help of `serve` to the [`COMMON_FLAGS`], in one list. All other flags still work.
+pub fn with_common_help(serve: Command) -> Command {
+    let rest = serve.get_after_help().cloned().unwrap_or_default();
+    let hint = "These are the settings that most nodes need. --help-all shows the rest, by topic.";
+    let serve = serve.after_help(format!("{hint}\n\n{rest}"));
+    serve.mut_args(|arg| {
+        let is_common = (arg.get_long()).is_some_and(|flag| COMMON_FLAGS.contains(&flag));
+        arg.hide(!is_common).help_heading(None)
+    })
 }
 
 /// Run a whole cluster in one process, with web pages to try it.

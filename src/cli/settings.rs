@@ -13,7 +13,7 @@ use clap::{Arg, ArgMatches, Args as _, Command, CommandFactory as _, FromArgMatc
 use ringpost::config::{memory, parts};
 use toml::Value;
 
-use super::args::{Cli, ServeArgs};
+use super::args::{Cli, ServeArgs, with_common_help};
 use super::output::complain;
 
 /// A command line, and the settings of `serve` with their sources.
@@ -59,7 +59,11 @@ impl Settings {
 
     /// Lets clap read the command line. Help, version and usage end the process.
     fn matches(&self) -> Result<ArgMatches, Failure> {
-        let error = match Cli::command().try_get_matches_from(&self.words) {
+        let mut command = Cli::command();
+        if !self.words.iter().any(|word| word == "--help-all") {
+            command = command.mut_subcommand("serve", with_common_help);
+        }
+        let error = match command.try_get_matches_from(&self.words) {
             Ok(matches) => return Ok(matches),
             Err(error) => error,
         };
@@ -92,7 +96,7 @@ impl Settings {
         for (key, value) in &table {
             if !known.contains(key) {
                 let meant = nearest(key, &known).map(|meant| format!("; did you mean {meant}?"));
-                let advice = "there is no such key, see `ringpost serve --help`";
+                let advice = "there is no such key, see `ringpost serve --help-all`";
                 let (file, meant) = (self.file.display(), meant.unwrap_or_default());
                 return Err(refused(format!(
                     "{key} = {value} ({file}): {advice}{meant}"
@@ -198,7 +202,7 @@ fn text(value: &Value) -> Option<String> {
 /// The settings that a file can have, in the order of the help.
 fn settings() -> Vec<Arg> {
     let command = ServeArgs::augment_args(Command::new("serve"));
-    let is_setting = |arg: &Arg| arg.get_id() != "config" && arg.get_id() != "check";
+    let is_setting = |arg: &Arg| !matches!(arg.get_id().as_str(), "config" | "check" | "help_all");
     let arguments = command.get_arguments().cloned();
     arguments.filter(is_setting).collect()
 }
@@ -228,7 +232,7 @@ pub fn misspelt(variables: impl IntoIterator<Item = OsString>) -> Vec<String> {
             return None;
         }
         let advice = nearest(&key, &known).map_or_else(
-            || "`ringpost serve --help` lists the settings".to_owned(),
+            || "`ringpost serve --help-all` lists the settings".to_owned(),
             |meant| format!("did you mean {}?", variable(meant)),
         );
         let name = variable(&key);

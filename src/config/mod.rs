@@ -34,6 +34,12 @@ pub use self::values::{ValueError, parse_duration, parts};
 pub(crate) const NOTHING_PUBLIC: &str = "no rule gives anything to \"public\", so the clients that --anonymous lets in can only join \
     rooms with subscription tokens; name such a rule in the file of --access";
 
+// Topics of the help.
+const USERS: &str = "How users log in";
+const PEERS: &str = "Trust between nodes";
+const RIGHTS: &str = "Rights of backends and clients";
+const TLS: &str = "TLS";
+const PROXIES: &str = "Browsers and proxies";
 const MOVES: &str = "Redirects and restarts";
 
 /// The configuration of one node. [`Config::new`] fills in the defaults; [`Config::check`] refuses what cannot work.
@@ -123,53 +129,53 @@ pub struct Config {
     /// Believe anybody who says `?user=NAME`; for development. Default: false
     ///
     /// Without it one of `--jwt-keys`, `--jwt-secret-file`, `--login-headers` and `--anonymous` is required.
-    #[arg(value_name = "BOOL", value_parser = BoolishValueParser::new(), default_value = "false", help_heading = "Trust",
+    #[arg(value_name = "BOOL", value_parser = BoolishValueParser::new(), default_value = "false", help_heading = USERS,
           action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub insecure_users: bool,
 
     /// How users prove who they are.
-    #[command(flatten, next_help_heading = "Trust")]
+    #[command(flatten, next_help_heading = USERS)]
     pub users: UserTrust,
 
     /// How nodes prove that they belong to the cluster.
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = PEERS)]
     pub peers: PeerTrust,
 
     /// A file with keys for the API of backends, one in each line. Default: none
     ///
     /// A key has at least 16 characters. After a space, `read-only` or `metrics` limits its rights. A call then needs
     /// "Authorization: Bearer KEY". Required unless `--admin-listen` is a loopback address. Read again when it changes.
-    #[arg(id = "api_keys_file", value_name = "FILE")]
+    #[arg(id = "api_keys_file", value_name = "FILE", help_heading = RIGHTS)]
     pub api_keys: Option<PathBuf>,
 
     /// Rules for clients.
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = RIGHTS)]
     pub access: AccessConfig,
 
     /// The certificate for clients (TLS), PEM. Default: none, TLS off
     ///
     /// Read again when it changes. Set `--advertise-url` to `wss://NAME:PORT` as in the certificate.
-    #[arg(value_name = "FILE")]
+    #[arg(value_name = "FILE", help_heading = TLS)]
     pub tls_cert: Option<PathBuf>,
 
     /// Its private key, PEM. Default: none
-    #[arg(value_name = "FILE")]
+    #[arg(value_name = "FILE", help_heading = TLS)]
     pub tls_key: Option<PathBuf>,
 
     /// The certificate for operators and backends (TLS on `--admin-listen`), PEM. Default: none, TLS off
     ///
     /// Read again when it changes. `/healthz` and `/readyz` also answer plain HTTP.
-    #[arg(value_name = "FILE")]
+    #[arg(value_name = "FILE", help_heading = TLS)]
     pub admin_tls_cert: Option<PathBuf>,
 
     /// Its private key, PEM. Default: none
-    #[arg(value_name = "FILE")]
+    #[arg(value_name = "FILE", help_heading = TLS)]
     pub admin_tls_key: Option<PathBuf>,
 
     /// Root certificates for the `https://` URLs that this node calls, PEM. Default: the system's
     ///
     /// Used for `--webhook-url`, `--access-url` and `--jwt-keys`. Read again when it changes.
-    #[arg(value_name = "FILE")]
+    #[arg(value_name = "FILE", help_heading = TLS)]
     pub https_ca: Option<PathBuf>,
 
     /// Allow nodes and backends without authentication on any address. Default: false
@@ -177,7 +183,7 @@ pub struct Config {
     /// Anybody who reaches the peer address can then join the cluster and read messages. Use it only on a network that
     /// has nothing but the cluster on it.
     #[arg(value_name = "BOOL", value_parser = BoolishValueParser::new(), default_value = "false",
-          action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+          action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true", help_heading = PEERS)]
     pub insecure_peers: bool,
 
     /// Origins whose pages may connect, separated by commas. Default: the hosts of the nodes
@@ -185,14 +191,14 @@ pub struct Config {
     /// `scheme://host[:port]`, compared exactly, or `https://*.example.com` for all names below example.com. Any other
     /// Origin gets 403. Without a list, the page's host must be that of the Host header or of a node's advertised URL;
     /// the port does not matter. Programs send no Origin and are not restricted.
-    #[arg(value_name = "ORIGIN,...", value_parser = list::<String>, default_value = "")]
+    #[arg(value_name = "ORIGIN,...", value_parser = list::<String>, default_value = "", help_heading = PROXIES)]
     pub allowed_origins: std::vec::Vec<String>,
 
     /// Networks of proxies that say who their clients are, separated by commas. Default: none
     ///
     /// The proxies use X-Forwarded-For or the PROXY protocol, versions 1 and 2. Limits, logs and handlers then see the
     /// client's address. Others are not believed. The proxies themselves have no limits for each address.
-    #[arg(value_name = "NET,...", value_parser = networks, default_value = "")]
+    #[arg(value_name = "NET,...", value_parser = networks, default_value = "", help_heading = PROXIES)]
     pub trusted_proxies: std::vec::Vec<IpNet>,
 
     /// Send clients to the node that owns their user: auto or never. Default: auto

@@ -140,7 +140,7 @@ fn an_error_is_one_line_with_the_key_the_value_and_a_hint() {
         (
             USABLE,
             "colour = 'red'",
-            "colour = \"red\"|no such key|ringpost serve --help",
+            "colour = \"red\"|no such key|ringpost serve --help-all",
         ),
         (
             USABLE,
@@ -229,7 +229,7 @@ fn every_setting_has_a_flag_and_an_environment_variable() {
         let key = argument.get_id().as_str();
         assert_eq!(argument.get_long(), Some(&*key.replace('_', "-")));
         let has_variable = argument.get_env() == Some(variable(key).as_ref());
-        assert!(has_variable || key == "check", "{key}");
+        assert!(has_variable || matches!(key, "check" | "help_all"), "{key}");
     }
 }
 

@@ -37,7 +37,7 @@ fn help_has_an_example_for_each_command_and_a_default_for_each_flag() {
             "{command} has no example"
         );
     }
-    let (_, text, _) = output(&mut ringpost("serve --help"));
+    let (_, text, _) = output(&mut ringpost("serve --help-all"));
     for words in [
         "RINGPOST_SUSPICION_TIMEOUT",
         "Default: 1.5s",
@@ -51,6 +51,27 @@ fn help_has_an_example_for_each_command_and_a_default_for_each_flag() {
         108,
         "every flag except --id and --check has a default"
     );
+}
+
+#[test]
+fn the_help_of_serve_shows_a_dozen_settings_and_says_where_the_rest_is() {
+    for line in ["serve --help", "serve -h", "help serve"] {
+        let (code, text, _) = output(&mut ringpost(line));
+        assert_eq!(code, 0, "{line}");
+        // The thirteenth is that of --config.
+        assert_eq!(text.matches("[env: ").count(), 13, "{text}");
+        for words in ["--seeds <", "--data-dir <", "--help-all shows the rest"] {
+            assert!(text.contains(words), "{words}: {text}");
+        }
+        assert!(!text.contains("Failure detector"), "{text}");
+    }
+}
+
+#[test]
+fn a_flag_that_only_the_full_help_shows_is_suggested_for_a_misspelt_one() {
+    let (code, _, error) = output(&mut ringpost(&format!("{CHECK} --probe-perod 1s")));
+    assert_eq!(code, 2, "{error}");
+    assert!(error.contains("--probe-period"), "{error}");
 }
 
 #[test]

@@ -35,7 +35,8 @@ fn commands() -> Vec<String> {
 
 /// Returns the long flags that the help of a command lists.
 fn flags(command: &str) -> BTreeSet<String> {
-    let (code, help, _) = output(&mut ringpost(&format!("{command} --help")));
+    let all = if command == "serve" { "-all" } else { "" };
+    let (code, help, _) = output(&mut ringpost(&format!("{command} --help{all}")));
     assert_eq!(code, 0, "{command}");
     let flags = help.lines().filter_map(|line| {
         let line = line.trim_start();

@@ -284,7 +284,7 @@ fn words(text: &str, of: fn(char) -> bool) -> impl Iterator<Item = &str> {
 #[test]
 fn all_variables_in_the_files_exist() {
     let help = Command::new(crate::support::node::BINARY)
-        .args(["serve", "--help"])
+        .args(["serve", "--help-all"])
         .env_clear()
         .output()
         .unwrap();

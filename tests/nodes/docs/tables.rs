@@ -57,7 +57,11 @@ const FOREIGN: [&str; 21] = [
 ];
 
 fn help(command: &str) -> String {
-    let output = Command::new(BINARY).args([command, "--help"]).output();
+    let flag = match command {
+        "serve" => "--help-all",
+        _ => "--help",
+    };
+    let output = Command::new(BINARY).args([command, flag]).output();
     String::from_utf8(output.expect("the program starts").stdout).expect("UTF-8")
 }
 
