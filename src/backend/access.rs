@@ -31,18 +31,20 @@ use crate::runtime::log_throttle::LogThrottle;
 use crate::session::{Backend, QUESTIONS_OF_USER_MAX};
 use crate::util::lock::locked;
 
-/// Most questions of a node at the backend at a time, and as many calls, checks, renewals and logins; more wait. A guess: enough for 6,000 a second at 10 ms each.
+/// Most requests of one kind that a node has at the backend at a time; further ones wait. Questions, calls, checks, renewals and
+/// logins each have this limit. A guess: enough for 6,000 requests a second if each takes 10 ms.
 const UNDER_WAY_MAX: usize = 64;
-/// Number of groups of users that share a limit of [`QUESTIONS_OF_USER_MAX`], so that no state per user is needed.
+/// Users are hashed into this many groups, and each group shares one limit of [`QUESTIONS_OF_USER_MAX`]. So the node needs no
+/// state for each user.
 const GROUPS: u64 = 1024;
-/// Most logins of one address at the backend at a time. An eighth of all, so that a few addresses cannot take all turns.
+/// Most logins of one address at the backend at a time. An eighth of all, so that a few addresses cannot take all permits.
 const LOGINS_OF_ADDRESS_MAX: usize = 8;
 /// Maximum wait of a question before it is sent, in multiples of `--access-timeout`.
 const WAIT_TIMEOUTS: u32 = 4;
 
 /// The permission for one request to the backend, until all its clones are dropped.
 #[derive(Clone)]
-pub(crate) struct Turn {
+pub(crate) struct Permit {
     _of_user_and_node: Arc<[OwnedSemaphorePermit; 2]>,
 }
 
@@ -86,23 +88,25 @@ enum RequestKind {
 pub(crate) struct AccessBackend {
     answers: Mutex<Answers>,
     counters: Arc<Counters>,
-    pool: Arc<Pool>,
-    turns: Arc<Semaphore>,
-    /// The turns of clients' calls. They may take long, and must not hold up questions.
+    requester: Arc<Requester>,
+    /// The permits of questions about rights.
+    permits: Arc<Semaphore>,
+    /// The permits of clients' calls. They may take long, and must not hold up questions.
     calls: Arc<Semaphore>,
-    /// The turns of checks of messages, for the same reason.
+    /// The permits of checks of messages, for the same reason.
     checks: Arc<Semaphore>,
-    /// Those of anonymous clients. Strangers cause them, so they share none with users.
+    /// The permits of checks for anonymous clients. Anybody can cause these, so they must not use up the permits of users.
     anonymous_checks: Arc<Semaphore>,
-    of_users: Vec<Arc<Semaphore>>,
-    /// The turns of renewals that are due by their `for_ms`, in all and for each group of users. No request of a client can hold them up.
+    /// The permits of each group of users, which its questions, calls and checks need in addition.
+    of_groups: Vec<Arc<Semaphore>>,
+    /// The permits of renewals that are due by their `for_ms`, in all and for each group of users. No request of a client can hold them up.
     renewals: Arc<Semaphore>,
     renewals_of_users: Vec<Arc<Semaphore>>,
-    /// The turns of logins, in all and for each group of addresses. Strangers cause them, so they share none with users.
+    /// The permits of logins, in all and for each group of addresses. Anybody can cause a login, so they must not use up the permits of users.
     logins: Arc<Semaphore>,
     logins_of_addresses: Vec<Arc<Semaphore>>,
     hasher: RandomState,
-    complaints: Mutex<LogThrottle>,
+    warnings: Mutex<LogThrottle>,
 }
 
 impl AccessBackend {
@@ -113,17 +117,17 @@ impl AccessBackend {
         Some(Self {
             answers: Mutex::default(),
             counters: Arc::clone(counters),
-            pool: Arc::new(Pool {
+            requester: Arc::new(Requester {
                 reusing: SigningClient::new(url, trust, Connections::Reused, timeout),
                 single_use: SigningClient::new(url, trust, Connections::SingleUse, timeout),
                 timeout,
                 message_bytes_max: config.limits.message_bytes_max,
             }),
-            turns: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
+            permits: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
             calls: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
             checks: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
             anonymous_checks: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
-            of_users: (0..GROUPS)
+            of_groups: (0..GROUPS)
                 .map(|_| Arc::new(Semaphore::new(QUESTIONS_OF_USER_MAX)))
                 .collect(),
             renewals: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
@@ -135,31 +139,34 @@ impl AccessBackend {
                 .map(|_| Arc::new(Semaphore::new(LOGINS_OF_ADDRESS_MAX)))
                 .collect(),
             hasher: RandomState::new(),
-            complaints: Mutex::default(),
+            warnings: Mutex::default(),
         })
     }
 
-    /// Waits for a turn to renew a lease of this user. The wait has no limit: the lease ends on time anyway.
+    /// Waits for a permit to renew a lease of this user. The wait has no limit: the lease ends on time anyway.
     ///
-    /// A new token or new rules put any number of leases in doubt at once. Those take the turns of clients' questions.
-    pub async fn renewal_turn(&self, user: &UserId, lease: &Lease) -> Turn {
+    /// After a new token or new rules, any number of leases may need a new answer at once. They use the permits of clients'
+    /// questions, so that they cannot delay the regular renewals.
+    pub async fn renewal_permit(&self, user: &UserId, lease: &Lease) -> Permit {
         if lease.is_confirmed {
-            (self.turn(user, &self.renewals_of_users, &self.renewals)).await
+            (self.permit(user, &self.renewals_of_users, &self.renewals)).await
         } else {
-            self.turn(user, &self.of_users, &self.turns).await
+            self.permit(user, &self.of_groups, &self.permits).await
         }
     }
 
     /// Returns the result of a renewal from the cache, unless that answer is due for a renewal itself.
     pub fn fresh(&self, question: &Question) -> Option<Result<Lease, Refusal>> {
         let now = Instant::now().into();
-        let fresh = self.cached(question, now).filter(|it| it.is_fresh(now));
+        let fresh = self
+            .cached(question, now)
+            .filter(|answered| answered.is_fresh(now));
         fresh.map(|cached| self.lease(question, Ok(cached)))
     }
 
     /// Like [`Backend::ask`], but always asks the backend.
-    pub async fn renew(&self, question: &Question, turn: Turn) -> Result<Lease, Refusal> {
-        self.lease(question, self.answer(&turn, question).await)
+    pub async fn renew(&self, question: &Question, permit: Permit) -> Result<Lease, Refusal> {
+        self.lease(question, self.answer(&permit, question).await)
     }
 
     fn cached(&self, question: &Question, now: std::time::Instant) -> Option<Answered> {
@@ -172,25 +179,25 @@ impl AccessBackend {
         answered: Result<Answered, BackendError>,
     ) -> Result<Lease, Refusal> {
         let answered = answered.map_err(|reason| {
-            self.complain(&reason);
+            self.report_failure(&reason);
             question.unanswered()
         })?;
         let lease = answered.lease(Instant::now().into());
         lease.ok_or_else(|| question.refused())
     }
 
-    fn complain(&self, reason: &BackendError) {
+    fn report_failure(&self, reason: &BackendError) {
         self.counters.access_unanswered.add();
-        if let Some(times) = locked(&self.complaints).allow() {
+        if let Some(times) = locked(&self.warnings).allow() {
             tracing::warn!(%reason, times, "the backend at --access-url gives no answer");
         }
     }
 
     /// Asks the backend, and caches its answer.
-    async fn answer(&self, turn: &Turn, question: &Question) -> Result<Answered, BackendError> {
+    async fn answer(&self, permit: &Permit, question: &Question) -> Result<Answered, BackendError> {
         let asked_at = Instant::now().into();
         let body = self
-            .post(turn, &question.body, RequestKind::Question)
+            .post(permit, &question.body, RequestKind::Question)
             .await?;
         let answer: Result<Answer, _> = serde_json::from_slice(&body);
         let answered = Answered {
@@ -202,47 +209,51 @@ impl AccessBackend {
         Ok(answered)
     }
 
-    /// Waits for one of `turns`, for a limited time because a client waits.
-    async fn client_turn(
+    /// Waits for one of `permits`, for a limited time because a client waits.
+    async fn client_permit(
         &self,
         user: &UserId,
-        turns: &Arc<Semaphore>,
-    ) -> Result<Turn, BackendError> {
-        let turn = self.turn(user, &self.of_users, turns);
-        let turn = timeout(self.pool.timeout * WAIT_TIMEOUTS, turn).await;
-        turn.map_err(|_| BackendError::Overloaded)
+        permits: &Arc<Semaphore>,
+    ) -> Result<Permit, BackendError> {
+        let permit = self.permit(user, &self.of_groups, permits);
+        let permit = timeout(self.requester.timeout * WAIT_TIMEOUTS, permit).await;
+        permit.map_err(|_| BackendError::Overloaded)
     }
 
-    async fn turn(
+    async fn permit(
         &self,
         user: impl Hash,
-        of_users: &[Arc<Semaphore>],
-        turns: &Arc<Semaphore>,
-    ) -> Turn {
+        of_groups: &[Arc<Semaphore>],
+        permits: &Arc<Semaphore>,
+    ) -> Permit {
         let group = (self.hasher.hash_one(user) % GROUPS) as usize;
-        // The user's turn comes first, so that a question that waits for it does not block other users.
-        let acquire = |turns: Arc<Semaphore>| async move {
-            (turns.acquire_owned().await).expect("the semaphores are never closed")
+        // The user's permit comes first, so that a question that waits for it does not block other users.
+        let acquire = |permits: Arc<Semaphore>| async move {
+            (permits.acquire_owned().await).expect("the semaphores are never closed")
         };
-        let of_user = acquire(Arc::clone(&of_users[group])).await;
-        let of_node = acquire(Arc::clone(turns)).await;
-        Turn {
+        let of_user = acquire(Arc::clone(&of_groups[group])).await;
+        let of_node = acquire(Arc::clone(permits)).await;
+        Permit {
             _of_user_and_node: Arc::new([of_user, of_node]),
         }
     }
 
-    /// Returns the body of the backend's answer; see [`Pool::post`]. The request has a task of its own, and keeps its turn
-    /// until it is answered or times out. Otherwise a client could hang up, and get the next turn while the backend works.
+    /// Returns the body of the backend's answer; see [`Requester::post`]. The request has a task of its own, and keeps its permit
+    /// until it is answered or times out. Otherwise a client could hang up, and get the next permit while the backend works.
     async fn post(
         &self,
-        turn: &Turn,
+        permit: &Permit,
         question: &Bytes,
         kind: RequestKind,
     ) -> Result<Bytes, BackendError> {
-        let (pool, turn, question) = (Arc::clone(&self.pool), turn.clone(), question.clone());
+        let (requester, permit, question) = (
+            Arc::clone(&self.requester),
+            permit.clone(),
+            question.clone(),
+        );
         let request = tokio::spawn(async move {
-            let answer = pool.post(&question, kind).await;
-            drop(turn);
+            let answer = requester.post(&question, kind).await;
+            drop(permit);
             answer
         });
         match request.await.map_err(JoinError::try_into_panic) {
@@ -254,15 +265,15 @@ impl AccessBackend {
     }
 }
 
-/// The connections to the backend.
-struct Pool {
+/// Sends requests to the backend, with the limits for their time and for the size of their answers.
+struct Requester {
     reusing: SigningClient,
     single_use: SigningClient,
     timeout: Duration,
     message_bytes_max: usize,
 }
 
-impl Pool {
+impl Requester {
     /// Returns the body of the backend's answer. A call gets a new connection, because it cannot be repeated if an idle one fails.
     async fn post(&self, question: &Bytes, kind: RequestKind) -> Result<Bytes, BackendError> {
         let deadline = Instant::now() + self.timeout;
@@ -295,9 +306,9 @@ impl Pool {
 
 #[async_trait::async_trait]
 impl Backend for AccessBackend {
-    /// The maximum time from a question to its answer, including the wait for a turn.
+    /// The maximum time from a question to its answer, including the wait for a permit.
     fn patience(&self) -> Duration {
-        self.pool.timeout * (WAIT_TIMEOUTS + 1)
+        self.requester.timeout * (WAIT_TIMEOUTS + 1)
     }
 
     /// Asks the backend, unless the answer is cached. Returns the lease for what it allows. Fails if the backend refuses,
@@ -307,39 +318,43 @@ impl Backend for AccessBackend {
             if let Some(cached) = self.cached(question, Instant::now().into()) {
                 return Ok(cached);
             }
-            let turn = self.client_turn(&question.user, &self.turns).await?;
-            self.answer(&turn, question).await
+            let permit = self.client_permit(&question.user, &self.permits).await?;
+            self.answer(&permit, question).await
         };
         self.lease(question, answered.await)
     }
 
     /// Caches nothing, because no two messages are the same.
     async fn check(&self, question: &Question) -> Result<CheckAnswer, Refusal> {
-        let turns = if question.user.is_anonymous() {
+        let permits = if question.user.is_anonymous() {
             &self.anonymous_checks
         } else {
             &self.checks
         };
         let answer = async {
-            let turn = self.client_turn(&question.user.account(), turns).await?;
-            let body = self.post(&turn, &question.body, RequestKind::Check).await?;
+            let permit = self
+                .client_permit(&question.user.account(), permits)
+                .await?;
+            let body = self
+                .post(&permit, &question.body, RequestKind::Check)
+                .await?;
             CheckAnswer::parse(&body).map_err(BackendError::InvalidCheck)
         };
         answer.await.map_err(|reason| {
-            self.complain(&reason);
+            self.report_failure(&reason);
             question.unanswered()
         })
     }
 
     /// Passes a client's call on to the backend. Returns the result, a JSON value.
     async fn call(&self, question: &Question) -> Result<Box<str>, Refusal> {
-        let turn = self.client_turn(&question.user, &self.calls).await;
-        let turn = turn.map_err(|reason| {
-            self.complain(&reason);
+        let permit = self.client_permit(&question.user, &self.calls).await;
+        let permit = permit.map_err(|reason| {
+            self.report_failure(&reason);
             let message = "too many calls wait for the backend; this one was not sent";
             Refusal::new(ErrorCode::Unreachable, message)
         })?;
-        let answer = self.post(&turn, &question.body, RequestKind::Call).await;
+        let answer = self.post(&permit, &question.body, RequestKind::Call).await;
         let called = answer.and_then(|answer| {
             let fields: HashMap<String, &RawValue> =
                 serde_json::from_slice(&answer).unwrap_or_default();
@@ -347,30 +362,35 @@ impl Backend for AccessBackend {
             let error: Result<Option<String>, _> = serde_json::from_str(error);
             let called = match (error, fields.get("result")) {
                 (Ok(Some(message)), _) => Some(Err(Refusal::new(ErrorCode::NotAllowed, message))),
-                (Ok(None), Some(result)) => check_body(result.get()).ok().map(|it| Ok(it.into())),
+                (Ok(None), Some(result)) => {
+                    check_body(result.get()).ok().map(|body| Ok(body.into()))
+                }
                 _ => None,
             };
             called.ok_or(BackendError::InvalidResult)
         });
         called.unwrap_or_else(|reason| {
-            self.complain(&reason);
+            self.report_failure(&reason);
             let message = "the backend gave no valid answer; it may have carried out the call";
             Err(Refusal::new(ErrorCode::Unknown, message))
         })
     }
 
-    /// Waits for a turn for at most one `--access-timeout`, because clients soon give up a connection that does not open.
+    /// Waits for a permit for at most one `--access-timeout`, because clients soon give up a connection that does not open.
     async fn log_in(&self, address: Option<IpAddr>, question: &Bytes) -> Option<LoginAnswer> {
         let answer = async {
             let group = address.ok_or_else(rand::random::<u64>);
-            let turn = self.turn(group, &self.logins_of_addresses, &self.logins);
-            let turn =
-                (timeout(self.pool.timeout, turn).await).map_err(|_| BackendError::Overloaded)?;
-            let body = self.post(&turn, question, RequestKind::Question).await?;
+            let permit = self.permit(group, &self.logins_of_addresses, &self.logins);
+            let permit = (timeout(self.requester.timeout, permit).await)
+                .map_err(|_| BackendError::Overloaded)?;
+            let body = self.post(&permit, question, RequestKind::Question).await?;
             // The parser's text may quote the answer, and that may quote a header.
             LoginAnswer::parse(&body).map_err(|_| BackendError::InvalidLogin)
         };
-        answer.await.map_err(|reason| self.complain(&reason)).ok()
+        answer
+            .await
+            .map_err(|reason| self.report_failure(&reason))
+            .ok()
     }
 }
 

@@ -92,16 +92,16 @@ impl FetchError {
     }
 
     /// Returns whether the provider has answered, and the settings contradict it. Waiting does not help then.
-    fn is_of_settings(&self) -> bool {
+    fn is_caused_by_settings(&self) -> bool {
         match self {
             Self::Document { error, .. } => matches!(error, DocumentError::IssuerNotAccepted(_)),
-            Self::Neither { as_issuer, .. } => as_issuer.is_of_settings(),
+            Self::Neither { as_issuer, .. } => as_issuer.is_caused_by_settings(),
             Self::Request(_) | Self::Status { .. } | Self::Body { .. } => false,
         }
     }
 
     /// Returns whether the server is there, and has something else than a key set at this URL.
-    fn may_be_of_issuer(&self) -> bool {
+    fn may_be_an_issuer(&self) -> bool {
         match self {
             Self::Status { status, .. } => *status != StatusCode::TOO_MANY_REQUESTS,
             Self::Document { error, .. } => *error == DocumentError::NoKeySet,
@@ -126,17 +126,19 @@ impl KeyFetcher {
 
     /// Fetches the keys of each URL once. Returns a sentence for each failure. Fails if `--jwt-issuer` shuts out an issuer.
     pub async fn check(config: &Config, trust: &Trust) -> Result<Vec<String>, ConfigError> {
-        let checks = Self::all(config, trust).into_iter().map(async |mut it| {
-            let error = it.fetch(false).await.err()?;
-            let url = without_query(&it.provider.url);
-            Some(if error.is_of_settings() {
-                Err(ConfigError::new("jwt-keys", url, error.to_string()))
-            } else {
-                Ok(format!(
-                    "--jwt-keys = {url}: no keys can be fetched now: {error}"
-                ))
-            })
-        });
+        let checks = Self::all(config, trust)
+            .into_iter()
+            .map(async |mut fetcher| {
+                let error = fetcher.fetch(false).await.err()?;
+                let url = without_query(&fetcher.provider.url);
+                Some(if error.is_caused_by_settings() {
+                    Err(ConfigError::new("jwt-keys", url, error.to_string()))
+                } else {
+                    Ok(format!(
+                        "--jwt-keys = {url}: no keys can be fetched now: {error}"
+                    ))
+                })
+            });
         join_all(checks).await.into_iter().flatten().collect()
     }
 
@@ -159,7 +161,7 @@ impl KeyFetcher {
 
     async fn keep_fetching(
         mut self,
-        mut unread: Option<Arc<dyn KeyStore>>,
+        mut unread_store: Option<Arc<dyn KeyStore>>,
         in_use: watch::Sender<Option<Published>>,
         counters: &Counters,
         gauges: &Gauges,
@@ -174,16 +176,20 @@ impl KeyFetcher {
                 () = provider.due() => {}
                 Ok(()) = reloads.changed() => {}
             }
-            let (is_for_token, store) = (provider.begin_fetch(), unread.take());
+            let (is_for_token, store) = (provider.begin_fetch(), unread_store.take());
             counters.key_fetches.add();
             let (keys, lifetime) = match self.fetch(is_for_token && !was_failing).await {
-                Ok(it) => (Some((it.keys, it.published)), Some(it.lifetime)),
+                Ok(fetched) => (
+                    Some((fetched.keys, fetched.published)),
+                    Some(fetched.lifetime),
+                ),
                 Err(error) => {
                     counters.key_fetch_errors.add();
                     if errors.allow().is_some() {
                         tracing::error!(url, %error, "keys cannot be fetched; the last ones stay in use, if there are any");
                     }
-                    // Not before a failure: the provider may have withdrawn them while this node was down.
+                    // Saved keys are used only after a failure, because the provider may have withdrawn them while this node
+                    // was down.
                     (load(store, &provider.url).await, None)
                 }
             };
@@ -205,7 +211,8 @@ impl KeyFetcher {
         }
     }
 
-    /// Fetches the keys. Unless it `is_quick`, an issuer is asked again where they are.
+    /// Fetches the keys. For an issuer it first reads the discovery document again, unless the fetch `is_quick` because a
+    /// token waits for it.
     async fn fetch(&mut self, is_quick: bool) -> Result<Fetched, FetchError> {
         let (url, deadline) = (&self.provider.url, Instant::now() + TIMEOUT);
         let issuer = match &self.kind {
@@ -218,11 +225,11 @@ impl KeyFetcher {
                     self.kind = UrlKind::KeySet;
                     return Ok(fetched);
                 }
-                Err(error) if !error.may_be_of_issuer() => return Err(error),
+                Err(error) if !error.may_be_an_issuer() => return Err(error),
                 Err(error) => {
-                    (self.discover(deadline).await).map_err(|it| FetchError::Neither {
+                    (self.discover(deadline).await).map_err(|as_issuer| FetchError::Neither {
                         as_key_set: error.into(),
-                        as_issuer: it.into(),
+                        as_issuer: as_issuer.into(),
                     })?
                 }
             },

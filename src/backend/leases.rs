@@ -13,7 +13,7 @@ use crate::runtime::tasks::Tasks;
 use crate::session::{QUESTIONS_OF_USER_MAX, Rights};
 
 /// Checks the sessions that are due, until the node stops. It never waits for the backend: renewals have their own
-/// tasks. A lease has one question at a time, but the question about a lease that has ended still waits for its turn.
+/// tasks. A lease has one question at a time, but the question about a lease that has ended still waits for its permit.
 pub(crate) async fn enforce(
     rights: Arc<Rights>,
     backend: Option<Arc<AccessBackend>>,
@@ -37,14 +37,16 @@ pub(crate) async fn enforce(
     }
 }
 
-/// Asks about the leases of one session. Those that wait for clients' turns do not hold up the others.
+/// Asks about the leases of one session. Those that wait for clients' permits do not hold up the others.
 async fn renew(
     rights: &Rights,
     backend: &AccessBackend,
     session: &Arc<Session>,
     to_ask: Vec<(Leased, Lease)>,
 ) {
-    let (confirmed, in_doubt) = to_ask.into_iter().partition(|(_, it)| it.is_confirmed);
+    let (confirmed, in_doubt) = to_ask
+        .into_iter()
+        .partition(|(_, lease)| lease.is_confirmed);
     let confirmed = renew_all(rights, backend, session, confirmed);
     join(confirmed, renew_all(rights, backend, session, in_doubt)).await;
 }
@@ -73,15 +75,15 @@ async fn renew_one(
 ) {
     // Cached answers need no wait, and a session may have thousands.
     tokio::task::coop::consume_budget().await;
-    let mut turn = None;
+    let mut permit = None;
     // The question is built again after the wait: the claims may change meanwhile, and a copy of them takes memory.
     while let Some(renewal) = rights.begin_renewal(session, leased) {
-        let answer = match (backend.fresh(&renewal.question), turn) {
+        let answer = match (backend.fresh(&renewal.question), permit) {
             (Some(cached), _) => cached,
-            (None, Some(turn)) => backend.renew(&renewal.question, turn).await,
+            (None, Some(permit)) => backend.renew(&renewal.question, permit).await,
             (None, None) => {
                 drop(renewal);
-                turn = Some(backend.renewal_turn(session.user(), lease).await);
+                permit = Some(backend.renewal_permit(session.user(), lease).await);
                 continue;
             }
         };

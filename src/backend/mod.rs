@@ -1,5 +1,5 @@
-//! Requests to the operator's backend: webhooks, and questions about rights. To its database. And to identity providers, for
-//! their keys.
+//! What a node calls outside of its cluster: the operator's backend (webhooks, and questions about rights), the operator's
+//! database, and identity providers (for their keys).
 //!
 //! The other direction, the calls that a backend makes, is in `service` and `admin`.
 

@@ -44,10 +44,11 @@ pub(crate) struct Webhooks {
     node: NodeId,
     generation: Generation,
     next_number: AtomicU64,
-    queues: Vec<Slot>,
+    queues: Vec<SharedQueue>,
     /// Locked after a queue.
     health: Mutex<Health>,
-    /// Apart from `health`: a receiver whose database is down may still take `connected`, and must not lose the feed for that.
+    /// Separate from `health`. A receiver whose database is down may still accept `connected`. If that counted as a sign of
+    /// health, the events of the feed that it refuses would be taken for invalid, and dropped.
     feed_health: Mutex<Health>,
     counters: Arc<Counters>,
     gauges: Arc<Gauges>,
@@ -55,7 +56,8 @@ pub(crate) struct Webhooks {
     drop_warnings: Mutex<LogThrottle>,
 }
 
-struct Slot {
+/// A queue of events, which the router fills and one task sends.
+struct SharedQueue {
     queue: Mutex<EventQueue<Event>>,
     /// Notified when an event was queued, or a pause was shortened.
     wake: Notify,
@@ -80,7 +82,7 @@ impl Webhooks {
             retry_for: webhook.retry_for,
             ..QueueConfig::DEFAULT
         };
-        let slot = |_| Slot {
+        let shared = |_| SharedQueue {
             queue: Mutex::new(EventQueue::new(queue)),
             wake: Notify::new(),
         };
@@ -90,7 +92,7 @@ impl Webhooks {
             node: config.id.clone(),
             generation,
             next_number: AtomicU64::new(1),
-            queues: (0..QUEUES).map(slot).collect(),
+            queues: (0..QUEUES).map(shared).collect(),
             health: Mutex::default(),
             feed_health: Mutex::default(),
             counters: Arc::clone(counters),
@@ -102,10 +104,10 @@ impl Webhooks {
 
     /// Sends the events of one of the [`QUEUES`], one request at a time. Never returns.
     pub async fn send(self: Arc<Self>, queue: usize) {
-        let slot = &self.queues[queue];
+        let shared = &self.queues[queue];
         loop {
-            let body = self.next_body(slot).await;
-            let settle = |response, why: &str| self.settle(slot, response, why);
+            let body = self.next_body(shared).await;
+            let settle = |response, why: &str| self.settle(shared, response, why);
             self.post(body, settle).await;
         }
     }
@@ -149,12 +151,12 @@ impl Webhooks {
 
     /// Waits until the receiver has accepted all events, and drops the rest at `deadline`.
     pub async fn flush(&self, deadline: Instant) {
-        for slot in &self.queues {
-            self.with_queue(slot, EventQueue::hurry);
-            slot.wake.notify_one();
+        for shared in &self.queues {
+            self.with_queue(shared, EventQueue::hurry);
+            shared.wake.notify_one();
         }
         wait_until(deadline, || self.gauges.webhook_queued.get() == 0).await;
-        let give_up = |slot| self.with_queue(slot, EventQueue::give_up);
+        let give_up = |shared| self.with_queue(shared, EventQueue::give_up);
         let left: usize = self.queues.iter().map(give_up).sum();
         if left > 0 {
             self.counters.webhook_dropped.add_many(left as u64);
@@ -163,14 +165,18 @@ impl Webhooks {
         }
     }
 
-    fn slot_of(&self, user: &UserId) -> &Slot {
+    fn queue_of(&self, user: &UserId) -> &SharedQueue {
         let number = xxh3_64(user.as_str().as_bytes()) % QUEUES as u64;
         &self.queues[usize::try_from(number).unwrap_or_default()]
     }
 
     /// Changes a queue under its lock, and keeps the gauge of queued events right.
-    fn with_queue<R>(&self, slot: &Slot, change: impl FnOnce(&mut EventQueue<Event>) -> R) -> R {
-        let mut queue = locked(&slot.queue);
+    fn with_queue<R>(
+        &self,
+        shared: &SharedQueue,
+        change: impl FnOnce(&mut EventQueue<Event>) -> R,
+    ) -> R {
+        let mut queue = locked(&shared.queue);
         let before = queue.len();
         let result = change(&mut queue);
         self.gauges.webhook_queued.replace(before, queue.len());
@@ -179,19 +185,19 @@ impl Webhooks {
 
     /// Waits for events in a queue, and returns the body of the next request. The caller must report the outcome to
     /// [`Self::settle`] before the next call.
-    async fn next_body(&self, slot: &Slot) -> Bytes {
+    async fn next_body(&self, shared: &SharedQueue) -> Bytes {
         loop {
-            match self.with_queue(slot, |queue| queue.next(Instant::now())) {
+            match self.with_queue(shared, |queue| queue.next(Instant::now())) {
                 Next::Send(events) => return body(&self.node, self.generation, &events).into(),
-                Next::Nothing => slot.wake.notified().await,
-                Next::Wait(until) => _ = timeout_at(until.into(), slot.wake.notified()).await,
+                Next::Nothing => shared.wake.notified().await,
+                Next::Wait(until) => _ = timeout_at(until.into(), shared.wake.notified()).await,
             }
         }
     }
 
     /// Records the outcome of a queue's current request. `why` is the reason for the log.
-    fn settle(&self, slot: &Slot, response: Response, why: &str) {
-        let settled = self.with_queue(slot, |queue| {
+    fn settle(&self, shared: &SharedQueue, response: Response, why: &str) {
+        let settled = self.with_queue(shared, |queue| {
             queue.settle(
                 Instant::now(),
                 response,
@@ -200,9 +206,9 @@ impl Webhooks {
             )
         });
         if settled.has_recovered {
-            for slot in &self.queues {
-                self.with_queue(slot, EventQueue::resume);
-                slot.wake.notify_one();
+            for shared in &self.queues {
+                self.with_queue(shared, EventQueue::resume);
+                shared.wake.notify_one();
             }
         }
         if settled.dropped > 0 {
@@ -238,8 +244,8 @@ impl EventSink for Webhooks {
 
     fn emit(&self, user: &UserId, payload: Payload) {
         let (now, ts_ms) = (Instant::now(), SystemClock.unix_ms());
-        let slot = self.slot_of(user);
-        let pushed = self.with_queue(slot, |queue| {
+        let shared = self.queue_of(user);
+        let pushed = self.with_queue(shared, |queue| {
             let event = Event {
                 // Under the queue's lock, so that the numbers in a queue rise.
                 number: self.next_number.fetch_add(1, Ordering::Relaxed),
@@ -250,9 +256,9 @@ impl EventSink for Webhooks {
             queue.push(now, event)
         });
         match pushed {
-            Pushed::Queued => slot.wake.notify_one(),
+            Pushed::Queued => shared.wake.notify_one(),
             Pushed::Displaced(count) => {
-                slot.wake.notify_one();
+                shared.wake.notify_one();
                 self.count_dropped(count, "too many events are queued");
             }
             Pushed::Duplicate => {}

@@ -50,7 +50,7 @@ pub struct ClientAddress {
 }
 
 /// Explains why a node could not be asked. Where its own sentence is rather for authors of clients, there is another.
-pub fn sentence(error: &Error, has_credential: bool) -> String {
+pub fn explain(error: &Error, has_credential: bool) -> String {
     const ADDRESS: &str = "has no such path: locate, send and bench take a client address (--listen of the node), other \
                            commands an admin address (--admin-listen)";
     const CREDENTIAL: &str = "answered 401 Unauthorized: give the user's token by --token or RINGPOST_TOKEN, or at an \

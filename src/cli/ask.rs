@@ -14,7 +14,7 @@ use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
 use tokio::time::timeout;
 
-use super::address::sentence;
+use super::address::explain;
 use super::args::{AdminQuery, HealthArgs, LocateArgs, SendArgs, StatusArgs};
 use super::outcome::{Outcome, refused};
 use super::output::{complain, print, printable, table};
@@ -29,7 +29,7 @@ async fn ask(
     let has_credential = authorization.is_some();
     let answer = timeout(limit, http::get(node, path, authorization)).await;
     let answer = answer.map_err(|_| format!("no answer of {node} within {limit:?}"))?;
-    let body = answer.map_err(|error| sentence(&error, has_credential))?;
+    let body = answer.map_err(|error| explain(&error, has_credential))?;
     Ok(String::from_utf8_lossy(&body).into_owned())
 }
 
@@ -260,7 +260,7 @@ async fn deliver(args: SendArgs, body: &RawValue) -> Outcome {
     options.catch_up = false;
     options.events_ahead = usize::MAX;
     let connected = Client::connect(&args.server.node.to_string(), options).await;
-    let client = connected.map_err(|error| sentence(&error, args.server.token.is_some()))?;
+    let client = connected.map_err(|error| explain(&error, args.server.token.is_some()))?;
     let to = match (args.to, args.to_room) {
         (Some(user), _) => Recipient::user(user.as_str()),
         (_, Some(room)) => Recipient::room(room.as_str()),

@@ -52,15 +52,16 @@ impl ProgramControls for Controls {
 
     fn is_log_filter(&self, filter: &str) -> bool {
         // A misspelt level would count as the name of a module.
-        let has_level = |it: &str| it.contains('=') || it.trim().parse::<LevelFilter>().is_ok();
+        let has_level =
+            |part: &str| part.contains('=') || part.trim().parse::<LevelFilter>().is_ok();
         parse_filter(filter).is_ok() && filter.split(',').all(has_level)
     }
 
     fn set_log_filter(&self, filter: &str) -> Option<String> {
         // Any word is the name of a module. Without a level for the others, a misspelt one would silence the log.
-        let filter = parse_filter(filter).ok()?.map(|it| {
-            let level = it.default_level().unwrap_or(LevelFilter::INFO);
-            it.with_default(level)
+        let filter = parse_filter(filter).ok()?.map(|targets| {
+            let level = targets.default_level().unwrap_or(LevelFilter::INFO);
+            targets.with_default(level)
         });
         let mut log = self.log();
         log.replace(filter);
@@ -72,7 +73,7 @@ impl ProgramControls for Controls {
 fn cut_urls(value: &mut Value) {
     if let Some(list) = value.as_array_mut() {
         list.iter_mut().for_each(cut_urls);
-    } else if let Some((scheme, rest)) = value.as_str().and_then(|it| it.split_once("://")) {
+    } else if let Some((scheme, rest)) = value.as_str().and_then(|text| text.split_once("://")) {
         let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
         let host = authority.rsplit('@').next().unwrap_or_default();
         *value = format!("{scheme}://{host}/…").into();

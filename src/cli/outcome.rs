@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::process::ExitCode;
 
-/// The exit code of a command that has said what it had to say, or its failure.
+/// The exit code of a command that has printed its own output, or a failure that is still to be printed.
 pub type Outcome = Result<ExitCode, Failure>;
 
 /// The exit code of a command that failed, and the reason in one sentence.
@@ -20,7 +20,7 @@ impl From<String> for Failure {
     }
 }
 
-/// The failure of a command that tried nothing.
+/// Returns the failure for an invalid command line or configuration, with exit code 2.
 pub fn refused(reason: impl Display) -> Failure {
     let sentence = reason.to_string();
     Failure { code: 2, sentence }

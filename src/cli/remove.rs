@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
-use super::address::sentence;
+use super::address::explain;
 use super::args::RemoveArgs;
 use super::ask::{ask_admin, authorization, parsed};
 use super::outcome::{Failure, Outcome, refused};
@@ -190,7 +190,7 @@ async fn call(args: &RemoveArgs, member: &NodeId, is_dry_run: bool) -> Result<Re
     let body = match answer {
         Ok(body) => body,
         Err(error) => {
-            let reason = sentence(&error, query.api_key_file.is_some());
+            let reason = explain(&error, query.api_key_file.is_some());
             return match error {
                 Error::Connect { .. } => Ok(Reply::NoNode(reason)),
                 Error::Refused { status, .. } if status < 503 => Err(reason.into()),

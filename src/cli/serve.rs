@@ -153,9 +153,9 @@ fn announce(ready: &Ready) {
 
 /// Tells systemd why the node is not ready, and then that it is. Never returns.
 async fn notify_readiness(node: &Node) -> Infallible {
-    let mut said = None;
+    let mut reported = None;
     while let Some(why) = node.why_not_ready() {
-        if said.replace(why) != Some(why) {
+        if reported.replace(why) != Some(why) {
             notify_systemd(&format!("STATUS={why}"));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;

@@ -249,7 +249,7 @@ fn nearest<'a>(name: &str, known: &'a [String]) -> Option<&'a str> {
     /// a service named `ringpost`, such as `RINGPOST_SERVICE_PORT`, are like no setting.
     const LIKE: f64 = 0.8;
     let name = name.replace('-', "_");
-    let like = known.iter().map(|it| (strsim::jaro(&name, it), it));
+    let like = known.iter().map(|key| (strsim::jaro(&name, key), key));
     let (likeness, known) = like.max_by(|a, b| a.0.total_cmp(&b.0))?;
     (likeness > LIKE).then_some(known)
 }

@@ -34,7 +34,7 @@ impl UserTrust {
             let refusal = |reason: String| ConfigError::new("jwt-keys", shown(url), reason);
             let host = key_url(url).map_err(|error| refusal(error.to_string()))?;
             let host = format!(".{}", host.trim_end_matches('.').to_ascii_lowercase());
-            let is_shared = SHARED.iter().any(|it| host.ends_with(&format!(".{it}")));
+            let is_shared = SHARED.iter().any(|domain| host.ends_with(&format!(".{domain}")));
             if is_shared && self.audiences.is_empty() {
                 let reason = "these keys sign the tokens of all customers of this provider, so anybody could log in: \
                               give --jwt-audience with the id of your project or application";
@@ -76,7 +76,10 @@ mod tests {
     fn check(url: &str, audiences: &[&str]) -> Result<(), ConfigError> {
         let users = UserTrust {
             jwt_keys: vec!["keys.pem".into(), url.into()],
-            audiences: audiences.iter().map(|&it| it.to_owned()).collect(),
+            audiences: audiences
+                .iter()
+                .map(|&audience| audience.to_owned())
+                .collect(),
             ..UserTrust::default()
         };
         assert_eq!(users.key_files().count(), 1);

@@ -109,7 +109,7 @@ fn is_for_everybody(path: &Path) -> bool {
     use std::os::unix::fs::PermissionsExt as _;
     const READABLE_BY_OTHERS: u32 = 0o004;
     let metadata = path.metadata();
-    metadata.is_ok_and(|it| it.permissions().mode() & READABLE_BY_OTHERS != 0)
+    metadata.is_ok_and(|file| file.permissions().mode() & READABLE_BY_OTHERS != 0)
 }
 
 /// Other systems have no such modes.

@@ -128,11 +128,11 @@ counters! {
     tunnel_bytes,
     /// Times that this node began to suspect a member.
     suspicions,
-    /// Records that have changed this node's partition map. After a start it repeats the last ones.
+    /// Changes of the partition map that this node has applied. After a start it applies the last ones again.
     map_changes,
-    /// Times that these records have given a partition to an owner.
+    /// Times that a change of the partition map has given a partition to an owner.
     partition_elections,
-    /// Times that they have let a partition begin again, because all its in-sync copies were gone.
+    /// Times that a partition has begun again, because all its in-sync copies were gone.
     partition_losses,
     /// Times that this node has learned of another coordinator.
     coordinator_changes,
@@ -228,7 +228,7 @@ counters! {
     key_reload_errors,
     /// Attempts to fetch the keys at a URL of `--jwt-keys`.
     key_fetches,
-    /// Those that have failed; the last keys stay in use.
+    /// Failed attempts to fetch the keys at a URL of `--jwt-keys`; the last keys stay in use.
     key_fetch_errors,
     /// Tokens that were refused for now, because their key is unknown and could not be fetched.
     tokens_deferred,

@@ -100,7 +100,9 @@ impl Exposition {
     pub(super) fn buckets(&self, name: &str, label: Option<&str>) -> [f64; BOUNDS.len() + 1] {
         let mut counts = [0.0; BOUNDS.len() + 1];
         let all = self.series(name);
-        for (_, series) in all.filter(|(it, _)| label.is_none_or(|label| label == *it)) {
+        for (_, series) in
+            all.filter(|(own_label, _)| label.is_none_or(|label| label == *own_label))
+        {
             let histogram = series.get_histogram();
             let buckets = histogram.get_bucket().iter();
             let totals = buckets.map(proto::Bucket::cumulative_count);
@@ -118,7 +120,12 @@ impl Exposition {
     fn series(&self, name: &str) -> impl Iterator<Item = (&str, &Metric)> {
         let family = self.families.iter().find(|family| family.name() == name);
         let series = family.into_iter().flat_map(MetricFamily::get_metric);
-        series.map(|it| (it.get_label().first().map_or("", LabelPair::value), it))
+        series.map(|metric| {
+            (
+                metric.get_label().first().map_or("", LabelPair::value),
+                metric,
+            )
+        })
     }
 
     fn remember(&mut self, name: &str, label: &'static str, value: f64) {
@@ -224,7 +231,10 @@ mod tests {
     fn assert_has(exposition: Exposition, lines: &[&str]) -> String {
         let text = exposition.finish();
         for line in lines {
-            assert!(text.lines().any(|it| it == *line), "{line}\n{text}");
+            assert!(
+                text.lines().any(|written| written == *line),
+                "{line}\n{text}"
+            );
         }
         text
     }

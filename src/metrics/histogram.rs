@@ -45,7 +45,7 @@ impl Histogram {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Durations {
     /// Number of durations in each bucket. Each bucket counts durations up to its bound in [`BOUNDS`] and above the
-    /// previous bound. The last bucket counts those above all bounds. Empty if nothing was ever counted.
+    /// previous bound. The last bucket counts those above all bounds.
     pub buckets: Vec<u64>,
     /// The sum of all durations.
     pub sum: Duration,

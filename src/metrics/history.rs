@@ -179,7 +179,7 @@ mod tests {
         fn column(&self, field: &str, since_ms: u64) -> Vec<Value> {
             let report = json!(self.history.report(since_ms));
             let samples = report["samples"].as_array().unwrap();
-            samples.iter().map(|it| it[field].clone()).collect()
+            samples.iter().map(|sample| sample[field].clone()).collect()
         }
     }
 

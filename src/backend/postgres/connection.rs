@@ -1,4 +1,4 @@
-//! A connection to the database, in which no statement can hang and no transaction leaves a trace.
+//! A connection to the database. Each statement has a time limit, and no transaction leaves settings behind in the session.
 
 use std::error::Error;
 use std::time::Duration;
@@ -116,7 +116,7 @@ fn describe(error: &tokio_postgres::Error) -> String {
         return error.to_string();
     };
     let inner = cause.downcast_ref().and_then(std::io::Error::get_ref);
-    match inner.and_then(|it| it.downcast_ref()) {
+    match inner.and_then(|wrapped| wrapped.downcast_ref()) {
         Some(rustls::Error::InvalidCertificate(why)) => certificate_reason(why, "--postgres-ca"),
         _ => format!("{error}: {cause}"),
     }

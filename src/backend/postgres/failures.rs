@@ -10,13 +10,13 @@ use crate::runtime::log_throttle::LogThrottle;
 use crate::util::lock::locked;
 
 /// The failures of one part of a node.
-pub(super) struct Failures {
+pub(super) struct FailureReporter {
     router: Arc<Router>,
     /// One for each kind of failure, of which there are few. A broken connection must not hide the reason why the next one fails.
     throttles: Mutex<HashMap<String, LogThrottle>>,
 }
 
-impl Failures {
+impl FailureReporter {
     /// Counts in the metrics of this router.
     pub fn new(router: &Arc<Router>) -> Self {
         Self {

@@ -43,7 +43,7 @@ impl managed::Manager for Opener {
 pub(super) struct Pool(managed::Pool<Opener>);
 
 /// A connection of the pool. It is closed when it is dropped, because it may hang in a statement; see [`Self::release`].
-pub(super) struct Borrowed(Option<Object<Opener>>);
+pub(super) struct PooledConnection(Option<Object<Opener>>);
 
 impl Pool {
     /// Creates a pool of at most `size` connections. The server ends a statement after `statement_time`.
@@ -63,16 +63,16 @@ impl Pool {
     }
 
     /// Waits for a connection.
-    pub async fn get(&self) -> Result<Borrowed, DatabaseError> {
+    pub async fn get(&self) -> Result<PooledConnection, DatabaseError> {
         self.get_if(String::new()).await
     }
 
     /// Waits for a connection. Each of its transactions first runs `condition`, a statement that may raise an error.
-    pub async fn get_if(&self, condition: String) -> Result<Borrowed, DatabaseError> {
+    pub async fn get_if(&self, condition: String) -> Result<PooledConnection, DatabaseError> {
         match self.0.get().await {
             Ok(mut connection) => {
                 connection.condition = condition;
-                Ok(Borrowed(Some(connection)))
+                Ok(PooledConnection(Some(connection)))
             }
             Err(PoolError::Backend(error)) => Err(error),
             Err(_) => unreachable!("the pool has no timeouts or hooks, and is never closed"),
@@ -106,14 +106,14 @@ impl Pool {
     }
 }
 
-impl Borrowed {
+impl PooledConnection {
     /// Gives the connection back, after its last statement has ended.
     pub fn release(mut self) {
         self.0.take();
     }
 }
 
-impl std::ops::Deref for Borrowed {
+impl std::ops::Deref for PooledConnection {
     type Target = Connection;
 
     fn deref(&self) -> &Connection {
@@ -121,7 +121,7 @@ impl std::ops::Deref for Borrowed {
     }
 }
 
-impl Drop for Borrowed {
+impl Drop for PooledConnection {
     fn drop(&mut self) {
         drop(self.0.take().map(Object::take));
     }

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use tokio_postgres::types::Type;
 
 use super::connection::{Connection, DatabaseError, Session, begin, literal};
-use super::failures::Failures;
+use super::failures::FailureReporter;
 use crate::credentials::{PostgresLogin, Reloaded};
 use crate::router::Router;
 use crate::util::lock::locked;
@@ -49,7 +49,7 @@ pub(crate) struct Database {
     schema: Mutex<Option<String>>,
     /// When a migration last failed to get a lock.
     migration_blocked_at: Mutex<Option<Instant>>,
-    failures: Failures,
+    failures: FailureReporter,
 }
 
 impl Database {
@@ -57,7 +57,7 @@ impl Database {
     pub fn new(login: Arc<Reloaded<PostgresLogin>>, router: Arc<Router>) -> Self {
         Self {
             login,
-            failures: Failures::new(&router),
+            failures: FailureReporter::new(&router),
             router,
             schema: Mutex::default(),
             migration_blocked_at: Mutex::default(),

@@ -172,7 +172,8 @@ impl<R: Read> Reader<R> {
         let at = self.totals.bytes;
         match self.record()? {
             Kind::Block(block) => {
-                let block = Block::from_proto(block).map_err(|it| FileError::Invalid(at, it))?;
+                let block =
+                    Block::from_proto(block).map_err(|error| FileError::Invalid(at, error))?;
                 self.totals.count(&block);
                 Ok(Some(block))
             }

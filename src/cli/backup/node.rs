@@ -12,7 +12,7 @@ use ringpost::protocol::api::backup::{
 use ringpost::wire::{Wire as _, WireError};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::cli::address::sentence;
+use crate::cli::address::explain;
 use crate::cli::args::BackupNode;
 use crate::cli::ask::authorization;
 use crate::cli::outcome::Failure;
@@ -32,9 +32,9 @@ pub enum CallError {
 }
 
 /// The outcome of one attempt that has not succeeded.
-enum Setback {
+enum AttemptError {
     /// The cluster may recover from this.
-    Passing(Failure),
+    Temporary(Failure),
     Final(CallError),
 }
 
@@ -70,17 +70,19 @@ impl Node {
         after: Option<&str>,
         may_lack: bool,
     ) -> Result<BackupPage, CallError> {
-        let query = after.map(|it| format!("?after={it}")).unwrap_or_default();
+        let query = after
+            .map(|cursor| format!("?after={cursor}"))
+            .unwrap_or_default();
         let (path, node) = (format!("/v1/backup{query}"), self.target.clone());
         let read = |body: &[u8]| match BackupPage::decode(body) {
-            // Not `Passing`: the pages before may be from the middle of that restore.
-            Ok(page) if page.is_restoring && !may_lack => {
-                Err(Setback::Final(CallError::Other(Failure::from(format!(
+            // Not `Temporary`: the pages before may be from the middle of that restore.
+            Ok(page) if page.is_restoring && !may_lack => Err(AttemptError::Final(
+                CallError::Other(Failure::from(format!(
                     "a restore into the cluster of {node} is not finished: finish it, or give --allow-incomplete"
-                )))))
-            }
+                ))),
+            )),
             Ok(page) if page.may_lack && !may_lack => {
-                Err(Setback::Passing(Failure::from(format!(
+                Err(AttemptError::Temporary(Failure::from(format!(
                     "{node} does not reach nodes that may have the only copies of some messages: bring them back, ask \
                      another node, or save what is left with --allow-incomplete"
                 ))))
@@ -93,7 +95,8 @@ impl Node {
     /// Carries out one step of a restore.
     pub async fn restore(&mut self, request: RestoreRequest) -> Result<RestoreReply, CallError> {
         let node = self.target.clone();
-        let read = |body: &[u8]| RestoreReply::decode(body).map_err(|it| not_understood(&node, it));
+        let read =
+            |body: &[u8]| RestoreReply::decode(body).map_err(|error| not_understood(&node, error));
         let body = request.encode_to_vec().into();
         self.call("POST", "/v1/restore", body, read).await
     }
@@ -103,7 +106,7 @@ impl Node {
         method: &str,
         path: &str,
         body: Bytes,
-        read: impl Fn(&[u8]) -> Result<T, Setback>,
+        read: impl Fn(&[u8]) -> Result<T, AttemptError>,
     ) -> Result<T, CallError> {
         let (deadline, mut last) = (Instant::now() + self.patience, None);
         while Instant::now() < deadline {
@@ -116,12 +119,12 @@ impl Node {
             };
             self.has_answered |= matches!(answer, Ok(_) | Err(Error::Refused { .. }));
             match answer
-                .map_err(|it| self.setback(&it))
+                .map_err(|error| self.classify(&error))
                 .and_then(|body| read(&body))
             {
                 Ok(value) => return Ok(value),
-                Err(Setback::Final(error)) => return Err(error),
-                Err(Setback::Passing(failure)) => {
+                Err(AttemptError::Final(error)) => return Err(error),
+                Err(AttemptError::Temporary(failure)) => {
                     if last.as_ref() != Some(&failure) {
                         complain_as("waiting: ", &failure.sentence);
                     }
@@ -132,28 +135,28 @@ impl Node {
         }
         let why = last.map_or_else(
             || format!("{} does not answer", self.target),
-            |it| it.sentence,
+            |failure| failure.sentence,
         );
         let sentence = format!("no progress within {:?}: {why}", self.patience);
         Err(CallError::Other(sentence.into()))
     }
 
-    fn setback(&self, error: &Error) -> Setback {
-        let failure = Failure::from(sentence(error, self.key.is_some()));
+    fn classify(&self, error: &Error) -> AttemptError {
+        let failure = Failure::from(explain(error, self.key.is_some()));
         match error {
-            Error::Refused { status: 507, .. } => Setback::Final(CallError::Full(failure)),
+            Error::Refused { status: 507, .. } => AttemptError::Final(CallError::Full(failure)),
             Error::Refused {
                 status: 502..=504, ..
-            } => Setback::Passing(failure),
+            } => AttemptError::Temporary(failure),
             Error::Connect { .. } | Error::Strange { .. } if self.has_answered => {
-                Setback::Passing(failure)
+                AttemptError::Temporary(failure)
             }
-            _ => Setback::Final(CallError::Other(failure)),
+            _ => AttemptError::Final(CallError::Other(failure)),
         }
     }
 }
 
-fn not_understood(node: &Target, error: WireError) -> Setback {
+fn not_understood(node: &Target, error: WireError) -> AttemptError {
     let sentence = format!("the answer of {node} is not understood: it has {error}");
-    Setback::Final(CallError::Other(sentence.into()))
+    AttemptError::Final(CallError::Other(sentence.into()))
 }

@@ -89,8 +89,10 @@ fn verify(mut file: &File) -> Result<(Totals, Vec<SavedStream>), FileError> {
     let mut marks = Vec::new();
     while let Some(block) = reader.next_block()? {
         for SavedStream { stream, keyed, .. } in block.0 {
-            let sent = keyed.into_iter().filter(|it| it.key == Key::Sent);
-            marks.extend(sent.map(|it| SavedStream::of_entry(stream.clone(), it.key, it.state)));
+            let sent = keyed.into_iter().filter(|entry| entry.key == Key::Sent);
+            marks.extend(
+                sent.map(|entry| SavedStream::of_entry(stream.clone(), entry.key, entry.state)),
+            );
         }
         progress.show(100 * reader.totals.bytes / bytes, reader.totals);
     }

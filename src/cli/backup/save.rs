@@ -30,7 +30,8 @@ pub async fn backup(args: BackupArgs) -> Outcome {
 async fn save(args: &BackupArgs) -> Outcome {
     let (mut node, to) = (Node::new(&args.node)?, args.to.display());
     let id = rand::random();
-    let draft = Draft::create(&args.to, id).map_err(|it| refused(format!("--to = {to}: {it}")))?;
+    let draft =
+        Draft::create(&args.to, id).map_err(|error| refused(format!("--to = {to}: {error}")))?;
     let unwritten = |error: io::Error| Failure::from(format!("{to} cannot be written: {error}"));
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)

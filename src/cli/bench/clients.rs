@@ -75,9 +75,9 @@ pub fn code(error: &Error) -> String {
 }
 
 /// Explains why a session could not be opened.
-pub fn sentence(error: &Error) -> String {
+pub fn explain(error: &Error) -> String {
     match error {
         Error::BadRedirect { .. } => format!("{error}, on this machine unless there is --yes"),
-        _ => address::sentence(error, true),
+        _ => address::explain(error, true),
     }
 }

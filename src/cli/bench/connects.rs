@@ -12,7 +12,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::args::{BenchArgs, Mode};
-use super::clients::{code, sentence, stats};
+use super::clients::{code, explain, stats};
 use super::progress::Progress;
 use super::report::{
     Codes, LATENCIES, Latencies, latency, line, listed, micros, per_second, show, sum,
@@ -52,7 +52,7 @@ pub async fn run(args: &BenchArgs, progress: &mut Progress) -> Outcome {
             }
             Err(error) => {
                 *counts.failures.entry(code(&error)).or_default() += 1;
-                counts.why = format!(": {}", sentence(&error));
+                counts.why = format!(": {}", explain(&error));
             }
         }
     };

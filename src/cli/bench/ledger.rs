@@ -45,13 +45,13 @@ impl Pairing {
 
 /// A set of numbers from 0 on. Takes little memory if few numbers are missing, as in a cluster that works.
 #[derive(Debug, Default)]
-pub struct Numbers {
+pub struct NumberSet {
     next: usize,
     /// Numbers before `next` that are not in the set.
     missing: BTreeSet<usize>,
 }
 
-impl Numbers {
+impl NumberSet {
     /// Adds a number. Returns `false` if it was there.
     pub fn add(&mut self, number: usize) -> bool {
         if number < self.next {
@@ -82,7 +82,7 @@ pub struct Arrivals {
 /// Messages by [`Pairing::index`].
 #[derive(Debug, Default)]
 struct FromSender {
-    arrived: Numbers,
+    arrived: NumberSet,
     /// The next message at the beginning of the session.
     began: usize,
 }
@@ -128,7 +128,7 @@ pub struct Findings {
 }
 
 /// Compares the accepted messages of each sender with those that came to each receiver.
-pub fn compare(pairing: Pairing, senders: &[Numbers], receivers: &[Arrivals]) -> Findings {
+pub fn compare(pairing: Pairing, senders: &[NumberSet], receivers: &[Arrivals]) -> Findings {
     let mut findings = Findings::default();
     for (sender, accepted) in senders.iter().enumerate() {
         for number in (0..accepted.next).filter(|number| accepted.contains(*number)) {
@@ -160,8 +160,8 @@ mod tests {
     use super::*;
 
     /// The accepted messages of a sender: all below `next` except `refused`.
-    fn accepted(next: usize, refused: Option<usize>) -> Numbers {
-        Numbers {
+    fn accepted(next: usize, refused: Option<usize>) -> NumberSet {
+        NumberSet {
             next,
             missing: refused.into_iter().collect(),
         }

@@ -17,13 +17,13 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::args::{BenchArgs, Mode};
-use super::clients::{code, sentence, stats};
-use super::ledger::{Arrivals, Numbers, Pairing, compare};
+use super::clients::{code, explain, stats};
+use super::ledger::{Arrivals, NumberSet, Pairing, compare};
 use super::progress::Progress;
 use super::report::{Counts, Figure, micros, per_second, sum};
 use crate::cli::outcome::Outcome;
 
-/// For so long a failed message keeps its place in the window, so that its sender does not spin. A guess.
+/// Time for which a failed message keeps its place in the window, so that its sender does not spin. A guess.
 const FAILURE_PAUSE: Duration = Duration::from_millis(10);
 /// Bounds of a sleep of the open loop. At high rates, messages go out together; at low ones, the end is noticed.
 const PACE_US: (u64, u64) = (50, 100_000);
@@ -135,7 +135,7 @@ async fn open_all(args: &BenchArgs, recipients: &[Recipient]) -> Result<Vec<Clie
     let senders = (0..args.senders.get()).map(|number| args.name("s", number));
     let open = |(number, user): (usize, String)| async move {
         let opened = args.open(number, &user).await;
-        let client = opened.map_err(|error| sentence(&error))?;
+        let client = opened.map_err(|error| explain(&error))?;
         if number < args.receivers.get()
             && let Recipient::Room(room) = &recipients[number % recipients.len()]
         {
@@ -212,12 +212,12 @@ impl Test {
     }
 
     /// Sends messages. Returns the numbers of the accepted ones.
-    async fn send(self: Arc<Self>, sender: usize, client: Client) -> Numbers {
+    async fn send(self: Arc<Self>, sender: usize, client: Client) -> NumberSet {
         let how = match self.args.qos {
             0 => SendOptions::at_most_once(),
             _ => SendOptions::default(),
         };
-        let mut accepted = Numbers::default();
+        let mut accepted = NumberSet::default();
         let mut next = 0;
         let mut receipts = FuturesUnordered::new();
         let sending = async {
@@ -325,7 +325,7 @@ impl Test {
         (number, false)
     }
 
-    /// Until each message has a receipt, and all deliveries that may still come have come.
+    /// Waits until each message has a receipt, and all deliveries that may still come have come.
     async fn wait_for_the_rest(&self) {
         let is_done = || {
             let counts = self.counts();

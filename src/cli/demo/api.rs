@@ -50,7 +50,11 @@ impl Api {
 
     async fn call(&self, method: &Method, path: &str, body: Bytes) -> Result<Value, Refusal> {
         loop {
-            for machine in self.0.machines().filter(|it| it.state() == State::Running) {
+            for machine in self
+                .0
+                .machines()
+                .filter(|machine| machine.state() == State::Running)
+            {
                 if let Some(outcome) = attempt(machine, method, path, body.clone()).await {
                     return outcome;
                 }

@@ -93,7 +93,10 @@ impl Cluster {
 
     /// Starts the first node that was not added yet.
     pub async fn add(&self) -> Result<(), ClusterError> {
-        let machine = self.0.iter().find(|it| it.state() == State::Absent);
+        let machine = self
+            .0
+            .iter()
+            .find(|machine| machine.state() == State::Absent);
         self.start_node(machine.ok_or(ClusterError::Full)?).await
     }
 
@@ -104,7 +107,9 @@ impl Cluster {
             .machines()
             .filter(|other| other.state() != State::Stopped);
         let seeds = running.chain([machine]);
-        config.seeds = seeds.map(|it| it.config.peer_listen.to_string()).collect();
+        config.seeds = seeds
+            .map(|seed| seed.config.peer_listen.to_string())
+            .collect();
         // If the node runs already, its ports are taken.
         let node = Node::start(config).await;
         let node = node.map_err(|error| ClusterError::Start {

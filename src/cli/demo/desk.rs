@@ -83,7 +83,9 @@ const CONVERSATIONS: &[Conversation] = &[
 
 /// The titles of the conversations, by room.
 pub fn titles() -> Value {
-    let titles = CONVERSATIONS.iter().map(|it| (it.room, it.title));
+    let titles = CONVERSATIONS
+        .iter()
+        .map(|conversation| (conversation.room, conversation.title));
     titles.collect()
 }
 

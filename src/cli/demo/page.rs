@@ -180,12 +180,14 @@ fn ring_of(cluster: &Value, query: &str) -> Option<Value> {
         let weight = member["weight"].as_u64()?.try_into().ok()?;
         let zone = member["zone"]
             .as_str()
-            .and_then(|it| ZoneName::new(it).ok());
+            .and_then(|zone| ZoneName::new(zone).ok());
         Some(RingNode { id, weight, zone })
     });
     let nodes = nodes.collect::<Option<Vec<_>>>()?;
     let ring = Ring::build(Seed::of_cluster(CLUSTER), Partitions::DEFAULT, nodes);
-    let keys = query.split('&').filter_map(|it| it.strip_prefix("key="));
+    let keys = query
+        .split('&')
+        .filter_map(|parameter| parameter.strip_prefix("key="));
     let places = keys.filter_map(|key| {
         let key = percent_decode_str(key).decode_utf8().ok()?;
         let owner = ring.owner(ring.partition(key.as_bytes()));
@@ -365,7 +367,7 @@ mod tests {
             ("clients/js/src/live", "/ringpost/live/"),
         ] {
             let entries = root.join(folder).read_dir().unwrap().map(Result::unwrap);
-            for file in entries.filter(|it| it.path().is_file()) {
+            for file in entries.filter(|entry| entry.path().is_file()) {
                 let name = file.file_name().into_string().unwrap();
                 let path = format!("{prefix}{name}");
                 assert!(file_at(&path).is_some(), "{path}");

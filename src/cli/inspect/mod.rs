@@ -11,7 +11,7 @@ use ringpost::client::http::Streamed;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::address::sentence;
+use super::address::explain;
 use super::args::{ConfigArgs, RoomArgs, RoomsArgs, TailArgs, UserArgs};
 use super::ask::{ask_admin, authorization, parsed, show};
 use super::outcome::Outcome;
@@ -70,7 +70,7 @@ pub async fn tail(args: TailArgs) -> Outcome {
         .transpose()?;
     let opened = timeout(query.timeout, Streamed::get(&node, &path, key)).await;
     let opened = opened.map_err(|_| format!("no answer of {node} within {:?}", query.timeout))?;
-    let mut events = opened.map_err(|error| sentence(&error, query.api_key_file.is_some()))?;
+    let mut events = opened.map_err(|error| explain(&error, query.api_key_file.is_some()))?;
     complain(&format!("following {kind} {name} on all nodes"));
     let mut unread = Vec::new();
     while unread.len() < LINE_BYTES_MAX
@@ -80,7 +80,7 @@ pub async fn tail(args: TailArgs) -> Outcome {
         let end = unread.iter().rposition(|byte| *byte == b'\n');
         let lines: Vec<_> = unread.drain(..end.map_or(0, |end| end + 1)).collect();
         let lines = String::from_utf8_lossy(&lines);
-        for event in lines.lines().filter_map(|it| it.strip_prefix("data: ")) {
+        for event in lines.lines().filter_map(|line| line.strip_prefix("data: ")) {
             let line = if query.json {
                 event.to_owned()
             } else {

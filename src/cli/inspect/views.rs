@@ -21,22 +21,23 @@ pub fn user(user: &Value) -> String {
     };
     let state = if is_online { "online" } else { "offline" };
     let (name, owner) = (cell(&user["user"]), cell(&user["owner"]));
-    let sessions = list(&user["sessions"]).map(|it| {
+    let sessions = list(&user["sessions"]).map(|session| {
         [
-            cell(&it["node"]),
-            cell(&it["session"]),
-            time(&it["since"]),
-            cell(&it["address"]),
-            cell(&it["protocol"]),
-            cell(&it["queued_bytes"]),
-            names(&it["rooms"], &it["room_count"], 5),
-            cell(&it["user_agent"]),
+            cell(&session["node"]),
+            cell(&session["session"]),
+            time(&session["since"]),
+            cell(&session["address"]),
+            cell(&session["protocol"]),
+            cell(&session["queued_bytes"]),
+            names(&session["rooms"], &session["room_count"], 5),
+            cell(&session["user_agent"]),
         ]
     });
     let page = &user["conversations"];
-    let conversations = list(&page["rooms"]).map(|it| {
-        let [room, rights, unread] = ["room", "rights", "unread"].map(|field| cell(&it[field]));
-        [room, rights, unread, time(&it["last"]["ts"])]
+    let conversations = list(&page["rooms"]).map(|conversation| {
+        let [room, rights, unread] =
+            ["room", "rights", "unread"].map(|field| cell(&conversation[field]));
+        [room, rights, unread, time(&conversation["last"]["ts"])]
     });
     let is_partial = !page["next"].is_null() || !page["unavailable"].is_null();
     let title = if is_partial {
@@ -80,13 +81,13 @@ pub fn room(room: &Value, members: &Value) -> String {
         time(&room["last_at"]),
         names(&room["users"], &room["count"], usize::MAX),
     );
-    let rows = list(&members["members"]).map(|it| {
+    let rows = list(&members["members"]).map(|member| {
         let read = format!(
             "{}:{}",
-            cell(&it["read"]["epoch"]),
-            cell(&it["read"]["offset"])
+            cell(&member["read"]["epoch"]),
+            cell(&member["read"]["offset"])
         );
-        [cell(&it["user"]), cell(&it["rights"]), read]
+        [cell(&member["user"]), cell(&member["rights"]), read]
     });
     let title = match members["next"] {
         Value::Null => "Members".to_owned(),
@@ -162,7 +163,7 @@ pub fn tail_line(event: &Value) -> String {
 }
 
 fn event_row(event: &Value) -> [String; 4] {
-    // Only the sender's own session has no need of its user's name.
+    // In an event of the sender's own session, `user` would only repeat `from`.
     let is_sender = event["user"] == event["from"] && event["event"] != "delivered";
     let parts = [
         ("id=", &event["id"]),
@@ -192,8 +193,10 @@ fn event_row(event: &Value) -> [String; 4] {
     ];
     let texts = [("- ", &event["detail"]), ("body=", &event["body"])];
     let is_given = |(_, value): &&(&str, &Value)| !value.is_null();
-    let parts = (parts.iter().filter(is_given)).map(|(name, it)| format!("{name}{}", word(it)));
-    let texts = (texts.iter().filter(is_given)).map(|(name, it)| format!("{name}{}", cell(it)));
+    let parts =
+        (parts.iter().filter(is_given)).map(|(name, value)| format!("{name}{}", word(value)));
+    let texts =
+        (texts.iter().filter(is_given)).map(|(name, value)| format!("{name}{}", cell(value)));
     let parts: Vec<_> = parts.chain(texts).collect();
     [
         time(&event["at"]),
@@ -267,7 +270,10 @@ fn cell(value: &Value) -> String {
 }
 
 fn list(value: &Value) -> std::slice::Iter<'_, Value> {
-    value.as_array().map(|it| it.iter()).unwrap_or_default()
+    value
+        .as_array()
+        .map(|items| items.iter())
+        .unwrap_or_default()
 }
 
 fn fields(value: &Value) -> impl Iterator<Item = (&String, &Value)> {

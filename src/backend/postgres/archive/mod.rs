@@ -2,11 +2,11 @@
 //!
 //! Each node does both for the partitions that it owns. `store` decides what a page has and what a change does.
 
-mod record;
+mod count_monitor;
+mod permits;
 mod rows;
 mod tables;
-mod turns;
-mod witness;
+mod write_log;
 mod writer;
 
 use std::sync::Arc;
@@ -18,10 +18,10 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
-use self::turns::{NoTurn, Turns};
+use self::permits::{NoPermit, Permits};
 use super::connection::DatabaseError;
-use super::failures::Failures;
-use super::pool::{Borrowed, Pool};
+use super::failures::FailureReporter;
+use super::pool::{Pool, PooledConnection};
 use super::process_name;
 use super::schema::Database;
 use crate::error::Outcome;
@@ -38,15 +38,15 @@ const READ_SESSIONS: usize = 4;
 const REQUESTS_MAX: usize = 1024;
 /// Maximum time for a batch, or for a part of a removal.
 const WRITE_TIME: Duration = Duration::from_secs(10);
-/// Maximum time for which a page or a lookup waits for its turn.
-const TURN_TIME: Duration = Duration::from_secs(1);
+/// Maximum time for which a page or a lookup waits for its permit.
+const PERMIT_TIME: Duration = Duration::from_secs(1);
 /// Number of events that a lookup searches before it knows that the database is there. A feed is long only while that is away.
 const RECENT_EVENTS: usize = 10_000;
-/// Maximum time for a page or a lookup from its turn on.
+/// Maximum time for a page or a lookup after it has its permit.
 const READ_TIME: Duration = Duration::from_secs(2);
 /// Interval at which a node looks for removals that another one has left unfinished.
 const PURGE_INTERVAL: Duration = Duration::from_secs(5);
-/// A count of events that no database has.
+/// An expected count that no database reaches, so that all reads fail.
 const NOT_WHOLE: u64 = u64::MAX;
 
 /// Why a page or a lookup has no result. A repeat may succeed.
@@ -79,11 +79,12 @@ pub(crate) struct Archive {
     /// One session for the feed and one for removals, which readers cannot take.
     writers: Pool,
     readers: Pool,
-    /// Requests wait here and not in the pool. One whose time ran out with a session would have to close that.
-    read_turns: Turns,
+    /// Requests wait here and not in the pool. Otherwise one could get a session just before its time ends, and would then have
+    /// to close that session.
+    read_permits: Permits,
     /// Notified when a removal was written.
     removed: Notify,
-    failures: Failures,
+    failures: FailureReporter,
 }
 
 impl Archive {
@@ -92,11 +93,11 @@ impl Archive {
         Self {
             name: process_name(router.me(), router.generation()),
             expected_count: AtomicU64::new(0),
-            failures: Failures::new(&router),
+            failures: FailureReporter::new(&router),
             router,
             writers: Pool::new(Arc::clone(&database), 2, WRITE_TIME),
             readers: Pool::new(database, READ_SESSIONS, READ_TIME),
-            read_turns: Turns::new(READ_SESSIONS),
+            read_permits: Permits::new(READ_SESSIONS),
             removed: Notify::new(),
         }
     }
@@ -126,7 +127,7 @@ impl Archive {
     }
 
     /// Waits for a connection that reads only an archive which has all that this node has written.
-    async fn reader(&self) -> Result<Borrowed, DatabaseError> {
+    async fn reader(&self) -> Result<PooledConnection, DatabaseError> {
         let count = self.expected_count.load(Ordering::Acquire);
         (self.readers.get_if(tables::expecting(&self.name, count))).await
     }
@@ -158,7 +159,7 @@ impl Archive {
         let mut under_way = FuturesUnordered::new();
         loop {
             tokio::select! {
-                Some(it) = requests.recv(), if under_way.len() < REQUESTS_MAX => under_way.push(self.answer(it)),
+                Some(request) = requests.recv(), if under_way.len() < REQUESTS_MAX => under_way.push(self.answer(request)),
                 Some(()) = under_way.next() => {}
                 else => return,
             }
@@ -194,20 +195,20 @@ impl Archive {
         }
     }
 
-    /// Runs a read in its user's turn and within its limits of time, and reports a failure of the database.
+    /// Runs a read with a permit of its user and within its limits of time, and reports a failure of the database.
     async fn in_time<T>(
         &self,
         user: Option<&UserId>,
         read: impl Future<Output = Result<T, ReadError>>,
     ) -> Result<T, ReadError> {
         let late = || Err(DatabaseError::Timeout.into());
-        let result = match self.read_turns.take(user, TURN_TIME).await {
-            Ok(_turn) => timeout(READ_TIME, read).await.unwrap_or_else(|_| late()),
-            Err(NoTurn::Late) => late(),
-            Err(NoTurn::TooMany) => Err(ReadError::TooMany),
-            Err(NoTurn::BehindOwn) => Err(ReadError::BehindOwn),
+        let result = match self.read_permits.take(user, PERMIT_TIME).await {
+            Ok(_permit) => timeout(READ_TIME, read).await.unwrap_or_else(|_| late()),
+            Err(NoPermit::Late) => late(),
+            Err(NoPermit::TooMany) => Err(ReadError::TooMany),
+            Err(NoPermit::BehindOwn) => Err(ReadError::BehindOwn),
         };
-        // That is no failure of the database, and a user must not be able to raise its alert.
+        // A user who sends too many requests must not be able to raise the alert about the database.
         if let Err(ReadError::TooMany | ReadError::BehindOwn) = &result {
             self.router.counters().archive_over_share.add();
         }
@@ -240,7 +241,9 @@ impl Archive {
         })?;
         loop {
             let (rows, more) = tables::page(&database, &page.query, page.rows_before()).await?;
-            if router.read_served(&stream, |it, sent| page.read_rows(it, sent, &rows, more))? {
+            if router.read_served(&stream, |served, sent| {
+                page.read_rows(served, sent, &rows, more)
+            })? {
                 database.release();
                 return Ok(());
             }
@@ -256,7 +259,8 @@ impl Archive {
                     .unarchived(stream, served.committed)
                     .take(events_max);
                 let name = (target.id(), target.sender());
-                (records.find(|it| (it.message.id(), it.message.from()) == name)).cloned()
+                (records.find(|record| (record.message.id(), record.message.from()) == name))
+                    .cloned()
             })
         };
         if let Some(recent) = in_feed(RECENT_EVENTS)? {

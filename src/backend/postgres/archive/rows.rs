@@ -119,7 +119,7 @@ impl<'a> MessageRow<'a> {
     fn new(stream: &StreamKey, key: MessageKey, record: &'a MessageRecord) -> Self {
         let (meta, body) = record.message.meta_and_body();
         let column = MetaColumn {
-            session: meta.session.map(|it| it.0),
+            session: meta.session.map(|session| session.0),
             session_info: meta.session_info.into(),
             room_info: meta.room_info.into(),
             tags: meta.tags.into(),
@@ -168,7 +168,7 @@ impl Batch {
                     let places = places.entry(key).or_default();
                     let same = places
                         .iter()
-                        .find(|it| records[**it].2.is_same(record, dedupe_ms));
+                        .find(|place| records[**place].2.is_same(record, dedupe_ms));
                     if let Some(&place) = same {
                         let known = &mut records[place].2;
                         let earlier = std::mem::replace(known, record.clone());
@@ -194,7 +194,8 @@ impl Batch {
                 EventKind::Unread { .. } | EventKind::Member { .. } | EventKind::Read { .. } => {}
             }
         }
-        let rows = (records.iter()).map(|(stream, key, it)| MessageRow::new(stream, *key, it));
+        let rows =
+            (records.iter()).map(|(stream, key, record)| MessageRow::new(stream, *key, record));
         Self {
             messages: json(&rows.collect::<Vec<_>>()),
             removals: json(&removals),
@@ -207,7 +208,7 @@ impl Batch {
 /// Reads a column whose numbers are never negative.
 pub(super) fn read_number(row: &Row, column: &str) -> Result<u64, DatabaseError> {
     let number = u64::try_from(row.try_get::<_, i64>(column)?).ok();
-    (number.filter(|it| *it < OFFSET_END)).ok_or(DatabaseError::InvalidRow)
+    (number.filter(|number| *number < OFFSET_END)).ok_or(DatabaseError::InvalidRow)
 }
 
 /// Reads a position from two columns.
@@ -241,7 +242,7 @@ pub(super) fn read_record(row: &Row) -> Result<MessageRecord, DatabaseError> {
         room_info: &column.room_info,
         tags: &column.tags,
         is_unsigned: column.is_unsigned,
-        state: (MessageState::ALL.into_iter()).find(|it| Some(it.as_str()) == state),
+        state: (MessageState::ALL.into_iter()).find(|known| Some(known.as_str()) == state),
         change: None,
     };
     let is_json = |text: &str| serde_json::from_str::<&RawValue>(text).is_ok();

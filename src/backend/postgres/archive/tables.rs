@@ -2,8 +2,8 @@
 
 use tokio_postgres::types::{ToSql, Type};
 
+use super::count_monitor::{WRITERS_MAX, WriterRow};
 use super::rows::{Batch, COLUMNS, key_column, read_number, read_position, read_record};
-use super::witness::{WRITERS_MAX, WriterRow};
 use crate::backend::postgres::connection::{Connection, DatabaseError, literal};
 use crate::backend::postgres::pool::Pool;
 use crate::id::StreamKey;
@@ -232,8 +232,8 @@ pub(super) async fn page(
                 ORDER BY version DESC, last_offset DESC LIMIT $5) AS newest
         ) AS sized WHERE bytes_before < $6 ORDER BY version DESC, last_offset DESC"#
     );
-    let (version, offset) = before.map_or((i64::MAX, 0), |it| {
-        (bigint(it.version.0), bigint(it.offset))
+    let (version, offset) = before.map_or((i64::MAX, 0), |place| {
+        (bigint(place.version.0), bigint(place.offset))
     });
     let parameters: [(&(dyn ToSql + Sync), _); 6] = [
         (&query.stream.full_name(), Type::TEXT),
@@ -248,7 +248,7 @@ pub(super) async fn page(
         .iter()
         .map(read_record)
         .collect::<Result<Vec<_>, _>>()?;
-    let bytes: usize = records.iter().map(|it| it.message.body_len()).sum();
+    let bytes: usize = records.iter().map(|record| record.message.body_len()).sum();
     let may_have_more = records.len() > query.count || bytes >= query.bytes_max;
     Ok((records, may_have_more))
 }

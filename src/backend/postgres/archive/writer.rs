@@ -1,4 +1,4 @@
-//! Writes the feed into the archive, and mends an archive that has gone back.
+//! Writes the feed into the archive, and repairs the archive if the database has lost commits.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,10 +8,10 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::record::{Missing, Record};
+use super::count_monitor::{CountMonitor, WriterRow};
 use super::rows::{Batch, GapRow};
 use super::tables::{self, Survey};
-use super::witness::{Witness, WriterRow};
+use super::write_log::{Missing, WriteLog};
 use super::{Archive, NOT_WHOLE};
 use crate::backend::postgres::connection::DatabaseError;
 use crate::backend::postgres::process_name;
@@ -45,7 +45,7 @@ pub(super) async fn run(archive: &Archive, saved: Option<Arc<dyn Saved>>) {
         rows = serde_json::from_slice(&content).unwrap_or_default();
     }
     let (seen, mut changes) = watch::channel(rows.clone());
-    // Beside the writer, which must not wait for a disk.
+    // Saving runs concurrently, because the writer must not wait for a disk.
     let save = async {
         while let Some(saved) = saved.clone()
             && changes.changed().await.is_ok()
@@ -56,8 +56,8 @@ pub(super) async fn run(archive: &Archive, saved: Option<Arc<dyn Saved>>) {
     };
     let writer = Writer {
         archive,
-        record: Record::default(),
-        witness: Witness::new(rows),
+        log: WriteLog::default(),
+        monitor: CountMonitor::new(rows),
         seen,
         table: None,
         first_ms: None,
@@ -67,9 +67,9 @@ pub(super) async fn run(archive: &Archive, saved: Option<Arc<dyn Saved>>) {
 
 struct Writer<'a> {
     archive: &'a Archive,
-    record: Record,
-    witness: Witness,
-    /// The rows of the witness, for the disk.
+    log: WriteLog,
+    monitor: CountMonitor,
+    /// The rows of the monitor, for the disk.
     seen: watch::Sender<Vec<WriterRow>>,
     /// The object id that `ringpost_messages` had at the last survey.
     table: Option<u32>,
@@ -82,7 +82,8 @@ impl Writer<'_> {
         let router = &self.archive.router;
         let mut reader = FeedReader::new(Arc::clone(router), Consumer::Archive, (0, 1), QUEUE);
         let (mut health, mut next_survey) = (Health::default(), Instant::now());
-        // Only a write ends an outage: a read-only database answers surveys. A refused row begins none, as others go on.
+        // Only a write ends an outage, because a read-only database still answers surveys. A refused row is no outage, because
+        // other rows are still written.
         let mut is_in_outage = false;
         loop {
             if Instant::now() >= next_survey {
@@ -100,7 +101,7 @@ impl Writer<'_> {
             let next = Instant::now() + TICK;
             let response = match self.write(&events, &[], events.len() as u64).await {
                 Ok(count) => {
-                    self.record.add(router.unix_ms(), &events, count);
+                    self.log.add(router.unix_ms(), &events, count);
                     self.publish_count();
                     if std::mem::take(&mut is_in_outage) {
                         tracing::info!(node = %router.me(), "the archive is written again");
@@ -127,10 +128,10 @@ impl Writer<'_> {
 
     /// Tells the readers what the archive has to have.
     fn publish_count(&self) {
-        let count = if self.record.is_repairing() {
+        let count = if self.log.is_repairing() {
             NOT_WHOLE
         } else {
-            self.record.count()
+            self.log.count()
         };
         self.archive.expected_count.store(count, Ordering::Release);
     }
@@ -157,7 +158,7 @@ impl Writer<'_> {
             first_ms: *self.first_ms.get_or_insert(last_ms),
             last_ms,
         };
-        let condition = tables::expecting(name, self.record.count());
+        let condition = tables::expecting(name, self.log.count());
         let database = writers.get_if(condition).await?;
         let mut batch = Batch::new(events, gaps, dedupe_ms, Version(0));
         let mut written = tables::write(&database, &batch, dedupe_ms, &progress).await;
@@ -184,7 +185,7 @@ impl Writer<'_> {
 
     async fn survey_and_repair(&mut self) -> Result<(), DatabaseError> {
         let (archive, router) = (self.archive, &self.archive.router);
-        let watched = self.witness.rows().map(|row| row.writer.as_str());
+        let watched = self.monitor.rows().map(|row| row.writer.as_str());
         let watched = watched.chain([archive.name.as_str()]).collect();
         let survey = tables::survey(&archive.writers, watched).await?;
         let own = self.compare_own(&survey).await?;
@@ -197,23 +198,23 @@ impl Writer<'_> {
             })
         };
         let now = (router.clock().since_start(), router.unix_ms());
-        let observed = (self.witness).observe(now, &survey.writers, &archive.name, is_live);
+        let observed = (self.monitor).observe(now, &survey.writers, &archive.name, is_live);
         if own.is_some() || observed.has_gone_back {
             let events = own.map_or(0, |missing| missing.recorded);
             router.counters().archive_setbacks.add();
             router.counters().postgres_errors.add();
             tracing::warn!(node = %router.me(), events,
                 "PostgreSQL has gone back, or the archive's table was replaced; this node writes again what it has archived lately");
-            self.record.write_again(self.erasures());
+            self.log.write_again(self.erasures());
         }
         for gap in observed.gaps {
             self.note_gap(gap);
         }
         self.publish_count();
         self.repair().await?;
-        self.record.forget_old(router.unix_ms());
+        self.log.forget_old(router.unix_ms());
         // Only now, because a restart forgets the gaps that are not written yet.
-        let rows: Vec<_> = self.witness.rows().cloned().collect();
+        let rows: Vec<_> = self.monitor.rows().cloned().collect();
         if rows != *self.seen.borrow() {
             self.seen.send_replace(rows);
         }
@@ -224,7 +225,7 @@ impl Writer<'_> {
     async fn compare_own(&mut self, survey: &Survey) -> Result<Option<Missing>, DatabaseError> {
         let Archive { writers, name, .. } = self.archive;
         let mut row = survey.writers.iter().find(|row| row.writer == *name);
-        let (written, forgotten_ms) = (self.record.count(), self.record.forgotten_ms());
+        let (written, forgotten_ms) = (self.log.count(), self.log.forgotten_ms());
         let is_whole = row.map_or(0, |row| row.events) >= written;
         let is_replaced = self.table.is_some_and(|table| table != survey.table);
         // A new table is mostly a copy, which may lack the last rows. Otherwise it has none of them.
@@ -238,9 +239,9 @@ impl Writer<'_> {
         }
         let count = row.map_or(0, |row| row.events);
         let missing = if is_copy {
-            self.record.write_all_again()
+            self.log.write_all_again()
         } else {
-            self.record.go_back(count)
+            self.log.go_back(count)
         };
         if missing.forgotten > 0 {
             let first_ms = row.map(|row| row.last_ms).or(self.first_ms);
@@ -255,7 +256,7 @@ impl Writer<'_> {
         Ok(Some(missing))
     }
 
-    /// Returns the erasures of users that the cluster remembers. The node that has archived one may be gone with its record,
+    /// Returns the erasures of users that the cluster remembers. The node that has archived one may be gone with its log,
     /// and this node must not bring that user's messages back.
     fn erasures(&self) -> Vec<Arc<FeedEvent>> {
         let marks = self.archive.router.sent_marks().into_iter();
@@ -275,18 +276,18 @@ impl Writer<'_> {
         router.counters().feed_dropped.add_many(gap.count);
         tracing::error!(node = %router.me(), id = %gap.id, events = gap.count,
             "the archive has lost events that no node can write again; ringpost_gaps has their times");
-        self.record.add_gap(gap);
+        self.log.add_gap(gap);
     }
 
-    /// Writes all that the record has queued. The feed waits meanwhile.
+    /// Writes all that the log has queued. The feed waits meanwhile.
     async fn repair(&mut self) -> Result<(), DatabaseError> {
         let router = &self.archive.router;
         let mut events_max = QUEUE.batch_events_max;
-        while let Some(repair) = self.record.next_repair(events_max, QUEUE.batch_bytes_max) {
+        while let Some(repair) = self.log.next_repair(events_max, QUEUE.batch_bytes_max) {
             let written = self.write(&repair.events, &repair.gaps, repair.count).await;
             match (written, repair.events.as_slice()) {
                 (Ok(count), _) => {
-                    self.record.repaired(router.unix_ms(), &repair, count);
+                    self.log.repaired(router.unix_ms(), &repair, count);
                     events_max = QUEUE.batch_events_max.min(events_max * 2);
                 }
                 // The table may have a constraint that it did not have the first time. A refused delete or removal has to
@@ -295,7 +296,7 @@ impl Writer<'_> {
                     self.archive.report(&error);
                     router.counters().feed_dropped.add();
                     let gap = GapRow::in_place_of(event, router.config.streams.ids_ms);
-                    self.record.give_up_first(gap);
+                    self.log.give_up_first(gap);
                 }
                 // The removals at the front must not wait for the partition of a message behind them.
                 (Err(error), [_, _, ..])

@@ -12,8 +12,8 @@ use crate::backend::postgres::pool::Pool;
 /// Interval at which the relay renews the lease, and at which the other nodes try to take it.
 pub(super) const RENEWAL: Duration = Duration::from_millis(400);
 
-/// The condition that the row `lease` does not stand in the way of the process `$1`. Only the server's clock counts, and it
-/// may be set back. The time allows for four renewals that are late.
+/// The condition that the process `$1` may take the row `lease`: it has it already, or nobody has renewed it for 2 s, which
+/// is five renewals. Only the server's clock counts; `abs` covers a clock that was set back.
 const IS_FREE: &str =
     "(lease.holder = $1 OR abs(extract(epoch FROM clock_timestamp() - lease.renewed_at)) > 2)";
 

@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use self::round::{Round, RowMessage, Status};
 use self::tables::Queue;
 use super::connection::DatabaseError;
-use super::failures::Failures;
+use super::failures::FailureReporter;
 use super::pool::Pool;
 use super::process_name;
 use super::schema::Database;
@@ -104,9 +104,9 @@ impl OutboxRelay {
         }
     }
 
-    /// Is the relay whenever it can be. Never returns.
+    /// Takes the lease whenever it is free, and sends the outbox while it has the lease. Never returns.
     pub async fn run(self) {
-        let failures = Failures::new(&self.router);
+        let failures = FailureReporter::new(&self.router);
         loop {
             let ended = Box::pin(self.run_term()).await;
             self.gauges.postgres_outbox_relay.set(0);
@@ -267,7 +267,7 @@ impl OutboxRelay {
         let end = Instant::now() + SEND_TIME;
         let deadline = match queue {
             Queue::New | Queue::Backlog => end + RECEIPT_TIME,
-            // Otherwise a slow cluster would never get a message out.
+            // A retry waits for the whole request time-out, or a slow cluster would never confirm the message.
             Queue::Retries => end + self.router.config.node.limits.request_timeout,
         };
         let mut sending = Vec::new();

@@ -78,7 +78,7 @@ impl RowMessage {
         };
         match message
             .item(message_bytes_max)
-            .map(|it| stream_name(&it.send.to))
+            .map(|item| stream_name(&item.send.to))
         {
             Ok(stream) => message.stream = Some(stream),
             Err(fault) => message.status = Status::Failed(fault),

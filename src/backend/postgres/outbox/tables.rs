@@ -97,11 +97,11 @@ impl Queue {
              WHERE total - bytes < {BYTES_MAX} AND {IS_HELD} ORDER BY turn, id"
         );
         let rows = database.query(&statement, &[(&holder, Type::TEXT)]).await?;
-        let row = |it: &tokio_postgres::Row| {
+        let row = |row: &tokio_postgres::Row| {
             Ok(OutboxRow {
-                id: it.try_get(0)?,
-                body: it.try_get(1)?,
-                fingerprint: it.try_get(2)?,
+                id: row.try_get(0)?,
+                body: row.try_get(1)?,
+                fingerprint: row.try_get(2)?,
             })
         };
         rows.iter().map(row).collect()
@@ -110,22 +110,27 @@ impl Queue {
     /// Deletes what a round has sent, sets aside what has failed, and leaves the rest in `ringpost_outbox_waiting`.
     pub async fn settle(self, database: &Pool, round: &Round) -> Result<(), DatabaseError> {
         fn column<'a, T>(round: &'a Round, of: impl Fn(&'a RowMessage) -> T) -> Vec<T> {
-            let unsent = round.messages.iter().filter(|it| it.status != Status::Sent);
+            let unsent = round
+                .messages
+                .iter()
+                .filter(|message| message.status != Status::Sent);
             unsent.map(of).collect()
         }
         let settle = match self {
             Self::New => SETTLE_NEW,
             Self::Backlog | Self::Retries => SETTLE_WAITING,
         };
-        let ids = column(round, |it| it.row);
-        let streams = column(round, |it| &it.stream);
-        let bodies = column(round, |it| it.body.as_ref().filter(|_| self == Self::New));
-        let codes = column(round, |it| Some(it.status.fault()?.code.as_str()));
-        // A reason may quote the name of a field, and PostgreSQL stores no NUL.
-        let reasons = column(round, |it| {
-            Some(it.status.fault()?.message.replace('\0', ""))
+        let ids = column(round, |message| message.row);
+        let streams = column(round, |message| &message.stream);
+        let bodies = column(round, |message| {
+            message.body.as_ref().filter(|_| self == Self::New)
         });
-        let failures = column(round, |it| matches!(it.status, Status::Failed(_)));
+        let codes = column(round, |message| Some(message.status.fault()?.code.as_str()));
+        // A reason may quote the name of a field, and PostgreSQL stores no NUL.
+        let reasons = column(round, |message| {
+            Some(message.status.fault()?.message.replace('\0', ""))
+        });
+        let failures = column(round, |message| matches!(message.status, Status::Failed(_)));
         let parameters = [
             (&round.rows as _, Type::INT8_ARRAY),
             (&ids as _, Type::INT8_ARRAY),

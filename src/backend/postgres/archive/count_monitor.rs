@@ -1,7 +1,9 @@
 //! Watches the counts of the archive's other writers. No database and no clock.
 //!
-//! A record ends with its process, and a node often dies together with the database. So each node remembers the counts of all
-//! writers, also over a restart. If one falls and its writer does not bring it back, the others note the gap.
+//! Each writer has a count of its events in the database, which falls if the database loses commits. The writer then writes
+//! them again from its `WriteLog`. But that log is in memory, and a node often dies together with the database. So each node
+//! remembers the counts of all writers, also over a restart. If a count falls and its writer does not restore it, the other
+//! nodes record a gap.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,7 +41,7 @@ struct Behind {
     noticed_ms: Millis,
 }
 
-/// The result of [`Witness::observe`].
+/// The result of [`CountMonitor::observe`].
 #[derive(Debug, Default)]
 pub(super) struct Observed {
     /// The count of a writer has just fallen.
@@ -50,13 +52,13 @@ pub(super) struct Observed {
 
 /// What a node has seen of the writers.
 #[derive(Debug, Default)]
-pub(super) struct Witness {
+pub(super) struct CountMonitor {
     /// The rows with the highest counts, by writer.
     seen: BTreeMap<String, WriterRow>,
     behind: BTreeMap<String, Behind>,
 }
 
-impl Witness {
+impl CountMonitor {
     /// Goes on from the [`Self::rows`] of an earlier process.
     pub fn new(rows: Vec<WriterRow>) -> Self {
         let by_writer = rows.into_iter().map(|row| (row.writer.clone(), row));
@@ -72,7 +74,7 @@ impl Witness {
     }
 
     /// Takes the present rows, the last written first. They include those of [`Self::rows`] that the database has. `own` is not
-    /// judged, because it has a record. `now` is the time since the start of the node.
+    /// judged, because it has its own log. `now` is the time since the start of the node.
     pub fn observe(
         &mut self,
         (now, unix_ms): (Duration, Millis),
@@ -107,7 +109,7 @@ impl Witness {
                 continue;
             }
             observed.gaps.push(GapRow {
-                // The same for all witnesses, so that there is one row.
+                // The same for all nodes, so that there is one row.
                 id: format!("{writer}:{events}"),
                 stream: None,
                 count: seen.events - events,
@@ -133,38 +135,39 @@ mod tests {
     }
 
     /// Returns whether the database has just gone back, and the counts of the gaps.
-    fn observe(witness: &mut Witness, seconds: u64, rows: &[WriterRow]) -> (bool, Vec<u64>) {
+    fn observe(monitor: &mut CountMonitor, seconds: u64, rows: &[WriterRow]) -> (bool, Vec<u64>) {
         let now = (Duration::from_secs(seconds), seconds * 1000);
-        let observed = witness.observe(now, rows, "own", |writer| writer == "live");
+        let observed = monitor.observe(now, rows, "own", |writer| writer == "live");
         let counts = observed.gaps.iter().map(|gap| gap.count);
         (observed.has_gone_back, counts.collect())
     }
 
     #[test]
     fn what_a_dead_writer_has_lost_becomes_one_gap() {
-        let mut witness = Witness::new(vec![row("dead", 30), row("rowless", 4), row("own", 9)]);
+        let mut monitor =
+            CountMonitor::new(vec![row("dead", 30), row("rowless", 4), row("own", 9)]);
         let rows = [row("dead", 10)];
-        assert_eq!(observe(&mut witness, 0, &rows), (true, vec![]));
-        assert_eq!(observe(&mut witness, 5, &rows), (false, vec![20, 4]));
-        assert_eq!(observe(&mut witness, 500, &rows), (false, vec![]));
+        assert_eq!(observe(&mut monitor, 0, &rows), (true, vec![]));
+        assert_eq!(observe(&mut monitor, 5, &rows), (false, vec![20, 4]));
+        assert_eq!(observe(&mut monitor, 500, &rows), (false, vec![]));
     }
 
     #[test]
     fn a_live_writer_has_time_to_write_again_as_long_as_it_makes_progress() {
-        let mut witness = Witness::new(vec![row("live", 30)]);
+        let mut monitor = CountMonitor::new(vec![row("live", 30)]);
         for (seconds, events) in [(0, 10), (50, 10), (55, 20), (110, 20), (112, 30), (500, 30)] {
-            let observed = observe(&mut witness, seconds, &[row("live", events)]);
+            let observed = observe(&mut monitor, seconds, &[row("live", events)]);
             assert_eq!(observed, (seconds == 0, vec![]), "{seconds}");
         }
-        observe(&mut witness, 600, &[row("live", 25)]);
-        assert_eq!(observe(&mut witness, 660, &[row("live", 25)]).1, [5]);
+        observe(&mut monitor, 600, &[row("live", 25)]);
+        assert_eq!(observe(&mut monitor, 660, &[row("live", 25)]).1, [5]);
     }
 
     #[test]
     fn only_the_latest_writers_are_watched() {
         let rows: Vec<_> = (0..1000).map(|name| row(&name.to_string(), 1)).collect();
-        let mut witness = Witness::default();
-        observe(&mut witness, 0, &rows);
-        assert_eq!(witness.rows().count(), WRITERS_MAX);
+        let mut monitor = CountMonitor::default();
+        observe(&mut monitor, 0, &rows);
+        assert_eq!(monitor.rows().count(), WRITERS_MAX);
     }
 }

@@ -13,9 +13,9 @@ use crate::util::map::Map;
 /// Maximum number of requests of one user that wait or are under way: an eighth of those of a node.
 const USER_REQUESTS_MAX: usize = 128;
 
-/// Why a request has got no turn.
+/// Why a request has got no permit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum NoTurn {
+pub(super) enum NoPermit {
     /// Its user has [`USER_REQUESTS_MAX`] others. It has not waited.
     TooMany,
     /// Its user's earlier requests have taken all its time.
@@ -26,22 +26,22 @@ pub(super) enum NoTurn {
 
 /// The right to use one session, until it is dropped.
 #[derive(Debug)]
-pub(super) struct Turn<'a> {
+pub(super) struct Permit<'a> {
     _of_all: SemaphorePermit<'a>,
     _of_user: Option<OwnedSemaphorePermit>,
 }
 
-/// The turns at some sessions, of which one user has at most half.
+/// The permits for some sessions, of which one user has at most half.
 #[derive(Debug)]
-pub(super) struct Turns {
+pub(super) struct Permits {
     all: Semaphore,
     per_user: usize,
     /// Each request of a user holds one strong reference. Users without any are removed when the next one comes.
     by_user: Mutex<Map<UserId, Weak<Semaphore>>>,
 }
 
-impl Turns {
-    /// Creates the turns at so many sessions.
+impl Permits {
+    /// Creates the permits for so many sessions.
     pub fn new(sessions: usize) -> Self {
         Self {
             all: Semaphore::new(sessions),
@@ -50,19 +50,23 @@ impl Turns {
         }
     }
 
-    /// Waits for a turn, for at most `time`. Only a request without a `user` may have any of the sessions.
-    pub async fn take(&self, user: Option<&UserId>, time: Duration) -> Result<Turn<'_>, NoTurn> {
+    /// Waits for a permit, for at most `time`. Only a request without a `user` may have any of the sessions.
+    pub async fn take(
+        &self,
+        user: Option<&UserId>,
+        time: Duration,
+    ) -> Result<Permit<'_>, NoPermit> {
         let (deadline, mut of_user) = (Instant::now() + time, None);
         if let Some(own) = user.map(|user| self.of(user.account())) {
             if Arc::strong_count(&own) > USER_REQUESTS_MAX {
-                return Err(NoTurn::TooMany);
+                return Err(NoPermit::TooMany);
             }
             let permit = timeout_at(deadline, own.acquire_owned()).await;
-            of_user = Some((permit.ok().and_then(Result::ok)).ok_or(NoTurn::BehindOwn)?);
+            of_user = Some((permit.ok().and_then(Result::ok)).ok_or(NoPermit::BehindOwn)?);
         }
         let permit = timeout_at(deadline, self.all.acquire()).await;
-        Ok(Turn {
-            _of_all: permit.ok().and_then(Result::ok).ok_or(NoTurn::Late)?,
+        Ok(Permit {
+            _of_all: permit.ok().and_then(Result::ok).ok_or(NoPermit::Late)?,
             _of_user: of_user,
         })
     }
@@ -73,10 +77,10 @@ impl Turns {
             .get(&user)
             .and_then(Weak::upgrade)
             .unwrap_or_else(|| {
-                by_user.retain(|_, turns| turns.strong_count() > 0);
-                let turns = Arc::new(Semaphore::new(self.per_user));
-                by_user.insert(user, Arc::downgrade(&turns));
-                turns
+                by_user.retain(|_, permits| permits.strong_count() > 0);
+                let permits = Arc::new(Semaphore::new(self.per_user));
+                by_user.insert(user, Arc::downgrade(&permits));
+                permits
             })
     }
 }
@@ -89,17 +93,17 @@ mod tests {
 
     #[tokio::test]
     async fn a_user_with_many_requests_holds_up_only_its_own() {
-        let turns = Turns::new(4);
+        let permits = Permits::new(4);
         let [eve, ann] = ["eve", "ann"].map(|name| UserId::new(name).unwrap());
-        let take = |user| Box::pin(turns.take(Some(user), Duration::from_secs(60)));
+        let take = |user| Box::pin(permits.take(Some(user), Duration::from_secs(60)));
         let mut flood: Vec<_> = (0..USER_REQUESTS_MAX).map(|_| take(&eve)).collect();
         let begun = flood.iter_mut().filter_map(FutureExt::now_or_never);
         let begun: Vec<_> = begun.map(Result::unwrap).collect();
         assert_eq!(begun.len(), 2);
-        assert_eq!(take(&eve).await.unwrap_err(), NoTurn::TooMany);
+        assert_eq!(take(&eve).await.unwrap_err(), NoPermit::TooMany);
         assert!(take(&ann).await.is_ok());
         flood.pop();
-        let late = turns.take(Some(&eve), Duration::ZERO).await;
-        assert_eq!(late.unwrap_err(), NoTurn::BehindOwn);
+        let late = permits.take(Some(&eve), Duration::ZERO).await;
+        assert_eq!(late.unwrap_err(), NoPermit::BehindOwn);
     }
 }

@@ -1,6 +1,7 @@
-//! What this process has lately written to the archive, for a database that goes back. No database and no clock.
+//! The events that this process has lately written to the archive, kept in case the database *goes back*: it loses its last
+//! commits, in a failover or a restore. No database and no clock.
 //!
-//! The database counts the events of each writer in the transaction that writes them. Each event in the record has the count
+//! The database counts the events of each writer in the transaction that writes them. Each event in the log has the count
 //! after its batch. So a count that has fallen says exactly which events are gone. These are written again like new ones, and
 //! a second failover in that time needs no rule of its own.
 
@@ -71,25 +72,25 @@ struct Recent {
 pub(super) struct Missing {
     /// Number of events that will be written again.
     pub recorded: usize,
-    /// Number of events that the record no longer has.
+    /// Number of events that the log no longer has.
     pub forgotten: u64,
 }
 
-/// The record of one writer, and what it has to write again.
+/// The log of one writer, and what it has to write again.
 #[derive(Debug, Default)]
-pub(super) struct Record {
+pub(super) struct WriteLog {
     /// The count that the database has confirmed last.
     count: u64,
-    /// The highest count before the database went back. Other nodes take its return as the sign that all is mended.
+    /// The highest count before the database went back. Other nodes take its return as the sign that the repair is complete.
     highest_count: u64,
-    /// The lowest count to which the database has gone back. Two histories share the counts above it, with other events.
+    /// The lowest count to which the database has gone back. A count above it is ambiguous: it stood for other events before.
     fork_count: Option<u64>,
     recent: [Recent; Class::ALL.len()],
-    /// No event that the record has forgotten has a higher count.
+    /// No event that the log has forgotten has a higher count.
     forgotten_count: u64,
     /// When the newest forgotten event happened.
     forgotten_ms: Millis,
-    /// When the newest forgotten delete or removal happened. No message up to then is written again after a setback.
+    /// When the newest forgotten delete or removal happened. No message up to then is written again when the database goes back.
     forgotten_removal_at: Version,
     /// Events that have to be written again. They come from `recent`, and the feed waits until they are back there.
     again: VecDeque<Arc<FeedEvent>>,
@@ -97,7 +98,7 @@ pub(super) struct Record {
     gaps: Vec<GapRow>,
 }
 
-/// A transaction that mends the archive.
+/// A transaction that repairs the archive.
 #[derive(Debug)]
 pub(super) struct Repair {
     pub events: Vec<Arc<FeedEvent>>,
@@ -106,13 +107,13 @@ pub(super) struct Repair {
     pub count: u64,
 }
 
-impl Record {
+impl WriteLog {
     /// Returns the count that the database has, unless it has gone back.
     pub fn count(&self) -> u64 {
         self.count
     }
 
-    /// Returns when the newest event happened that the record no longer has, or 0.
+    /// Returns when the newest event happened that the log no longer has, or 0.
     pub fn forgotten_ms(&self) -> Millis {
         self.forgotten_ms
     }
@@ -138,7 +139,7 @@ impl Record {
     }
 
     /// Forgets what is beyond the bounds. Call it only when the database has just shown that it has everything: a failover may
-    /// take longer than the record lasts.
+    /// take longer than the log lasts.
     pub fn forget_old(&mut self, now_ms: Millis) {
         for (class, recent) in Class::ALL.into_iter().zip(&mut self.recent) {
             while let Some(oldest) = recent.events.front()
@@ -162,7 +163,7 @@ impl Record {
     /// Forgets the messages that a forgotten delete or removal may be about, or a repair would bring back their text. Returns
     /// how many of them were waiting to be written again.
     fn forget_removed_messages(&mut self) -> u64 {
-        // Counts cannot tell: a repair writes a delete before its message, and so gives it the lower count.
+        // This compares times and not counts, because a repair writes a delete before its message, and so gives it the lower count.
         let removal_at = self.forgotten_removal_at;
         let is_kept =
             |event: &FeedEvent| Class::of(event) != Class::Message || event.at > removal_at;
@@ -306,21 +307,21 @@ mod tests {
     }
 
     /// Writes one batch for each event, at the time 0.
-    fn written(classes: &[Class], text_bytes: usize) -> Record {
-        let mut record = Record::default();
+    fn written(classes: &[Class], text_bytes: usize) -> WriteLog {
+        let mut log = WriteLog::default();
         for (number, class) in (1..).zip(classes) {
-            record.add(0, &[event(*class, number, text_bytes)], number);
+            log.add(0, &[event(*class, number, text_bytes)], number);
         }
-        record
+        log
     }
 
     /// Commits up to so many repairs of one event. Returns the numbers of the events.
-    fn repair(record: &mut Record, steps: usize) -> Vec<u64> {
+    fn repair(log: &mut WriteLog, steps: usize) -> Vec<u64> {
         let mut numbers = Vec::new();
         for _ in 0..steps {
-            if let Some(repair) = record.next_repair(1, MIB) {
+            if let Some(repair) = log.next_repair(1, MIB) {
                 numbers.extend(repair.events.iter().map(|event| event.at.unix_ms()));
-                record.repaired(0, &repair, record.count() + repair.count);
+                log.repaired(0, &repair, log.count() + repair.count);
             }
         }
         numbers
@@ -329,38 +330,38 @@ mod tests {
     #[test]
     fn only_what_the_database_lacks_is_written_again_and_removals_first() {
         use Class::{Delete, Message, Removal};
-        let mut record = written(&[Removal, Message, Message, Delete, Message, Removal], 1);
-        let missing = record.go_back(2);
+        let mut log = written(&[Removal, Message, Message, Delete, Message, Removal], 1);
+        let missing = log.go_back(2);
         assert_eq!((missing.recorded, missing.forgotten), (4, 0));
-        assert_eq!(repair(&mut record, 10), [6, 4, 3, 5]);
-        assert_eq!(record.count(), 6);
+        assert_eq!(repair(&mut log, 10), [6, 4, 3, 5]);
+        assert_eq!(log.count(), 6);
     }
 
     #[test]
     fn a_second_failover_during_the_repair_loses_nothing() {
-        let mut record = written(&[Class::Message; 5], 1);
-        record.go_back(1);
-        assert_eq!(repair(&mut record, 2), [2, 3]);
-        assert_eq!(record.go_back(2).forgotten, 0);
-        assert_eq!(repair(&mut record, 10), [2, 3, 4, 5]);
+        let mut log = written(&[Class::Message; 5], 1);
+        log.go_back(1);
+        assert_eq!(repair(&mut log, 2), [2, 3]);
+        assert_eq!(log.go_back(2).forgotten, 0);
+        assert_eq!(repair(&mut log, 10), [2, 3, 4, 5]);
     }
 
     #[test]
     fn a_restore_into_the_history_before_a_failover_loses_no_delete() {
         use Class::{Delete, Message};
-        let mut record = written(&[Message, Message, Message, Delete], 1);
-        record.go_back(1);
-        assert_eq!(repair(&mut record, 10), [4, 2, 3]);
-        record.go_back(3);
-        assert!(repair(&mut record, 10).contains(&4));
+        let mut log = written(&[Message, Message, Message, Delete], 1);
+        log.go_back(1);
+        assert_eq!(repair(&mut log, 10), [4, 2, 3]);
+        log.go_back(3);
+        assert!(repair(&mut log, 10).contains(&4));
     }
 
     #[test]
     fn a_message_is_not_kept_longer_than_a_delete_that_may_be_about_it() {
         let classes = [[Class::Message].as_slice(), &vec![Class::Delete; 20_000]].concat();
-        let mut record = written(&classes, 1);
-        assert!(record.go_back(0).forgotten > 0);
-        let all = record.next_repair(usize::MAX, usize::MAX).unwrap().events;
+        let mut log = written(&classes, 1);
+        assert!(log.go_back(0).forgotten > 0);
+        let all = log.next_repair(usize::MAX, usize::MAX).unwrap().events;
         assert!(all.iter().all(|event| Class::of(event) == Class::Delete));
     }
 
@@ -368,15 +369,15 @@ mod tests {
     fn a_message_goes_with_its_delete_also_if_a_repair_has_put_the_delete_first() {
         // After one step the message still waits to be written again.
         for steps in [1, 2] {
-            let mut record = written(&[Class::Message, Class::Delete], 1);
-            record.go_back(0);
-            assert_eq!(repair(&mut record, steps), [2, 1][..steps]);
+            let mut log = written(&[Class::Message, Class::Delete], 1);
+            log.go_back(0);
+            assert_eq!(repair(&mut log, steps), [2, 1][..steps]);
             for number in 3..20_000 {
-                record.add(0, &[event(Class::Delete, number, 1)], record.count() + 1);
+                log.add(0, &[event(Class::Delete, number, 1)], log.count() + 1);
             }
-            let missing = record.go_back(0);
+            let missing = log.go_back(0);
             assert_eq!(missing.recorded as u64 + missing.forgotten, 19_999);
-            let all = record.next_repair(usize::MAX, usize::MAX).unwrap().events;
+            let all = log.next_repair(usize::MAX, usize::MAX).unwrap().events;
             assert!(all.iter().all(|event| Class::of(event) == Class::Delete));
         }
     }
@@ -384,35 +385,35 @@ mod tests {
     #[test]
     fn a_flood_of_messages_pushes_out_no_delete_and_is_counted_as_forgotten() {
         let classes = [[Class::Delete].as_slice(), &[Class::Message; 40]].concat();
-        let mut record = written(&classes, MIB);
-        let missing = record.go_back(0);
+        let mut log = written(&classes, MIB);
+        let missing = log.go_back(0);
         assert_eq!((missing.recorded, missing.forgotten), (32, 9));
-        assert_eq!(repair(&mut record, 2), [1, 11]);
+        assert_eq!(repair(&mut log, 2), [1, 11]);
     }
 
     #[test]
     fn old_messages_are_a_loss_only_if_the_database_goes_back_before_them() {
         for (count, forgotten) in [(2, 0), (1, 1), (0, 2)] {
-            let mut record = written(&[Class::Message, Class::Message, Class::Removal], 1);
-            record.forget_old(16 * MINUTE_MS);
-            assert_eq!(record.go_back(count).forgotten, forgotten);
-            assert_eq!(repair(&mut record, 10), [3]);
-            assert_eq!(record.count(), 3, "other nodes see that it is mended");
+            let mut log = written(&[Class::Message, Class::Message, Class::Removal], 1);
+            log.forget_old(16 * MINUTE_MS);
+            assert_eq!(log.go_back(count).forgotten, forgotten);
+            assert_eq!(repair(&mut log, 10), [3]);
+            assert_eq!(log.count(), 3, "other nodes see that it is mended");
         }
     }
 
     #[test]
     fn a_gap_that_the_database_loses_is_noted_again() {
-        let mut record = Record::default();
-        record.add_gap(GapRow {
+        let mut log = WriteLog::default();
+        log.add_gap(GapRow {
             id: "g".to_owned(),
             stream: None,
             count: 7,
             first_ts: 1,
             last_ts: 2,
         });
-        repair(&mut record, 1);
-        assert!(record.next_repair(1, MIB).is_none());
-        assert_eq!(record.go_back(0).forgotten, 7);
+        repair(&mut log, 1);
+        assert!(log.next_repair(1, MIB).is_none());
+        assert_eq!(log.go_back(0).forgotten, 7);
     }
 }
