@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{OptionFuture, join, join_all};
-use http_body_util::Full;
-use hyper::{Method, StatusCode, header};
+use reqwest::{Method, RequestBuilder, StatusCode, header};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-use super::http::{HttpClient, RequestError, read_at_most};
+use super::http::{Connections, HttpClient, RequestError, read_at_most};
 use crate::auth::login::KeySet;
 use crate::auth::login::provider::{DocumentError, Issuer, discovery_url, key_set, lifetime};
 use crate::config::address::{is_local_url, without_query};
@@ -93,16 +92,16 @@ impl FetchError {
     }
 
     /// Returns whether the provider has answered, and the settings contradict it. Waiting does not help then.
-    fn is_of_settings(&self) -> bool {
+    fn is_caused_by_settings(&self) -> bool {
         match self {
             Self::Document { error, .. } => matches!(error, DocumentError::IssuerNotAccepted(_)),
-            Self::Neither { as_issuer, .. } => as_issuer.is_of_settings(),
+            Self::Neither { as_issuer, .. } => as_issuer.is_caused_by_settings(),
             Self::Request(_) | Self::Status { .. } | Self::Body { .. } => false,
         }
     }
 
     /// Returns whether the server is there, and has something else than a key set at this URL.
-    fn may_be_of_issuer(&self) -> bool {
+    fn may_be_an_issuer(&self) -> bool {
         match self {
             Self::Status { status, .. } => *status != StatusCode::TOO_MANY_REQUESTS,
             Self::Document { error, .. } => *error == DocumentError::NoKeySet,
@@ -127,17 +126,19 @@ impl KeyFetcher {
 
     /// Fetches the keys of each URL once. Returns a sentence for each failure. Fails if `--jwt-issuer` shuts out an issuer.
     pub async fn check(config: &Config, trust: &Trust) -> Result<Vec<String>, ConfigError> {
-        let checks = Self::all(config, trust).into_iter().map(async |mut it| {
-            let error = it.fetch(false).await.err()?;
-            let url = without_query(&it.provider.url);
-            Some(if error.is_of_settings() {
-                Err(ConfigError::new("jwt-keys", url, error.to_string()))
-            } else {
-                Ok(format!(
-                    "--jwt-keys = {url}: no keys can be fetched now: {error}"
-                ))
-            })
-        });
+        let checks = Self::all(config, trust)
+            .into_iter()
+            .map(async |mut fetcher| {
+                let error = fetcher.fetch(false).await.err()?;
+                let url = without_query(&fetcher.provider.url);
+                Some(if error.is_caused_by_settings() {
+                    Err(ConfigError::new("jwt-keys", url, error.to_string()))
+                } else {
+                    Ok(format!(
+                        "--jwt-keys = {url}: no keys can be fetched now: {error}"
+                    ))
+                })
+            });
         join_all(checks).await.into_iter().flatten().collect()
     }
 
@@ -160,7 +161,7 @@ impl KeyFetcher {
 
     async fn keep_fetching(
         mut self,
-        mut unread: Option<Arc<dyn KeyStore>>,
+        mut unread_store: Option<Arc<dyn KeyStore>>,
         in_use: watch::Sender<Option<Published>>,
         counters: &Counters,
         gauges: &Gauges,
@@ -175,16 +176,20 @@ impl KeyFetcher {
                 () = provider.due() => {}
                 Ok(()) = reloads.changed() => {}
             }
-            let (is_for_token, store) = (provider.begin_fetch(), unread.take());
+            let (is_for_token, store) = (provider.begin_fetch(), unread_store.take());
             counters.key_fetches.add();
             let (keys, lifetime) = match self.fetch(is_for_token && !was_failing).await {
-                Ok(it) => (Some((it.keys, it.published)), Some(it.lifetime)),
+                Ok(fetched) => (
+                    Some((fetched.keys, fetched.published)),
+                    Some(fetched.lifetime),
+                ),
                 Err(error) => {
                     counters.key_fetch_errors.add();
                     if errors.allow().is_some() {
                         tracing::error!(url, %error, "keys cannot be fetched; the last ones stay in use, if there are any");
                     }
-                    // Not before a failure: the provider may have withdrawn them while this node was down.
+                    // Saved keys are used only after a failure, because the provider may have withdrawn them while this node
+                    // was down.
                     (load(store, &provider.url).await, None)
                 }
             };
@@ -206,7 +211,8 @@ impl KeyFetcher {
         }
     }
 
-    /// Fetches the keys. Unless it `is_quick`, an issuer is asked again where they are.
+    /// Fetches the keys. For an issuer it first reads the discovery document again, unless the fetch `is_quick` because a
+    /// token waits for it.
     async fn fetch(&mut self, is_quick: bool) -> Result<Fetched, FetchError> {
         let (url, deadline) = (&self.provider.url, Instant::now() + TIMEOUT);
         let issuer = match &self.kind {
@@ -219,11 +225,11 @@ impl KeyFetcher {
                     self.kind = UrlKind::KeySet;
                     return Ok(fetched);
                 }
-                Err(error) if !error.may_be_of_issuer() => return Err(error),
+                Err(error) if !error.may_be_an_issuer() => return Err(error),
                 Err(error) => {
-                    (self.discover(deadline).await).map_err(|it| FetchError::Neither {
+                    (self.discover(deadline).await).map_err(|as_issuer| FetchError::Neither {
                         as_key_set: error.into(),
-                        as_issuer: it.into(),
+                        as_issuer: as_issuer.into(),
                     })?
                 }
             },
@@ -260,19 +266,17 @@ impl KeyFetcher {
 
     /// Returns the body at a URL, and the time after which to ask again.
     async fn get(&self, url: &str, deadline: Instant) -> Result<(Bytes, Duration), FetchError> {
-        let client = HttpClient::new(url, &self.roots);
-        let request = (client.request(Method::GET))
-            .header(header::ACCEPT, "application/json, */*;q=0.5")
-            .body(Full::default())
-            .expect("a URL is visible ASCII");
-        let (answer, _connection) = client.send(request, None, deadline).await?;
+        let client = HttpClient::new(url, &self.roots, Connections::SingleUse, TIMEOUT);
+        let accept_json =
+            |request: RequestBuilder| request.header(header::ACCEPT, "application/json, */*;q=0.5");
+        let answer = client.send(Method::GET, deadline, accept_json).await?;
         let (url, status) = (without_query(url).to_owned(), answer.status());
         if status != StatusCode::OK {
             return Err(FetchError::Status { url, status });
         }
         let cache_control = answer.headers().get_all(header::CACHE_CONTROL).iter();
         let lifetime = lifetime(cache_control.filter_map(|value| value.to_str().ok()));
-        let body = read_at_most(answer.into_body(), BODY_BYTES_MAX, deadline).await;
+        let body = read_at_most(answer, BODY_BYTES_MAX).await;
         Ok((body.ok_or(FetchError::Body { url })?, lifetime))
     }
 }

@@ -1,4 +1,4 @@
-//! Sends events to the operator's webhook, with a task and a connection for each queue.
+//! Sends events to the operator's webhook, with a task for each queue.
 //!
 //! [`crate::events`] decides about events, retries and answers.
 
@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use hyper::header;
+use reqwest::header;
 use tokio::sync::Notify;
 use tokio::time::timeout_at;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::http::{BackendConnection, read};
-use super::signed::Receiver;
+use super::http::{ANSWER_BYTES_MAX, Connections, RequestError, read_at_most};
+use super::signed::SigningClient;
 use crate::config::{Config, WebhookConfig, WebhookEvent};
 use crate::credentials::Trust;
 use crate::events::{
@@ -39,15 +39,16 @@ const FEED_QUEUE: QueueConfig = QueueConfig {
 
 /// The webhook of a node, and the events outside the feed that it has not accepted yet.
 pub(crate) struct Webhooks {
-    receiver: Receiver,
+    receiver: SigningClient,
     config: WebhookConfig,
     node: NodeId,
     generation: Generation,
     next_number: AtomicU64,
-    queues: Vec<Slot>,
+    queues: Vec<SharedQueue>,
     /// Locked after a queue.
     health: Mutex<Health>,
-    /// Apart from `health`: a receiver whose database is down may still take `connected`, and must not lose the feed for that.
+    /// Separate from `health`. A receiver whose database is down may still accept `connected`. If that counted as a sign of
+    /// health, the events of the feed that it refuses would be taken for invalid, and dropped.
     feed_health: Mutex<Health>,
     counters: Arc<Counters>,
     gauges: Arc<Gauges>,
@@ -55,7 +56,8 @@ pub(crate) struct Webhooks {
     drop_warnings: Mutex<LogThrottle>,
 }
 
-struct Slot {
+/// A queue of events, which the router fills and one task sends.
+struct SharedQueue {
     queue: Mutex<EventQueue<Event>>,
     /// Notified when an event was queued, or a pause was shortened.
     wake: Notify,
@@ -80,17 +82,17 @@ impl Webhooks {
             retry_for: webhook.retry_for,
             ..QueueConfig::DEFAULT
         };
-        let slot = |_| Slot {
+        let shared = |_| SharedQueue {
             queue: Mutex::new(EventQueue::new(queue)),
             wake: Notify::new(),
         };
         Some(Self {
-            receiver: Receiver::new(url, trust),
+            receiver: SigningClient::new(url, trust, Connections::Reused, webhook.timeout),
             config: webhook.clone(),
             node: config.id.clone(),
             generation,
             next_number: AtomicU64::new(1),
-            queues: (0..QUEUES).map(slot).collect(),
+            queues: (0..QUEUES).map(shared).collect(),
             health: Mutex::default(),
             feed_health: Mutex::default(),
             counters: Arc::clone(counters),
@@ -102,17 +104,17 @@ impl Webhooks {
 
     /// Sends the events of one of the [`QUEUES`], one request at a time. Never returns.
     pub async fn send(self: Arc<Self>, queue: usize) {
-        let (slot, mut idle) = (&self.queues[queue], None);
+        let shared = &self.queues[queue];
         loop {
-            let body = self.next_body(slot).await;
-            let settle = |response, why: &str| self.settle(slot, response, why);
-            idle = self.post(body, idle, settle).await;
+            let body = self.next_body(shared).await;
+            let settle = |response, why: &str| self.settle(shared, response, why);
+            self.post(body, settle).await;
         }
     }
 
     /// Sends one of [`QUEUES`] parts of the feed, one request at a time. Never returns.
     pub async fn send_feed(self: Arc<Self>, router: Arc<Router>, part: usize) {
-        let (dedupe_ms, mut idle) = (router.config.streams.ids_ms, None);
+        let dedupe_ms = router.config.streams.ids_ms;
         let mut reader = FeedReader::new(router, Consumer::Webhook, (part, QUEUES), FEED_QUEUE);
         loop {
             let body = feed_body(&self.node, &reader.batch().await, dedupe_ms);
@@ -121,52 +123,40 @@ impl Webhooks {
                     reader.settle(response, &mut locked(&self.feed_health), rand::random());
                 self.count(settled, why);
             };
-            idle = self.post(body.into(), idle, settle).await;
+            self.post(body.into(), settle).await;
         }
     }
 
-    /// Makes one request, and calls `settle` with the response and a reason for the log. Returns the connection if it can
-    /// take another one.
-    async fn post(
-        &self,
-        body: Bytes,
-        idle: Option<BackendConnection>,
-        settle: impl FnOnce(Response, &str),
-    ) -> Option<BackendConnection> {
+    /// Makes one request, and calls `settle` with the response and a reason for the log.
+    async fn post(&self, body: Bytes, settle: impl FnOnce(Response, &str)) {
         let deadline = tokio::time::Instant::now() + self.config.timeout;
-        let connection = match self.receiver.client.connect_until(idle, deadline).await {
-            Ok(connection) => connection,
-            Err(error) => {
-                settle(Response::Unreachable, &error.to_string());
-                return None;
-            }
-        };
-        match self.receiver.post(body, Some(connection), deadline).await {
-            Ok((answer, connection)) => {
-                let (head, body) = answer.into_parts();
-                let retry_after = head.headers.get(header::RETRY_AFTER);
+        match self.receiver.post(body, deadline).await {
+            Ok(answer) => {
+                let retry_after = answer.headers().get(header::RETRY_AFTER);
                 let retry_after = retry_after.and_then(|value| value.to_str().ok());
-                let response = Response::of(head.status.as_u16(), retry_after);
-                settle(response, &format!("it answered {}", head.status));
-                // Only the status counts, but an unread body would block the connection.
-                read(body, deadline).await.map(|_| connection)
+                let response = Response::of(answer.status().as_u16(), retry_after);
+                settle(response, &format!("it answered {}", answer.status()));
+                // Only the status counts, but a connection with an unread body cannot take another request.
+                read_at_most(answer, ANSWER_BYTES_MAX).await;
             }
-            Err(error) => {
-                // The receiver may or may not have the event.
+            Err(error @ (RequestError::Connect { .. } | RequestError::ConnectTimeout { .. })) => {
+                settle(Response::Unreachable, &error.to_string());
+            }
+            // The receiver may have the request, so one of its events may be the cause.
+            Err(error @ (RequestError::Request { .. } | RequestError::Timeout { .. })) => {
                 settle(Response::Refused, &error.to_string());
-                None
             }
         }
     }
 
     /// Waits until the receiver has accepted all events, and drops the rest at `deadline`.
     pub async fn flush(&self, deadline: Instant) {
-        for slot in &self.queues {
-            self.with_queue(slot, EventQueue::hurry);
-            slot.wake.notify_one();
+        for shared in &self.queues {
+            self.with_queue(shared, EventQueue::hurry);
+            shared.wake.notify_one();
         }
         wait_until(deadline, || self.gauges.webhook_queued.get() == 0).await;
-        let give_up = |slot| self.with_queue(slot, EventQueue::give_up);
+        let give_up = |shared| self.with_queue(shared, EventQueue::give_up);
         let left: usize = self.queues.iter().map(give_up).sum();
         if left > 0 {
             self.counters.webhook_dropped.add_many(left as u64);
@@ -175,14 +165,18 @@ impl Webhooks {
         }
     }
 
-    fn slot_of(&self, user: &UserId) -> &Slot {
+    fn queue_of(&self, user: &UserId) -> &SharedQueue {
         let number = xxh3_64(user.as_str().as_bytes()) % QUEUES as u64;
         &self.queues[usize::try_from(number).unwrap_or_default()]
     }
 
     /// Changes a queue under its lock, and keeps the gauge of queued events right.
-    fn with_queue<R>(&self, slot: &Slot, change: impl FnOnce(&mut EventQueue<Event>) -> R) -> R {
-        let mut queue = locked(&slot.queue);
+    fn with_queue<R>(
+        &self,
+        shared: &SharedQueue,
+        change: impl FnOnce(&mut EventQueue<Event>) -> R,
+    ) -> R {
+        let mut queue = locked(&shared.queue);
         let before = queue.len();
         let result = change(&mut queue);
         self.gauges.webhook_queued.replace(before, queue.len());
@@ -191,19 +185,19 @@ impl Webhooks {
 
     /// Waits for events in a queue, and returns the body of the next request. The caller must report the outcome to
     /// [`Self::settle`] before the next call.
-    async fn next_body(&self, slot: &Slot) -> Bytes {
+    async fn next_body(&self, shared: &SharedQueue) -> Bytes {
         loop {
-            match self.with_queue(slot, |queue| queue.next(Instant::now())) {
+            match self.with_queue(shared, |queue| queue.next(Instant::now())) {
                 Next::Send(events) => return body(&self.node, self.generation, &events).into(),
-                Next::Nothing => slot.wake.notified().await,
-                Next::Wait(until) => _ = timeout_at(until.into(), slot.wake.notified()).await,
+                Next::Nothing => shared.wake.notified().await,
+                Next::Wait(until) => _ = timeout_at(until.into(), shared.wake.notified()).await,
             }
         }
     }
 
     /// Records the outcome of a queue's current request. `why` is the reason for the log.
-    fn settle(&self, slot: &Slot, response: Response, why: &str) {
-        let settled = self.with_queue(slot, |queue| {
+    fn settle(&self, shared: &SharedQueue, response: Response, why: &str) {
+        let settled = self.with_queue(shared, |queue| {
             queue.settle(
                 Instant::now(),
                 response,
@@ -212,9 +206,9 @@ impl Webhooks {
             )
         });
         if settled.has_recovered {
-            for slot in &self.queues {
-                self.with_queue(slot, EventQueue::resume);
-                slot.wake.notify_one();
+            for shared in &self.queues {
+                self.with_queue(shared, EventQueue::resume);
+                shared.wake.notify_one();
             }
         }
         if settled.dropped > 0 {
@@ -250,8 +244,8 @@ impl EventSink for Webhooks {
 
     fn emit(&self, user: &UserId, payload: Payload) {
         let (now, ts_ms) = (Instant::now(), SystemClock.unix_ms());
-        let slot = self.slot_of(user);
-        let pushed = self.with_queue(slot, |queue| {
+        let shared = self.queue_of(user);
+        let pushed = self.with_queue(shared, |queue| {
             let event = Event {
                 // Under the queue's lock, so that the numbers in a queue rise.
                 number: self.next_number.fetch_add(1, Ordering::Relaxed),
@@ -262,9 +256,9 @@ impl EventSink for Webhooks {
             queue.push(now, event)
         });
         match pushed {
-            Pushed::Queued => slot.wake.notify_one(),
+            Pushed::Queued => shared.wake.notify_one(),
             Pushed::Displaced(count) => {
-                slot.wake.notify_one();
+                shared.wake.notify_one();
                 self.count_dropped(count, "too many events are queued");
             }
             Pushed::Duplicate => {}

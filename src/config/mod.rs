@@ -34,6 +34,12 @@ pub use self::values::{ValueError, parse_duration, parts};
 pub(crate) const NOTHING_PUBLIC: &str = "no rule gives anything to \"public\", so the clients that --anonymous lets in can only join \
     rooms with subscription tokens; name such a rule in the file of --access";
 
+// Topics of the help.
+const USERS: &str = "How users log in";
+const PEERS: &str = "Trust between nodes";
+const RIGHTS: &str = "Rights of backends and clients";
+const TLS: &str = "TLS";
+const PROXIES: &str = "Browsers and proxies";
 const MOVES: &str = "Redirects and restarts";
 
 /// The configuration of one node. [`Config::new`] fills in the defaults; [`Config::check`] refuses what cannot work.
@@ -123,53 +129,53 @@ pub struct Config {
     /// Believe anybody who says `?user=NAME`; for development. Default: false
     ///
     /// Without it one of `--jwt-keys`, `--jwt-secret-file`, `--login-headers` and `--anonymous` is required.
-    #[arg(value_name = "BOOL", value_parser = BoolishValueParser::new(), default_value = "false", help_heading = "Trust",
+    #[arg(value_name = "BOOL", value_parser = BoolishValueParser::new(), default_value = "false", help_heading = USERS,
           action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub insecure_users: bool,
 
     /// How users prove who they are.
-    #[command(flatten, next_help_heading = "Trust")]
+    #[command(flatten, next_help_heading = USERS)]
     pub users: UserTrust,
 
     /// How nodes prove that they belong to the cluster.
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = PEERS)]
     pub peers: PeerTrust,
 
     /// A file with keys for the API of backends, one in each line. Default: none
     ///
     /// A key has at least 16 characters. After a space, `read-only` or `metrics` limits its rights. A call then needs
     /// "Authorization: Bearer KEY". Required unless `--admin-listen` is a loopback address. Read again when it changes.
-    #[arg(id = "api_keys_file", value_name = "FILE")]
+    #[arg(id = "api_keys_file", value_name = "FILE", help_heading = RIGHTS)]
     pub api_keys: Option<PathBuf>,
 
     /// Rules for clients.
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = RIGHTS)]
     pub access: AccessConfig,
 
     /// The certificate for clients (TLS), PEM. Default: none, TLS off
     ///
     /// Read again when it changes. Set `--advertise-url` to `wss://NAME:PORT` as in the certificate.
-    #[arg(value_name = "FILE")]
+    #[arg(value_name = "FILE", help_heading = TLS)]
     pub tls_cert: Option<PathBuf>,
 
     /// Its private key, PEM. Default: none
-    #[arg(value_name = "FILE")]
+    #[arg(value_name = "FILE", help_heading = TLS)]
     pub tls_key: Option<PathBuf>,
 
     /// The certificate for operators and backends (TLS on `--admin-listen`), PEM. Default: none, TLS off
     ///
     /// Read again when it changes. `/healthz` and `/readyz` also answer plain HTTP.
-    #[arg(value_name = "FILE")]
+    #[arg(value_name = "FILE", help_heading = TLS)]
     pub admin_tls_cert: Option<PathBuf>,
 
     /// Its private key, PEM. Default: none
-    #[arg(value_name = "FILE")]
+    #[arg(value_name = "FILE", help_heading = TLS)]
     pub admin_tls_key: Option<PathBuf>,
 
     /// Root certificates for the `https://` URLs that this node calls, PEM. Default: the system's
     ///
     /// Used for `--webhook-url`, `--access-url` and `--jwt-keys`. Read again when it changes.
-    #[arg(value_name = "FILE")]
+    #[arg(value_name = "FILE", help_heading = TLS)]
     pub https_ca: Option<PathBuf>,
 
     /// Allow nodes and backends without authentication on any address. Default: false
@@ -177,7 +183,7 @@ pub struct Config {
     /// Anybody who reaches the peer address can then join the cluster and read messages. Use it only on a network that
     /// has nothing but the cluster on it.
     #[arg(value_name = "BOOL", value_parser = BoolishValueParser::new(), default_value = "false",
-          action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+          action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true", help_heading = PEERS)]
     pub insecure_peers: bool,
 
     /// Origins whose pages may connect, separated by commas. Default: the hosts of the nodes
@@ -185,14 +191,14 @@ pub struct Config {
     /// `scheme://host[:port]`, compared exactly, or `https://*.example.com` for all names below example.com. Any other
     /// Origin gets 403. Without a list, the page's host must be that of the Host header or of a node's advertised URL;
     /// the port does not matter. Programs send no Origin and are not restricted.
-    #[arg(value_name = "ORIGIN,...", value_parser = list::<String>, default_value = "")]
+    #[arg(value_name = "ORIGIN,...", value_parser = list::<String>, default_value = "", help_heading = PROXIES)]
     pub allowed_origins: std::vec::Vec<String>,
 
     /// Networks of proxies that say who their clients are, separated by commas. Default: none
     ///
     /// The proxies use X-Forwarded-For or the PROXY protocol, versions 1 and 2. Limits, logs and handlers then see the
     /// client's address. Others are not believed. The proxies themselves have no limits for each address.
-    #[arg(value_name = "NET,...", value_parser = networks, default_value = "")]
+    #[arg(value_name = "NET,...", value_parser = networks, default_value = "", help_heading = PROXIES)]
     pub trusted_proxies: std::vec::Vec<IpNet>,
 
     /// Send clients to the node that owns their user: auto or never. Default: auto
@@ -715,12 +721,6 @@ pub struct GossipConfig {
     /// about two probe periods after this time.
     #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "1.5s")]
     pub suspicion_timeout: Duration,
-
-    /// How often a node exchanges all that it knows with another one, a seed and a few lost nodes. Default: 2s
-    ///
-    /// After a network partition, nodes find each other again within this time.
-    #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "2s")]
-    pub exchange_interval: Duration,
 }
 
 /// Bounds of everything a client or a peer can make grow.
@@ -731,10 +731,6 @@ pub struct Limits {
     /// A larger message closes the connection with 1009.
     #[arg(id = "max_message_bytes", value_name = "BYTES", value_parser = number::<usize>, default_value_t = 64 * 1024)]
     pub message_bytes_max: usize,
-
-    /// Frames of one fragmented message; more close with 1009. Default: 1024
-    #[arg(id = "max_fragments", value_name = "N", value_parser = number::<usize>, default_value_t = 1024)]
-    pub fragments_max: usize,
 
     /// Bytes queued for a client that does not read; then it is closed with 4413. Default: 1048576
     #[arg(id = "max_outbound_bytes", value_name = "BYTES", value_parser = number::<usize>,
@@ -748,10 +744,6 @@ pub struct Limits {
     /// Bytes of a request's head, 8192 or more; a longer one gets 431. Default: 16384
     #[arg(id = "max_header_bytes", value_name = "BYTES", value_parser = number::<usize>, default_value_t = 16 * 1024)]
     pub header_bytes_max: usize,
-
-    /// Header fields of a request, 16 or more; one with more gets 431. Default: 64
-    #[arg(id = "max_headers", value_name = "N", value_parser = number::<usize>, default_value_t = 64)]
-    pub headers_max: usize,
 
     /// How often each client gets a ping, ± 10 %. Default: 25s
     ///
@@ -829,16 +821,21 @@ pub struct Limits {
     #[arg(value_name = "NET,...", value_parser = networks, default_value = "127.0.0.0/8,::1/128")]
     pub exempt_networks: std::vec::Vec<IpNet>,
 
-    /// Requests with messages that another node has not answered yet. Default: 8192
-    #[arg(value_name = "N", value_parser = number::<usize>, default_value_t = 8192,
-          help_heading = "Limits between nodes")]
+    /// Requests with messages that another node has not answered yet; the next ones wait. No setting: only tests change it.
+    #[doc(hidden)]
+    #[arg(skip = PEER_WINDOW)]
     pub peer_window: usize,
 
-    /// Bytes that wait for another node; then senders get unreachable. Default: 16777216
-    #[arg(id = "max_peer_queue_bytes", value_name = "BYTES", value_parser = number::<usize>,
-          default_value_t = 16 * 1024 * 1024, help_heading = "Limits between nodes")]
+    /// Bytes that wait for another node; then senders get `unreachable`. No setting: only tests change it.
+    #[doc(hidden)]
+    #[arg(skip = PEER_QUEUE_BYTES_MAX)]
     pub peer_queue_bytes_max: usize,
 }
+
+/// At a round trip of 10 ms, this lets 800,000 requests a second through one link.
+const PEER_WINDOW: usize = 8192;
+/// 16 MiB. The largest message that can be configured must fit, and that is the one which fills an inbox.
+const PEER_QUEUE_BYTES_MAX: usize = InboxConfig::BYTES_MAX;
 
 /// When to compress messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
