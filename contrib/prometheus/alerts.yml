@@ -1,5 +1,5 @@
 # Alerts for a Ringpost cluster. Prometheus needs one job named "ringpost", with the admin address of every node as a
-# target. For several clusters, give each a label and add that label to the `by` clauses. docs/operations.md describes
+# target. For several clusters, give each a label and add that label to the `by` clauses. docs/alerts.md describes
 # how to react to each alert. Tests: `promtool test rules alerts_test.yml`.
 groups:
   - name: ringpost-cluster
@@ -12,7 +12,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot be scraped"
           description: "The node is down, or its admin address is not reachable."
-          runbook_url: docs/operations.md#alert-ringpostnodedown
+          runbook_url: docs/alerts.md#alert-ringpostnodedown
 
       - alert: RingpostNotReady
         expr: ringpost_ready == 0
@@ -22,7 +22,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is not ready for clients"
           description: "It has not found its cluster, is cut off, has not taken over the users that it owns, or drains."
-          runbook_url: docs/operations.md#alert-ringpostnotready
+          runbook_url: docs/alerts.md#alert-ringpostnotready
 
       - alert: RingpostNoMajority
         expr: ringpost_has_majority == 0
@@ -32,7 +32,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no majority of the voters"
           description: "It stores nothing until enough voters are back or removed."
-          runbook_url: docs/operations.md#alert-ringpostnomajority
+          runbook_url: docs/alerts.md#alert-ringpostnomajority
 
       - alert: RingpostPartitionsUnavailable
         expr: ringpost_partitions_unavailable > 0
@@ -42,7 +42,7 @@ groups:
         annotations:
           summary: "{{ $value }} partitions are unavailable for {{ $labels.instance }}"
           description: "Their stored messages wait until a node with an in-sync copy is back or removed."
-          runbook_url: docs/operations.md#alert-ringpostpartitionsunavailable
+          runbook_url: docs/alerts.md#alert-ringpostpartitionsunavailable
 
       - alert: RingpostViewsDiffer
         # The second condition detects a split into equal parts, where all nodes report the same number.
@@ -55,7 +55,7 @@ groups:
         annotations:
           summary: "The nodes of {{ $labels.job }} do not agree about which nodes are alive"
           description: "A network partition, or nodes that cannot reach each other in one direction."
-          runbook_url: docs/operations.md#alert-ringpostviewsdiffer
+          runbook_url: docs/alerts.md#alert-ringpostviewsdiffer
 
       # Set the expected number of nodes, and remove the comment signs.
       # - alert: RingpostTooFewNodes
@@ -66,7 +66,7 @@ groups:
       #   annotations:
       #     summary: "{{ $labels.job }} has {{ $value }} nodes"
       #     description: "A node is down, cannot be reached, or was not started again."
-      #     runbook_url: docs/operations.md#alert-ringposttoofewnodes
+      #     runbook_url: docs/alerts.md#alert-ringposttoofewnodes
 
       - alert: RingpostMembersSuspect
         expr: sum by (job) (increase(ringpost_suspicions_total[2m])) > 0
@@ -76,7 +76,7 @@ groups:
         annotations:
           summary: "Members of {{ $labels.job }} are suspected again and again"
           description: "Probes are lost or late: an overloaded node or a bad network."
-          runbook_url: docs/operations.md#alert-ringpostmemberssuspect
+          runbook_url: docs/alerts.md#alert-ringpostmemberssuspect
 
       - alert: RingpostLinkDown
         expr: ringpost_links_connected < ringpost_members_alive + ringpost_members_suspect - 1
@@ -86,7 +86,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no link to some live member"
           description: "Gossip reaches the member, but the connection for messages fails, also through other nodes."
-          runbook_url: docs/operations.md#alert-ringpostlinkdown
+          runbook_url: docs/alerts.md#alert-ringpostlinkdown
 
       - alert: RingpostLinkRelayed
         expr: ringpost_links_relayed > 0
@@ -96,7 +96,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} reaches some member only through a third node"
           description: "Messages arrive, but the direct connection between two nodes fails."
-          runbook_url: docs/operations.md#alert-ringpostlinkrelayed
+          runbook_url: docs/alerts.md#alert-ringpostlinkrelayed
 
       - alert: RingpostUnderReplicated
         expr: ringpost_streams_under_replicated > 0
@@ -106,7 +106,7 @@ groups:
         annotations:
           summary: "{{ $value }} streams of {{ $labels.instance }} wait for a copy"
           description: "If the node dies now, accepted messages may be lost."
-          runbook_url: docs/operations.md#alert-ringpostunderreplicated
+          runbook_url: docs/alerts.md#alert-ringpostunderreplicated
 
       - alert: RingpostHoldersPassedOver
         expr: increase(ringpost_holders_passed_over_total[10m]) > 0
@@ -115,7 +115,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} replaces a node that did not acknowledge copies"
           description: "The node is alive, but does not store copies in time."
-          runbook_url: docs/operations.md#alert-ringpostholderspassedover
+          runbook_url: docs/alerts.md#alert-ringpostholderspassedover
 
       - alert: RingpostPeersRefused
         expr: increase(ringpost_peers_refused_total[5m]) + increase(ringpost_peer_tls_errors_total[5m]) > 0
@@ -125,7 +125,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses connections of peers"
           description: "Another cluster name or secret, a certificate that does not match, or a stranger at the peer address."
-          runbook_url: docs/operations.md#alert-ringpostpeersrefused
+          runbook_url: docs/alerts.md#alert-ringpostpeersrefused
 
       - alert: RingpostVersionsDiffer
         expr: count by (job) (count by (job, version) (ringpost_build_info)) > 1
@@ -135,7 +135,7 @@ groups:
         annotations:
           summary: "The nodes of {{ $labels.job }} run different versions"
           description: "An upgrade was not finished."
-          runbook_url: docs/operations.md#alert-ringpostversionsdiffer
+          runbook_url: docs/alerts.md#alert-ringpostversionsdiffer
 
   - name: ringpost-messages
     rules:
@@ -149,7 +149,7 @@ groups:
         annotations:
           summary: "More than 1 % of the messages of {{ $labels.job }} end as unreachable or unknown"
           description: "Senders get errors: their messages did not arrive, or may not have arrived."
-          runbook_url: docs/operations.md#alert-ringpostmessagesfail
+          runbook_url: docs/alerts.md#alert-ringpostmessagesfail
 
       - alert: RingpostDeliverySlow
         expr: |
@@ -160,7 +160,7 @@ groups:
         annotations:
           summary: "1 % of deliveries by path {{ $labels.path }} take {{ $value | humanizeDuration }} or more"
           description: "Nodes or the network between them are overloaded, or a node that stores copies is slow."
-          runbook_url: docs/operations.md#alert-ringpostdeliveryslow
+          runbook_url: docs/alerts.md#alert-ringpostdeliveryslow
 
       - alert: RingpostReplicationSlow
         expr: |
@@ -171,7 +171,7 @@ groups:
         annotations:
           summary: "1 % of the copies of {{ $labels.instance }} take {{ $value | humanizeDuration }} or more"
           description: "Every stored message waits for its copies, so receipts are slow, too."
-          runbook_url: docs/operations.md#alert-ringpostreplicationslow
+          runbook_url: docs/alerts.md#alert-ringpostreplicationslow
 
       - alert: RingpostPeerQueueFull
         expr: increase(ringpost_peer_queue_full_total[2m]) > 0
@@ -181,7 +181,7 @@ groups:
         annotations:
           summary: "The queue of {{ $labels.instance }} to a peer is full"
           description: "Further messages are refused or wait. The other node, or the network to it, is too slow."
-          runbook_url: docs/operations.md#alert-ringpostpeerqueuefull
+          runbook_url: docs/alerts.md#alert-ringpostpeerqueuefull
 
       - alert: RingpostInboxesFull
         expr: sum by (job) (rate(ringpost_messages_inbox_full_total[5m])) > 0
@@ -191,7 +191,7 @@ groups:
         annotations:
           summary: "Messages are refused because their recipients' inboxes are full"
           description: "Users are away, or their clients do not acknowledge messages."
-          runbook_url: docs/operations.md#alert-ringpostinboxesfull
+          runbook_url: docs/alerts.md#alert-ringpostinboxesfull
 
       - alert: RingpostMessagesExpire
         expr: sum by (job) (increase(ringpost_expired_total[30m])) > 0
@@ -201,7 +201,7 @@ groups:
         annotations:
           summary: "Stored messages are dropped because they are too old"
           description: "Nobody acknowledged them within --inbox-age."
-          runbook_url: docs/operations.md#alert-ringpostmessagesexpire
+          runbook_url: docs/alerts.md#alert-ringpostmessagesexpire
 
       - alert: RingpostWebhooksDropped
         expr: increase(ringpost_webhook_dropped_total[10m]) > 0
@@ -210,7 +210,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has dropped webhook events"
           description: "The receiver refuses them, or was away for too long."
-          runbook_url: docs/operations.md#alert-ringpostwebhooksdropped
+          runbook_url: docs/alerts.md#alert-ringpostwebhooksdropped
 
       - alert: RingpostWebhooksStuck
         expr: ringpost_webhook_queued > 0 and rate(ringpost_webhook_sent_total[2m]) == 0
@@ -220,7 +220,7 @@ groups:
         annotations:
           summary: "{{ $value }} webhook events of {{ $labels.instance }} wait for their receiver"
           description: "The receiver accepts none. Events are dropped when they are too old or too many."
-          runbook_url: docs/operations.md#alert-ringpostwebhooksstuck
+          runbook_url: docs/alerts.md#alert-ringpostwebhooksstuck
 
   - name: ringpost-node
     rules:
@@ -232,7 +232,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses clients: it has --max-connections already"
           description: "Add nodes, or raise --max-connections if there is memory for more."
-          runbook_url: docs/operations.md#alert-ringpostoverconnectionlimit
+          runbook_url: docs/alerts.md#alert-ringpostoverconnectionlimit
 
       - alert: RingpostOverloaded
         expr: increase(ringpost_requests_shed_total[2m]) > 0
@@ -242,7 +242,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses requests: the cluster has more work than it can do"
           description: "Add nodes or processors, or look for a slow disk. The node's log names the owner for which messages wait."
-          runbook_url: docs/operations.md#alert-ringpostoverloaded
+          runbook_url: docs/alerts.md#alert-ringpostoverloaded
 
       - alert: RingpostSlowReaders
         expr: rate(ringpost_slow_readers_total[5m]) > 0.1
@@ -252,7 +252,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} closes sessions that read too slowly"
           description: "Clients, or their networks, are too slow for what they get."
-          runbook_url: docs/operations.md#alert-ringpostslowreaders
+          runbook_url: docs/alerts.md#alert-ringpostslowreaders
 
       - alert: RingpostManyUnauthorized
         expr: rate(ringpost_unauthorized_total[5m]) > 0.2 * rate(ringpost_connections_total[5m]) and rate(ringpost_unauthorized_total[5m]) > 1
@@ -262,7 +262,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses many tokens"
           description: "Keys were changed on one side only, clocks differ, or an attacker guesses tokens."
-          runbook_url: docs/operations.md#alert-ringpostmanyunauthorized
+          runbook_url: docs/alerts.md#alert-ringpostmanyunauthorized
 
       - alert: RingpostKeyReloadFailed
         expr: ringpost_key_files_unusable > 0
@@ -272,7 +272,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot use changed keys or certificates"
           description: "It uses the old ones, which may expire soon."
-          runbook_url: docs/operations.md#alert-ringpostkeyreloadfailed
+          runbook_url: docs/alerts.md#alert-ringpostkeyreloadfailed
 
       - alert: RingpostKeyFetchFailing
         expr: ringpost_key_urls_failing > 0 and increase(ringpost_key_fetch_errors_total[5m]) > 0
@@ -282,7 +282,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot fetch the keys of an identity provider"
           description: "It uses the last ones. Tokens of a new key are refused until it can."
-          runbook_url: docs/operations.md#alert-ringpostkeyfetchfailing
+          runbook_url: docs/alerts.md#alert-ringpostkeyfetchfailing
 
       - alert: RingpostNoKeys
         expr: ringpost_key_urls_without_keys > 0
@@ -292,7 +292,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no keys of an identity provider"
           description: "No user of that provider can connect to this node."
-          runbook_url: docs/operations.md#alert-ringpostnokeys
+          runbook_url: docs/alerts.md#alert-ringpostnokeys
 
       - alert: RingpostHandlerPanics
         expr: increase(ringpost_handler_panics_total[10m]) > 0
@@ -301,7 +301,7 @@ groups:
         annotations:
           summary: "The program's handler has panicked on {{ $labels.instance }}"
           description: "Each panic closes its session."
-          runbook_url: docs/operations.md#alert-ringposthandlerpanics
+          runbook_url: docs/alerts.md#alert-ringposthandlerpanics
 
       - alert: RingpostFileDescriptors
         expr: process_open_fds{job="ringpost"} > 0.8 * process_max_fds{job="ringpost"}
@@ -311,7 +311,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has opened most of the files that it may open"
           description: "At the limit it cannot accept connections."
-          runbook_url: docs/operations.md#alert-ringpostfiledescriptors
+          runbook_url: docs/alerts.md#alert-ringpostfiledescriptors
 
       - alert: RingpostAcceptErrors
         expr: increase(ringpost_accept_errors_total[2m]) > 0
@@ -321,7 +321,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot accept connections"
           description: "Most often it may not open more files."
-          runbook_url: docs/operations.md#alert-ringpostaccepterrors
+          runbook_url: docs/alerts.md#alert-ringpostaccepterrors
 
       - alert: RingpostDiskErrors
         expr: increase(ringpost_disk_errors_total[10m]) > 0
@@ -330,7 +330,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot use its data directory"
           description: "The disk is full, has failed or is damaged. Messages may not survive a restart of all nodes."
-          runbook_url: docs/operations.md#alert-ringpostdiskerrors
+          runbook_url: docs/alerts.md#alert-ringpostdiskerrors
 
       - alert: RingpostNetworkStalled
         expr: increase(ringpost_network_stalls_total[10m]) > 0
@@ -339,7 +339,7 @@ groups:
         annotations:
           summary: "The network threads of {{ $labels.instance }} stood still"
           description: "The node has left its users to the other nodes for that time."
-          runbook_url: docs/operations.md#alert-ringpostnetworkstalled
+          runbook_url: docs/alerts.md#alert-ringpostnetworkstalled
 
       - alert: RingpostConnectionPanics
         expr: increase(ringpost_connection_panics_total[10m]) > 0
@@ -348,7 +348,7 @@ groups:
         annotations:
           summary: "A connection of {{ $labels.instance }} has ended by a panic"
           description: "This is a bug in Ringpost. The node goes on."
-          runbook_url: docs/operations.md#alert-ringpostconnectionpanics
+          runbook_url: docs/alerts.md#alert-ringpostconnectionpanics
 
       - alert: RingpostLogLinesDropped
         expr: increase(ringpost_log_lines_dropped_total[10m]) > 0
@@ -357,7 +357,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} drops lines of its log"
           description: "Its standard error is not read in time, or is closed."
-          runbook_url: docs/operations.md#alert-ringpostloglinesdropped
+          runbook_url: docs/alerts.md#alert-ringpostloglinesdropped
 
       - alert: RingpostBackendUnanswered
         expr: increase(ringpost_access_unanswered_total[2m]) > 0
@@ -367,7 +367,7 @@ groups:
         annotations:
           summary: "The backend at --access-url does not answer {{ $labels.instance }}"
           description: "Requests of clients that need the backend fail."
-          runbook_url: docs/operations.md#alert-ringpostbackendunanswered
+          runbook_url: docs/alerts.md#alert-ringpostbackendunanswered
 
       - alert: RingpostRecordsRefused
         expr: increase(ringpost_records_refused_total[5m]) > 0
@@ -377,7 +377,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses records of members"
           description: "A node has an invalid address or a wrong clock, or sends invalid gossip."
-          runbook_url: docs/operations.md#alert-ringpostrecordsrefused
+          runbook_url: docs/alerts.md#alert-ringpostrecordsrefused
 
       - alert: RingpostRoomMessagesDropped
         expr: increase(ringpost_room_messages_dropped_total[2m]) > 0
@@ -387,7 +387,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} drops room messages with qos 0"
           description: "A room gets more messages than this node can pass on to its members."
-          runbook_url: docs/operations.md#alert-ringpostroommessagesdropped
+          runbook_url: docs/alerts.md#alert-ringpostroommessagesdropped
 
       - alert: RingpostPostgresFailing
         expr: increase(ringpost_postgres_errors_total[2m]) > 0
@@ -397,7 +397,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot use PostgreSQL"
           description: "The database is away, slow or full. The archive and the outbox may lag."
-          runbook_url: docs/operations.md#alert-ringpostpostgresfailing
+          runbook_url: docs/alerts.md#alert-ringpostpostgresfailing
 
       - alert: RingpostFeedLags
         expr: ringpost_feed_lag_seconds > 60
@@ -407,7 +407,7 @@ groups:
         annotations:
           summary: "An event of {{ $labels.instance }} has waited {{ $value }} s for the webhook"
           description: "The receiver is away or too slow. Beyond --max-feed-share the events of the busiest senders are given up."
-          runbook_url: docs/operations.md#alert-ringpostfeedlags
+          runbook_url: docs/alerts.md#alert-ringpostfeedlags
 
       - alert: RingpostArchiveLags
         expr: ringpost_archive_lag_seconds > 60
@@ -417,7 +417,7 @@ groups:
         annotations:
           summary: "An event of {{ $labels.instance }} has waited {{ $value }} s for the archive"
           description: "The database is away or too slow. Beyond --max-feed-share the events of the busiest senders are given up."
-          runbook_url: docs/operations.md#alert-ringpostarchivelags
+          runbook_url: docs/alerts.md#alert-ringpostarchivelags
 
       - alert: RingpostFeedGap
         expr: increase(ringpost_feed_dropped_total[10m]) > 0
@@ -426,7 +426,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has given up events of the feed"
           description: "The webhook or the archive will never get them."
-          runbook_url: docs/operations.md#alert-ringpostfeedgap
+          runbook_url: docs/alerts.md#alert-ringpostfeedgap
 
       - alert: RingpostArchiveUnanswered
         expr: increase(ringpost_archive_unanswered_total[2m]) > 0
@@ -436,7 +436,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot read the archive in time"
           description: "Clients get no old history, and cannot change old messages."
-          runbook_url: docs/operations.md#alert-ringpostarchiveunanswered
+          runbook_url: docs/alerts.md#alert-ringpostarchiveunanswered
 
       - alert: RingpostOutboxLags
         expr: ringpost_postgres_outbox_lag_seconds > 60
@@ -446,7 +446,7 @@ groups:
         annotations:
           summary: "A message of the outbox has waited for {{ $value }} s"
           description: "An inbox is full, or rows come faster than they are sent."
-          runbook_url: docs/operations.md#alert-ringpostoutboxlags
+          runbook_url: docs/alerts.md#alert-ringpostoutboxlags
 
       - alert: RingpostOutboxFailed
         expr: increase(ringpost_postgres_outbox_failed_total[10m]) > 0
@@ -455,4 +455,4 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has set aside messages of the outbox"
           description: "They can never be sent. The database has the reasons."
-          runbook_url: docs/operations.md#alert-ringpostoutboxfailed
+          runbook_url: docs/alerts.md#alert-ringpostoutboxfailed

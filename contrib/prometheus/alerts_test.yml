@@ -23,7 +23,7 @@ tests:
             exp_annotations:
               summary: The nodes of ringpost do not agree about which nodes are alive
               description: A network partition, or nodes that cannot reach each other in one direction.
-              runbook_url: docs/operations.md#alert-ringpostviewsdiffer
+              runbook_url: docs/alerts.md#alert-ringpostviewsdiffer
 
   - name: One node that sees less than the others is seen, and a suspect member is no split.
     interval: 15s
@@ -44,7 +44,7 @@ tests:
             exp_annotations:
               summary: The nodes of a do not agree about which nodes are alive
               description: A network partition, or nodes that cannot reach each other in one direction.
-              runbook_url: docs/operations.md#alert-ringpostviewsdiffer
+              runbook_url: docs/alerts.md#alert-ringpostviewsdiffer
 
   - name: Members that are suspected for seconds, again and again, are seen; one that dies is not.
     interval: 15s
@@ -59,7 +59,7 @@ tests:
             exp_annotations:
               summary: Members of flaps are suspected again and again
               description: "Probes are lost or late: an overloaded node or a bad network."
-              runbook_url: docs/operations.md#alert-ringpostmemberssuspect
+              runbook_url: docs/alerts.md#alert-ringpostmemberssuspect
       - { eval_time: 4m, alertname: RingpostMembersSuspect }
 
   - name: Keys that cannot be read again are told of for as long as that is so.
@@ -75,7 +75,7 @@ tests:
             exp_annotations:
               summary: n1 cannot use changed keys or certificates
               description: It uses the old ones, which may expire soon.
-              runbook_url: docs/operations.md#alert-ringpostkeyreloadfailed
+              runbook_url: docs/alerts.md#alert-ringpostkeyreloadfailed
       - { eval_time: 55m, alertname: RingpostKeyReloadFailed }
 
   - name: A provider that is away is a warning after a while, and critical at once for a node without its keys.
@@ -93,7 +93,7 @@ tests:
             exp_annotations:
               summary: n1 has no keys of an identity provider
               description: No user of that provider can connect to this node.
-              runbook_url: docs/operations.md#alert-ringpostnokeys
+              runbook_url: docs/alerts.md#alert-ringpostnokeys
       - eval_time: 8m
         alertname: RingpostKeyFetchFailing
         exp_alerts:
@@ -101,7 +101,7 @@ tests:
             exp_annotations:
               summary: n1 cannot fetch the keys of an identity provider
               description: It uses the last ones. Tokens of a new key are refused until it can.
-              runbook_url: docs/operations.md#alert-ringpostkeyfetchfailing
+              runbook_url: docs/alerts.md#alert-ringpostkeyfetchfailing
       - { eval_time: 11m, alertname: RingpostKeyFetchFailing }
       - { eval_time: 11m, alertname: RingpostNoKeys }
 
@@ -119,7 +119,7 @@ tests:
             exp_annotations:
               summary: 5 webhook events of n1 wait for their receiver
               description: The receiver accepts none. Events are dropped when they are too old or too many.
-              runbook_url: docs/operations.md#alert-ringpostwebhooksstuck
+              runbook_url: docs/alerts.md#alert-ringpostwebhooksstuck
 
   - name: A single error of the disk is seen at once.
     interval: 15s
@@ -134,7 +134,7 @@ tests:
             exp_annotations:
               summary: n1 cannot use its data directory
               description: The disk is full, has failed or is damaged. Messages may not survive a restart of all nodes.
-              runbook_url: docs/operations.md#alert-ringpostdiskerrors
+              runbook_url: docs/alerts.md#alert-ringpostdiskerrors
       - { eval_time: 20m, alertname: RingpostDiskErrors }
 
   - name: A receiver or a database that falls behind or fails is told of, and a short lag is not.

@@ -101,7 +101,7 @@ storage:
   # The StorageClass. Empty: the default one of your cluster. Fast local disks are best.
   className: ""
 
-# The copies of a message go to different zones: docs/operations.md, "Zones". `nodes` should be a multiple of their number.
+# The copies of a message go to different zones: docs/guarantees.md, "Zones". `nodes` should be a multiple of their number.
 zones:
   # How a node learns the label topology.kubernetes.io/zone of its machine. `ringpost status` shows the result.
   # label: from its pod, to which Kubernetes 1.35 and later copy it. On older ones the nodes have no zone.
@@ -112,7 +112,7 @@ zones:
   # For lookup: an image with sh, curl, grep, head and cut.
   lookupImage: docker.io/curlimages/curl:8.11.1
 
-# Backups of all stored messages, to a volume: docs/operations.md, "Backup". They are not encrypted.
+# Backups of all stored messages, to a volume: docs/runbooks/backup.md. They are not encrypted.
 backup:
   enabled: false
   # A CronJob for each entry, which replaces the file NAME.backup. For older backups add more, such as

@@ -1,5 +1,7 @@
 //! Runs the commands of the documents in order.
 
+use std::fs;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use super::markdown::{Block, read};
@@ -55,11 +57,11 @@ fn steps(block: &Block) -> Vec<Step> {
     steps
 }
 
-/// Runs all blocks of a document, except `no-test` blocks.
-fn run(name: &str, cluster: Cluster) {
+/// Runs all blocks of these documents in one directory, except `no-test` blocks.
+fn run(names: &[&str], cluster: Cluster) {
     let mut sandbox = Sandbox::new(cluster);
     let mut started = Vec::new();
-    for block in read(name).blocks {
+    for block in names.iter().flat_map(|name| read(name).blocks) {
         if block.has("no-test") {
             continue;
         }
@@ -69,7 +71,8 @@ fn run(name: &str, cluster: Cluster) {
         }
         if block.language == "sh" || block.language == "console" {
             for step in steps(&block) {
-                println!("{name}, line {}: {}", block.line, step.command.trim_end());
+                let command = step.command.trim_end();
+                println!("{}, line {}: {command}", block.document, block.line);
                 if Sandbox::can_run(&step.command) {
                     let step = with_pids(&sandbox, &started, step);
                     run_step(&mut sandbox, &block, &step);
@@ -165,7 +168,7 @@ fn settle(sandbox: &Sandbox, ids: &[String]) {
             let node = &sandbox.cluster.nodes[node - 1];
             let ready = http::get(node.admin, "/readyz").is_ok_and(|answer| answer.status == 200);
             let sees_all = |view: View| ids.iter().all(|id| view.state(id) == "alive");
-            ready && node.view().is_some_and(sees_all)
+            ready && view_of(sandbox, node.admin).is_some_and(sees_all)
         })
     });
     // A node with another name has a cluster of its own, and the addresses of the fourth node.
@@ -175,6 +178,15 @@ fn settle(sandbox: &Sandbox, ids: &[String]) {
             http::get(fourth, "/readyz").is_ok_and(|answer| answer.status == 200)
         });
     }
+}
+
+/// Returns the cluster as a node sees it. If the document has made the file `api-keys`, the request shows its first key.
+fn view_of(sandbox: &Sandbox, admin: SocketAddr) -> Option<View> {
+    let keys = fs::read_to_string(sandbox.path("api-keys")).unwrap_or_default();
+    let bearer = keys.lines().next().map(|key| format!("Bearer {key}"));
+    let header = bearer.as_deref().map(|bearer| ("Authorization", bearer));
+    let answer = http::get_with(admin, "/v1/cluster", header.as_slice()).ok()?;
+    (answer.status == 200).then(|| View(answer.json()))
 }
 
 /// Waits until the first node considers a killed node down. The document says that this takes a few seconds.
@@ -196,12 +208,17 @@ fn wait_for_its_end(sandbox: &Sandbox, started: &[String]) {
 
 /// Runs a document that starts its own nodes.
 fn run_from_nothing(name: &str) {
-    run(name, Cluster::reserve(4));
+    run(&[name], Cluster::reserve(4));
+}
+
+/// Runs a runbook at the cluster that `docs/operations.md` starts for practice.
+fn practise(runbook: &str) {
+    run(&["docs/operations.md", runbook], Cluster::reserve(4));
 }
 
 /// Runs a document that expects three running nodes. Users must have the same owner in debug and release builds.
 fn run_at_three_nodes(name: &str) {
-    run(name, Cluster::of(3, &[]));
+    run(&[name], Cluster::of(3, &[]));
 }
 
 #[test]
@@ -225,13 +242,54 @@ fn the_commands_of_the_client_guide_work() {
 }
 
 #[test]
-fn the_commands_of_the_operations_guide_work() {
-    run_at_three_nodes("docs/operations.md");
+fn the_runbooks_for_deploying_and_for_changing_a_key_work() {
+    let runbooks = ["docs/runbooks/deploy.md", "docs/runbooks/secrets.md"];
+    run(&runbooks, Cluster::reserve(3));
+}
+
+#[test]
+fn the_runbook_for_sizing_works() {
+    practise("docs/runbooks/size.md");
+}
+
+#[test]
+fn the_runbook_for_a_rolling_restart_works() {
+    practise("docs/runbooks/upgrade.md");
+}
+
+#[test]
+fn the_runbook_for_growing_and_shrinking_works() {
+    practise("docs/runbooks/grow-and-shrink.md");
+}
+
+#[test]
+fn the_runbook_for_a_node_that_is_gone_works() {
+    practise("docs/runbooks/node-is-gone.md");
+}
+
+#[test]
+fn the_runbook_for_backups_works() {
+    practise("docs/runbooks/backup.md");
+}
+
+#[test]
+fn the_runbook_for_an_alert_works() {
+    practise("docs/runbooks/alert.md");
 }
 
 #[test]
 fn the_commands_of_the_backend_guide_work() {
-    run_at_three_nodes("docs/backends.md");
+    let mut cluster = Cluster::of(3, &[]);
+    // The guide needs two more sets of addresses: for a node of its own, and for its backend.
+    cluster.add();
+    cluster.add();
+    run(&["docs/backends.md"], cluster);
+}
+
+#[test]
+fn the_commands_of_the_api_references_work() {
+    let references = ["docs/api.md", "docs/centrifugo-api.md"];
+    run(&references, Cluster::of(3, &[]));
 }
 
 #[test]
@@ -252,6 +310,7 @@ fn the_commands_of_the_other_documents_work() {
         "docs/library.md",
         "docs/load.md",
         "docs/login.md",
+        "docs/commands.md",
     ] {
         run_at_three_nodes(name);
     }

@@ -52,13 +52,14 @@ pub fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// Reads `README.md` and all documents in `docs/`.
+/// Reads `README.md` and all documents in `docs/` and `docs/runbooks/`.
 pub fn documents() -> Vec<Document> {
     let mut names = vec![PathBuf::from("README.md")];
-    let entries = fs::read_dir(root().join("docs")).expect("docs/ exists");
-    let docs =
-        entries.map(|entry| Path::new("docs").join(entry.expect("a directory entry").file_name()));
-    names.extend(docs.filter(|name| name.extension().is_some_and(|end| end == "md")));
+    for folder in ["docs", "docs/runbooks"].map(Path::new) {
+        let entries = fs::read_dir(root().join(folder)).expect("the folder exists");
+        let files = entries.map(|entry| folder.join(entry.expect("a directory entry").file_name()));
+        names.extend(files.filter(|name| name.extension().is_some_and(|end| end == "md")));
+    }
     names.sort();
     names
         .iter()

@@ -142,7 +142,7 @@ fn every_flag_in_the_documents_exists() {
 fn every_setting_is_documented_with_its_default() {
     let defaults = defaults();
     assert!(defaults.len() > 70, "{defaults:?}");
-    let rows = [rows("docs/configuration.md"), rows("docs/operations.md")].concat();
+    let rows = [rows("docs/configuration.md"), rows("docs/limits.md")].concat();
     for (flag, default) in &defaults {
         // If two flags share a row, the row has both defaults.
         let row = rows

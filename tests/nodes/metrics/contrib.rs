@@ -14,7 +14,7 @@ use crate::support::{Cluster, skipped};
 const DASHBOARD: &str = "contrib/grafana/ringpost.json";
 const ALERTS: &str = "contrib/prometheus/alerts.yml";
 const ALERTS_TEST: &str = "contrib/prometheus/alerts_test.yml";
-const OPERATIONS: &str = "docs/operations.md";
+const ALERTS_PAGE: &str = "docs/alerts.md";
 
 fn read(path: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
@@ -226,7 +226,7 @@ fn every_alert_has_a_severity_a_description_and_a_link_to_the_manual() {
             "{alert:?}"
         );
         assert!(is_balanced(summary), "{alert:?}");
-        let anchor = format!("{OPERATIONS}#alert-{}", alert.name.to_lowercase());
+        let anchor = format!("{ALERTS_PAGE}#alert-{}", alert.name.to_lowercase());
         assert_eq!(*runbook_url, anchor);
     }
 }
@@ -275,14 +275,14 @@ fn tests_of_alerts_expect_the_severity_of_each_alert() {
 }
 
 #[test]
-fn the_operations_manual_has_a_section_for_every_alert() {
+fn the_documents_have_a_section_for_every_alert() {
     if !Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join(OPERATIONS)
+        .join(ALERTS_PAGE)
         .exists()
     {
         return;
     }
-    let text = read(OPERATIONS);
+    let text = read(ALERTS_PAGE);
     let headings = text.lines().filter(|line| line.starts_with('#'));
     let anchors: BTreeSet<String> = headings.map(anchor).collect();
     for alert in alerts() {
