@@ -6,7 +6,7 @@ use crate::protocol::Message;
 use crate::protocol::tags::RESERVED_PREFIX;
 use crate::store::ChangeKind;
 
-/// Returns the tags of a message or a change. docs/centrifugo.md lists them.
+/// Returns the tags of a message or a change. docs/centrifugo-protocol.md lists them.
 ///
 /// A message of a user has its `id`. What Centrifugo's API has published has only the tags that were given, as long as it
 /// does not change.

@@ -311,6 +311,7 @@ fn the_commands_of_the_other_documents_work() {
         "docs/load.md",
         "docs/login.md",
         "docs/commands.md",
+        "docs/inspecting.md",
     ] {
         run_at_three_nodes(name);
     }
