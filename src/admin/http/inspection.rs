@@ -99,7 +99,10 @@ struct RunningSettings<'a> {
     ),
 )]
 pub(super) async fn get_config(State(admin): AdminState) -> Answer {
-    let (node, nodes) = (admin.router.me().as_str(), admin.router.cluster.live_nodes());
+    let (node, nodes) = (
+        admin.router.me().as_str(),
+        admin.router.cluster.live_nodes(),
+    );
     let survey = (admin.inspector).survey::<Map<String, Value>>(nodes, &Inspection::Settings);
     let Survey { mut found, missing } = survey.await;
     let settings = found.remove(node).ok_or_else(not_served)?;
@@ -152,7 +155,12 @@ pub(super) async fn set_log_filter(
     request: Request,
 ) -> Answer {
     check_content_type(request.headers())?;
-    let controls = admin.router.inspections.controls.get().ok_or_else(not_served)?;
+    let controls = admin
+        .router
+        .inspections
+        .controls
+        .get()
+        .ok_or_else(not_served)?;
     let body = read_body_up_to(request.into_body(), LOG_FILTER_BYTES_MAX).await?;
     let filter = serde_json::from_slice(&body).map(|LogFilter { filter }| filter);
     let Some(filter) = filter.ok().filter(|filter| controls.is_log_filter(filter)) else {
