@@ -15,8 +15,8 @@ use ringpost::auth::login::Principal;
 use ringpost::config::Config;
 use ringpost::id::{Generation, NodeId, UserId};
 use ringpost::map::{
-    Applicant, Coordinator, EntryChangeKind, EntryChanges, PartitionMap, Place, ProposedCopy,
-    Record, Standing, Token,
+    Applicant, Coordinator, EntryChangeKind, EntryChanges, ExclusiveResources, PartitionMap,
+    ProposedCopy, Record, Standing, Token,
 };
 use ringpost::protocol::{Qos, Recipient, SendMeta, SendRequest};
 use ringpost::ring::view::{Member, MemberState, View};
@@ -90,7 +90,7 @@ fn settled_map(view: &View) -> PartitionMap {
             process: member.generation,
             token: Token(token),
             inherited: Vec::new(),
-            place: Place {
+            resources: ExclusiveResources {
                 peer: Arc::clone(&member.peer),
                 directory: None,
             },

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use ringpost::id::{NodeId, RoomName, StreamKey, UserId};
 use ringpost::map::{Entry, Holder, NamedCopy, Owner};
-use ringpost::partition::{Holding, Members, Partition, Step};
+use ringpost::partition::{HolderStatus, Members, Partition, Step};
 use ringpost::ring::PartitionId;
 use ringpost::store::{Budget, EpochId, Grant, Operation, PartitionLog, Process, Version};
 use ringpost::{Config, Node};
@@ -147,7 +147,7 @@ fn allocated() -> usize {
 }
 
 /// Returns the entry of a partition that has only its owner's copy.
-fn owned_by(member: &Holding) -> Arc<Entry> {
+fn owned_by(member: &HolderStatus) -> Arc<Entry> {
     let (node, holder, process) = (member.node.clone(), member.holder, member.process);
     Arc::new(Entry {
         epoch: EpochId::numbered(1),
@@ -170,7 +170,7 @@ fn a_membership_and_its_index_entry_take_at_most_250_bytes_and_about_what_the_bu
     const MEMBERS: usize = 100;
     let _alone = ALONE.lock();
     let (live, version) = ([Process::default()], Version(1));
-    let holders = [Holding {
+    let holders = [HolderStatus {
         node: NodeId::new("n1").expect("a valid id"),
         holder: Holder(1),
         process: live[0],
@@ -215,10 +215,10 @@ fn a_membership_and_its_index_entry_take_at_most_250_bytes_and_about_what_the_bu
         let user = |place| UserId::new(&format!("user-{}", 10_000 + place)).expect("a valid id");
         let users: Vec<_> = places.map(user).collect();
         apply(number, &mut |copy| {
-            Vec::from_iter(copy.starting_tally(&room, version))
+            Vec::from_iter(copy.start_tally_operation(&room, version))
         });
         apply(number, &mut |copy| {
-            let add = |user| copy.adding(&room, user, Grant::default(), version);
+            let add = |user| copy.add_member_operation(&room, user, Grant::default(), version);
             users.iter().map(add).collect()
         });
         let mut changes = Vec::new();
@@ -226,13 +226,13 @@ fn a_membership_and_its_index_entry_take_at_most_250_bytes_and_about_what_the_bu
             changes.extend(copy.pending(copy.end()));
             changes
                 .iter()
-                .filter_map(|change| copy.settling(change))
+                .filter_map(|change| copy.clear_pending_operation(change))
                 .collect()
         });
         for change in &changes {
             let place = change.user.as_str()["user-".len()..].parse();
             apply(place.expect("a number"), &mut |copy| {
-                Vec::from_iter(copy.indexing(change))
+                Vec::from_iter(copy.index_operation(change))
             });
         }
     }

@@ -26,7 +26,7 @@ use crate::map::voters::Voter;
 use crate::peer::SeedAddresses;
 use crate::ring::view::{MemberState, View};
 use crate::runtime::tasks::Tasks;
-use crate::storage::Keeper;
+use crate::storage::SetAsideHandle;
 use crate::storage::map_files::Condition;
 use crate::util::lock::locked;
 
@@ -98,7 +98,7 @@ pub(super) struct Driver {
     raft_state: RaftState,
     /// `None` without a data directory, and after the log on it has failed.
     disk: Option<Disk>,
-    keeper: Option<Keeper>,
+    set_aside: Option<SetAsideHandle>,
     /// The pledge that the disk has, and under which Raft runs.
     saved: Option<Pledge>,
     maps_given_up: u32,
@@ -115,7 +115,7 @@ impl Driver {
         tasks: Tasks,
         seeds: watch::Receiver<SeedAddresses>,
         found: RecoveredLog,
-        keeper: Option<Keeper>,
+        set_aside: Option<SetAsideHandle>,
     ) -> Self {
         let router = &context.router;
         if found.condition == Condition::Damaged {
@@ -140,7 +140,7 @@ impl Driver {
         }
         Self {
             disk: context.disk.clone(),
-            keeper,
+            set_aside,
             context,
             tasks,
             seeds,
@@ -369,10 +369,10 @@ impl Driver {
     }
 
     async fn keep_files_aside(&self) {
-        let (Some(keeper), node) = (&self.keeper, self.context.router.me()) else {
+        let (Some(set_aside), node) = (&self.set_aside, self.context.router.me()) else {
             return;
         };
-        match keeper.keep_aside().await {
+        match set_aside.keep_aside().await {
             Ok(path) => tracing::warn!(%node, path = %path.display(),
                 "the files of the cluster that this node has given up are kept aside, until you delete them"),
             Err(error) => tracing::error!(%node, %error,

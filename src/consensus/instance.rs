@@ -18,7 +18,7 @@ use super::store::Store;
 use crate::config::millis;
 use crate::id::NodeId;
 use crate::map::voters::Voter;
-use crate::map::{Change, EntriesSummary, LEASE, MEMBERS_MAX, MapId, Reason, Record};
+use crate::map::{EntriesSummary, LEASE, MEMBERS_MAX, MapChange, MapId, Reason, Record};
 use crate::util::lock::locked;
 
 /// Time between two heartbeats to a voter, in milliseconds.
@@ -298,7 +298,7 @@ impl RaftInstance {
             let written = quietly(self.raft.client_write(Payload(Arc::new(record)))).await;
             let Ok(written) = written else { return false };
             match written.data {
-                Some(Change::Entries(summary)) => self.note_entries(summary),
+                Some(MapChange::Entries(summary)) => self.note_entries(summary),
                 Some(change) => tracing::info!(node = %self.voter.node, "the partition map has changed: {change}"),
                 None => {}
             }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use openraft::EntryPayload;
 
 use super::raft_types::{Entry, LogId, Payload, Vote, electorate, log_id, position};
-use crate::map::Change;
+use crate::map::MapChange;
 use crate::map::founding::{Head, MapSnapshot, Pledge};
 use crate::storage::map_files::{Condition, SavedLog};
 use crate::wire::field::{ensure, optional, required};
@@ -108,7 +108,7 @@ impl RaftLog {
 }
 
 /// Applies the next entry to a state.
-pub(super) fn apply(state: &mut MapSnapshot, entry: &Entry) -> Option<Change> {
+pub(super) fn apply(state: &mut MapSnapshot, entry: &Entry) -> Option<MapChange> {
     state.head.position = position(entry.log_id.clone());
     match &entry.payload {
         EntryPayload::Blank => None,

@@ -79,7 +79,7 @@ impl MemberTask {
                 (self.applicant.inherited, self.applicant.had_copies) = (Vec::new(), false);
                 self.save_tokens().await;
             }
-            self.applicant.place.directory = instance.directory;
+            self.applicant.resources.directory = instance.directory;
             // Publish the new map first, so that `keep_lease` does not ask with the holder from the
             // previous one.
             self.publish_map(&instance);

@@ -47,12 +47,12 @@ use self::log::RecoveredLog;
 use self::member::MemberTask;
 use self::network::Network;
 use crate::id::NodeId;
-use crate::map::{Applicant, Place, Record, Removal, Standing, Token};
+use crate::map::{Applicant, ExclusiveResources, Record, Removal, Standing, Token};
 use crate::peer::{Gate, MapCalls, MapService, SeedAddresses};
 use crate::ring::view::View;
 use crate::router::Router;
 use crate::runtime::tasks::Tasks;
-use crate::storage::Keeper;
+use crate::storage::SetAsideHandle;
 use crate::storage::map_files::MapFiles;
 
 /// Maximum number of questions and answers of the founding that wait for the driver.
@@ -78,7 +78,7 @@ pub(crate) struct Directory {
     /// It has all that the last process has confirmed.
     pub is_intact: bool,
     pub had_copies: bool,
-    pub keeper: Keeper,
+    pub set_aside: SetAsideHandle,
 }
 
 /// The handle by which the rest of a node uses the partition map. Cheap to clone.
@@ -112,7 +112,7 @@ impl MapHandle {
             process: me.generation,
             token: Token(rand::random()),
             inherited: inherited.unwrap_or_default(),
-            place: Place {
+            resources: ExclusiveResources {
                 peer: me.peer,
                 directory: None,
             },
@@ -152,7 +152,7 @@ impl MapHandle {
             tasks.clone(),
             setup.seeds,
             RecoveredLog::from_file(found),
-            directory.map(|directory| directory.keeper),
+            directory.map(|directory| directory.set_aside),
         );
         tasks.spawn_essential("founding", driver.run(command_queue));
         tasks.spawn_essential("map member", MemberTask::new(shared(), applicant).run());

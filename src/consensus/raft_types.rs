@@ -10,13 +10,13 @@ use tracing::instrument::{WithDispatch, WithSubscriber as _};
 
 use crate::map::founding::{Head, LogPosition, MapSnapshot};
 use crate::map::voters::{Electorate, Voter};
-use crate::map::{Change, PartitionMap, Record};
+use crate::map::{MapChange, PartitionMap, Record};
 
 openraft::declare_raft_types!(
     /// Raft knows no addresses: gossip has them.
     pub(super) Types:
         D = Payload,
-        R = Option<Change>,
+        R = Option<MapChange>,
         NodeId = Voter,
         Node = (),
         AsyncRuntime = QuietRuntime,

@@ -18,7 +18,7 @@ use super::raft_types::{
     raft_snapshot, snapshot_meta,
 };
 use crate::map::founding::{MapSnapshot, Pledge};
-use crate::map::{Change, PartitionMap};
+use crate::map::{MapChange, PartitionMap};
 use crate::metrics::counters::Counters;
 use crate::util::lock::locked;
 use crate::wire::Wire as _;
@@ -231,7 +231,7 @@ impl RaftStateMachine<Types> for Store {
         let count = changes.iter().flatten().count();
         self.0.counters.map_changes.add_many(count as u64);
         for change in changes.iter().flatten() {
-            if let Change::Entries(summary) = change {
+            if let MapChange::Entries(summary) = change {
                 let counters = &self.0.counters;
                 (counters.partition_elections).add_many(summary.elections() as u64);
                 counters.partition_losses.add_many(summary.losses as u64);

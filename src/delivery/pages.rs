@@ -97,7 +97,7 @@ pub fn begin_archive_page<W>(
     (before, count): (Option<Position>, u32),
     reader: Option<&PageReader>,
 ) -> Result<ControlFlow<Answer, (Box<ArchivePage>, Coverage)>, Outcome> {
-    let served = streams.served_past(ctx, key)?;
+    let served = streams.served_or_refusal(ctx, key)?;
     let begin = |visible_from| {
         let query = PageQuery {
             stream: key.clone(),

@@ -12,7 +12,7 @@ pub const TOKENS_MAX: usize = 64;
 /// The resources of a process that no other process can use at the same time: its address and its
 /// data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
+pub struct ExclusiveResources {
     /// `host:port` for other nodes.
     pub peer: Arc<str>,
     /// A random number in the data directory, which a process locks. A copy of the directory gets
@@ -20,7 +20,7 @@ pub struct Place {
     pub directory: Option<u64>,
 }
 
-impl Place {
+impl ExclusiveResources {
     /// Returns true if a process with these resources proves that an earlier one with the `other`
     /// resources has stopped.
     pub fn excludes(&self, other: &Self) -> bool {
@@ -38,7 +38,7 @@ pub struct Applicant {
     pub token: Token,
     /// The tokens that an intact data directory had, the oldest first. Empty otherwise.
     pub inherited: Vec<Token>,
-    pub place: Place,
+    pub resources: ExclusiveResources,
     pub has_disk: bool,
     pub had_copies: bool,
     /// The process drains.
@@ -85,7 +85,7 @@ impl Applicant {
             process: self.process,
             token: self.token,
             inherited: self.inherited.clone(),
-            place: self.place.clone(),
+            resources: self.resources.clone(),
             has_disk: self.has_disk,
             had_copies: self.had_copies,
             seen: map.stamp,

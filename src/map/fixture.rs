@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use super::elections::elections;
 use super::tests::map_of;
-use super::{Change, EntryChange, EntryChangeKind, EntryChanges, PartitionMap, Record, Standing};
+use super::{
+    EntryChange, EntryChangeKind, EntryChanges, MapChange, PartitionMap, Record, Standing,
+};
 use crate::id::NodeId;
 use crate::ring::view::View;
 
@@ -36,13 +38,13 @@ pub(crate) fn begun(view: &View) -> PartitionMap {
 }
 
 /// Applies the elections of a coordinator with this view.
-pub(crate) fn elect(map: &mut PartitionMap, view: &View) -> Option<Change> {
+pub(crate) fn elect(map: &mut PartitionMap, view: &View) -> Option<MapChange> {
     let all = elections(map, view, |_| true, false);
     submit(map, all)
 }
 
 /// Applies changes of entries as one record.
-pub(crate) fn submit(map: &mut PartitionMap, all: Vec<EntryChange>) -> Option<Change> {
+pub(crate) fn submit(map: &mut PartitionMap, all: Vec<EntryChange>) -> Option<MapChange> {
     map.apply(&Record::Entries(EntryChanges { unix_us: 0, all }))
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{Holder, MapMember, PartitionMap, Place, Stamp, Token};
+use super::{ExclusiveResources, Holder, MapMember, PartitionMap, Stamp, Token};
 use crate::id::{Generation, NodeId};
 
 /// Maximum number of members of a map. A further node cannot join until one is removed.
@@ -21,7 +21,7 @@ pub struct Join {
     /// The tokens of the earlier processes of this data directory, if this process has all their
     /// copies.
     pub inherited: Vec<Token>,
-    pub place: Place,
+    pub resources: ExclusiveResources,
     pub has_disk: bool,
     pub had_copies: bool,
     /// The map that the process had when it made this record.
@@ -109,12 +109,14 @@ pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MapMemberChang
         }
         // A process with an earlier start is refused, unless it has the member's address or
         // directory. That also proves that it is the later one.
-        Some(member) if join.process < member.process && !join.place.excludes(&member.place) => {
+        Some(member)
+            if join.process < member.process && !join.resources.excludes(&member.resources) =>
+        {
             return None;
         }
         Some(member) => {
             // The old process may still run somewhere else, under its lease (rule 11).
-            if !join.place.excludes(&member.place) {
+            if !join.resources.excludes(&member.resources) {
                 map.awaits_leases = Some(index);
             }
             let gone = member.holder;
@@ -129,7 +131,7 @@ pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MapMemberChang
         is_leaving: before.is_some_and(|member| member.token == join.token && member.is_leaving),
         has_joined: true,
         token: join.token,
-        place: join.place.clone(),
+        resources: join.resources.clone(),
         absent: Duration::ZERO,
         version: index,
     };

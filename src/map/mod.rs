@@ -32,7 +32,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use self::applicant::{Applicant, Place, TOKENS_MAX};
+pub use self::applicant::{Applicant, ExclusiveResources, TOKENS_MAX};
 pub use self::coordinator::{Coordinator, LEASE, LEASES_OVER};
 pub use self::entries::{
     Entries, EntriesSummary, Entry, EntryChange, EntryChangeKind, EntryChanges, NamedCopy, Owner,
@@ -84,7 +84,7 @@ pub struct MapMember {
     pub has_joined: bool,
     pub token: Token,
     /// The address and the data directory of the process.
-    pub place: Place,
+    pub resources: ExclusiveResources,
     /// For how long the process has been absent, as far as coordinators have recorded it.
     pub absent: Duration,
     /// The index of the last record that has changed this member. A record that was made before
@@ -121,7 +121,7 @@ pub enum Record {
 
 /// What a record has changed. Its text is the line of the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
+pub enum MapChange {
     Member {
         node: NodeId,
         change: MapMemberChange,
@@ -130,7 +130,7 @@ pub enum Change {
     Entries(EntriesSummary),
 }
 
-impl fmt::Display for Change {
+impl fmt::Display for MapChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Member { node, change } => write!(f, "{node} {change}"),
@@ -193,7 +193,7 @@ impl PartitionMap {
 
     /// Applies the next record. Returns `None` if it is late or repeated, and so has changed
     /// nothing but the index.
-    pub fn apply(&mut self, record: &Record) -> Option<Change> {
+    pub fn apply(&mut self, record: &Record) -> Option<MapChange> {
         self.stamp.index += 1;
         let (node, change) = match record {
             Record::Join(join) => (&join.node, members::join(self, join)),
@@ -215,15 +215,16 @@ impl PartitionMap {
                     awaits_leases: self.awaits_leases.is_some(),
                 };
                 let summary = self.entries.apply(context, changes);
-                return (summary != EntriesSummary::default()).then_some(Change::Entries(summary));
+                return (summary != EntriesSummary::default())
+                    .then_some(MapChange::Entries(summary));
             }
             Record::LeasesOver { index } => {
                 let awaited = self.awaits_leases.take_if(|awaited| awaited == index);
-                return awaited.map(|_| Change::LeasesOver);
+                return awaited.map(|_| MapChange::LeasesOver);
             }
         };
         let node = node.clone();
-        change.map(|change| Change::Member { node, change })
+        change.map(|change| MapChange::Member { node, change })
     }
 
     /// Merges all changes of entries into one last record, and leaves out those that are late or

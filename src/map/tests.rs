@@ -15,7 +15,7 @@ pub(crate) fn process(name: &str, start: u64) -> Applicant {
         process: Generation(start),
         token: Token(start * 1000 + u64::from(name.as_bytes()[0])),
         inherited: Vec::new(),
-        place: Place {
+        resources: ExclusiveResources {
             peer: format!("{name}:{start}").into(),
             directory: None,
         },
@@ -28,7 +28,7 @@ pub(crate) fn process(name: &str, start: u64) -> Applicant {
 
 /// Applies the next record of a process.
 pub(super) fn step(map: &mut PartitionMap, applicant: &Applicant) -> Option<MapMemberChange> {
-    let Change::Member { change, .. } = map.apply(&applicant.next_record(map)?)? else {
+    let MapChange::Member { change, .. } = map.apply(&applicant.next_record(map)?)? else {
         panic!("not a change of a member");
     };
     Some(change)
@@ -109,8 +109,8 @@ fn a_holder_stays_only_with_a_directory_that_has_the_last_token() {
 fn leases_are_awaited_unless_the_old_holder_has_provably_stopped() {
     let awaits = |peer: &str, directory| {
         let (mut map, mut first, mut second) = (map_of(&[]), process("a", 1), process("a", 2));
-        first.place.directory = Some(5);
-        (second.place.peer, second.place.directory) = (peer.into(), directory);
+        first.resources.directory = Some(5);
+        (second.resources.peer, second.resources.directory) = (peer.into(), directory);
         step(&mut map, &first).unwrap();
         step(&mut map, &second).unwrap();
         map.awaits_leases.is_some()

@@ -691,7 +691,7 @@ fn start_map(
         directory: journal.map(|journal| Directory {
             is_intact: journal.is_intact,
             had_copies: journal.had_copies,
-            keeper: journal.keeper(),
+            set_aside: journal.set_aside(),
         }),
     };
     let _inside = thread.handle.enter();

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::placement::Placement;
-use super::step::Holding;
+use super::step::HolderStatus;
 use crate::id::NodeId;
 use crate::map::{Entries, Entry};
 use crate::ring::view::View;
@@ -52,17 +52,17 @@ impl Availability {
 }
 
 /// Returns true if a partition has a live owner that is in sync.
-fn is_served(entry: &Entry, members: &[Holding]) -> bool {
+fn is_served(entry: &Entry, members: &[HolderStatus]) -> bool {
     entry.owner.is_some_and(|owner| {
-        let is_owner = |member: &Holding| member.is_live && member.process == owner.process;
+        let is_owner = |member: &HolderStatus| member.is_live && member.process == owner.process;
         entry.is_in_sync(owner.holder) && members.iter().any(is_owner)
     })
 }
 
 /// Returns the members for which an unavailable partition waits. There are none if it only waits
 /// for an election.
-fn awaited<'a>(entry: &Entry, members: &'a [Holding]) -> Vec<&'a Holding> {
-    let (live, away): (Vec<&Holding>, Vec<&Holding>) = (members.iter())
+fn awaited<'a>(entry: &Entry, members: &'a [HolderStatus]) -> Vec<&'a HolderStatus> {
+    let (live, away): (Vec<&HolderStatus>, Vec<&HolderStatus>) = (members.iter())
         .filter(|member| entry.is_in_sync(member.holder))
         .partition(|member| member.is_live);
     if !live.is_empty() {

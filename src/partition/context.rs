@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::placement::{Owners, Placement};
-use super::step::{Holding, LocalDisk};
+use super::step::{HolderStatus, LocalDisk};
 use crate::config::{MinCopies, Shares};
 use crate::id::StreamKey;
 use crate::map::PartitionMap;
@@ -116,10 +116,10 @@ impl<'a> Context<'a> {
                 .iter()
                 .filter(|member| entry.is_in_sync(member.holder))
         };
-        let is_dead = |member: &Holding| {
+        let is_dead = |member: &HolderStatus| {
             (self.view.member(&member.node)).is_none_or(|seen| seen.state == MemberState::Down)
         };
-        let is_awaited = |member: &Holding| entry.mentions(&member.node) && is_dead(member);
+        let is_awaited = |member: &HolderStatus| entry.mentions(&member.node) && is_dead(member);
         self.is_cut_off || (in_sync().all(is_dead) && holders.iter().any(is_awaited))
     }
 

@@ -16,8 +16,8 @@ use crate::id::StreamKey;
 use crate::map::{Entry, EntryChangeKind};
 use crate::ring::PartitionId;
 use crate::store::{
-    Budget, Changes, Journal, Key, Millis, Offset, Operation, PartitionLog, Position, Process,
-    Resume, Resumed, Value, Version, Versioned,
+    Budget, Journal, JournalRecord, Key, Millis, Offset, Operation, PartitionLog, Position,
+    Process, Resume, Resumed, Value, Version, Versioned,
 };
 
 /// Interval at which a proposal is repeated until the entry has changed.
@@ -102,7 +102,7 @@ impl<T> Partition<T> {
 
     /// Returns the partition's copies as records of about `part_bytes` each, which replace all its
     /// earlier records; see [`Journal::checkpoint`].
-    pub fn checkpoint(&self, now: Millis, clock: u64, part_bytes: usize) -> Vec<Changes> {
+    pub fn checkpoint(&self, now: Millis, clock: u64, part_bytes: usize) -> Vec<JournalRecord> {
         let Some((journal, id)) = &self.replica.journal else {
             return Vec::new();
         };

@@ -55,5 +55,5 @@ pub use self::set::members::{MemberUpdate, ReadError, UserIndex};
 pub use self::set::removal::MarkScope;
 pub use self::set::targets::Lookup;
 pub(crate) use self::set::{Effect, PartitionSet, Registered, Shortfall};
-pub use self::step::{Holding, LocalDisk, Members, Output, Step};
-pub use self::transfers::{ChunkRequest, ChunkWish, Transfers};
+pub use self::step::{HolderStatus, LocalDisk, Members, Output, Step};
+pub use self::transfers::{ChunkPriority, ChunkRequest, Transfers};

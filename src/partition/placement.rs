@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::step::Holding;
+use super::step::HolderStatus;
 use crate::config::MinCopies;
 use crate::id::ZoneName;
 use crate::map::{Holder, Standing};
@@ -60,7 +60,7 @@ pub struct Placement {
     /// This node's holder, once it has joined.
     pub(super) me: Option<Holder>,
     /// The members of the map.
-    pub(super) holders: Vec<Holding>,
+    pub(super) holders: Vec<HolderStatus>,
     /// The live members that are off the ring but still keep their copies, because they drain or
     /// cannot be replaced.
     draining: Vec<Process>,
@@ -124,7 +124,7 @@ impl Placement {
             let member = live(node)
                 .filter(|member| joined.has_joined && member.generation == joined.process);
             all.absent += usize::from(live(node).is_none());
-            all.holders.push(Holding {
+            all.holders.push(HolderStatus {
                 node: node.clone(),
                 holder: joined.holder,
                 process: Process::new(node, joined.process),

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use super::message::{Attempt, ReplicaMessage, Report};
 use super::orders::Orders;
 use super::replica::Replica;
-use super::step::{Holding, Members, Output, Step};
+use super::step::{HolderStatus, Members, Output, Step};
 use crate::map::{Entry, EntryChangeKind, Holder};
 use crate::store::{CopyExtent, Millis, Offset, PartitionLog, Position, Process};
 
@@ -47,7 +47,7 @@ impl QueryState {
 /// A copy that a member has reported.
 #[derive(Debug, Clone, Copy)]
 struct ReportedCopy<'a> {
-    at: &'a Holding,
+    at: &'a HolderStatus,
     extent: &'a CopyExtent,
     is_former: bool,
 }
@@ -240,7 +240,7 @@ impl Rebuild {
 
     /// Decides from the reports so far. `own` describes the copies of this node.
     fn decide(&self, members: &Members<'_>, entry: &Entry, own: &Report) -> Decision {
-        let report_of = |member: &Holding| match self.queries.get(&member.process) {
+        let report_of = |member: &HolderStatus| match self.queries.get(&member.process) {
             _ if Some(member.holder) == members.me => Some(own),
             query => query?.report.as_ref(),
         };
@@ -274,7 +274,7 @@ impl Rebuild {
             // A node that goes on from its former copy gives up its present one. If that is a
             // stand-in, the former copy must reach up to this very stand-in, so that none of its
             // operations is lost.
-            let is_witness = |member: &Holding| {
+            let is_witness = |member: &HolderStatus| {
                 !entry.names(found.at.holder) || member.holder == found.at.holder
             };
             let mut stand_ins = stand_ins.clone().filter(|(member, _)| is_witness(member));
@@ -287,13 +287,14 @@ impl Rebuild {
 
         // Rule 10: the partition goes on with a loss, but only when no better copy can appear any
         // more.
-        let is_awaited = |member: &Holding| match self.queries.get(&member.process) {
+        let is_awaited = |member: &HolderStatus| match self.queries.get(&member.process) {
             _ if report_of(member).is_some() => false,
             _ if entry.mentions(&member.node) => true,
             Some(query) => !members.is_silent(member.process, query.since, PATIENCE_MS),
             None => false,
         };
-        let may_return = |member: &Holding| entry.is_in_sync(member.holder) || is_awaited(member);
+        let may_return =
+            |member: &HolderStatus| entry.is_in_sync(member.holder) || is_awaited(member);
         let best = found.max_by_key(|found| (found.extent.rank(), is_own(found), !found.is_former));
         let is_loss = entry.has_past || best.is_some();
         if members.holders.iter().any(may_return) || (is_loss && members.awaits_leases) {
@@ -305,7 +306,7 @@ impl Rebuild {
 
 /// Returns false for a member that is known to have no copy of a partition. This lets a new cluster
 /// begin without any queries.
-fn may_have_copy(entry: &Entry, member: &Holding) -> bool {
+fn may_have_copy(entry: &Entry, member: &HolderStatus) -> bool {
     entry.has_past || member.had_copies
 }
 

@@ -4,7 +4,7 @@
 //! new operations at once, but waits for `--repair-after` before it fetches the old data.
 //! Elasticsearch calls this *delayed allocation*.
 
-use super::step::{Holding, Members};
+use super::step::{HolderStatus, Members};
 use crate::map::{Entry, NamedCopy};
 use crate::ring::view::Intent;
 use crate::store::{Millis, PartitionLog};
@@ -43,7 +43,7 @@ impl RepairDelay {
             Self::Since(since) => since,
             Self::Over => return true,
         };
-        let delay_of = |member: &Holding| {
+        let delay_of = |member: &HolderStatus| {
             let default = if member.has_disk {
                 WITH_DISK_MS
             } else {
@@ -67,7 +67,7 @@ impl RepairDelay {
 
 /// Returns the absent members whose return would make this node's copy unnecessary. If there are
 /// none, the copy should fetch its old data now.
-fn expected_back<'a>(members: &Members<'a>, entry: &Entry) -> Vec<&'a Holding> {
+fn expected_back<'a>(members: &Members<'a>, entry: &Entry) -> Vec<&'a HolderStatus> {
     let Some(me) = members.me.and_then(|me| members.of_holder(me)) else {
         return Vec::new();
     };
@@ -83,7 +83,7 @@ fn expected_back<'a>(members: &Members<'a>, entry: &Entry) -> Vec<&'a Holding> {
     // If the ring does not want this node, it stands in for a live node that is too slow or still
     // catches up. That node is expected back, too.
     let is_wanted = members.wanted().contains(&me.process);
-    let is_away = |member: &&Holding| {
+    let is_away = |member: &&HolderStatus| {
         let is_off_ring = member.intent.is_restart() || member.intent == Intent::StandAside;
         !member.is_live || is_off_ring || !is_wanted
     };

@@ -7,7 +7,7 @@ use super::message::{
 };
 use super::repair::RepairDelay;
 use super::step::{Members, Output, Step};
-use super::transfers::{ChunkWish, first_chunk_bytes};
+use super::transfers::{ChunkPriority, first_chunk_bytes};
 use crate::map::Entry;
 use crate::ring::PartitionId;
 use crate::store::{
@@ -29,7 +29,7 @@ struct Following {
 struct Transfer {
     /// The owner, or a stand-in whose operations continue the former copy.
     from: Process,
-    wish: ChunkWish,
+    priority: ChunkPriority,
     /// Id of the request that has no answer yet.
     asked: Option<u32>,
 }
@@ -325,9 +325,9 @@ impl Replica {
             .count();
         // A transfer is under way. Only its priority may have changed.
         if let Some(transfer) = &mut self.transfer {
-            if std::mem::replace(&mut transfer.wish.copies, copies) != copies {
+            if std::mem::replace(&mut transfer.priority.copies, copies) != copies {
                 step.out
-                    .push(Output::WantsChunk(transfer.from, transfer.wish));
+                    .push(Output::WantsChunk(transfer.from, transfer.priority));
             }
             return;
         }
@@ -355,13 +355,17 @@ impl Replica {
             from = live.map_or(owner, |member| member.process);
         }
         let has_begun = false;
-        self.want(step, from, ChunkWish { copies, has_begun });
+        self.want(step, from, ChunkPriority { copies, has_begun });
     }
 
-    fn want<T>(&mut self, step: &mut Step<'_, T>, from: Process, wish: ChunkWish) {
+    fn want<T>(&mut self, step: &mut Step<'_, T>, from: Process, priority: ChunkPriority) {
         let asked = None;
-        self.transfer = Some(Transfer { from, wish, asked });
-        step.out.push(Output::WantsChunk(from, wish));
+        self.transfer = Some(Transfer {
+            from,
+            priority,
+            asked,
+        });
+        step.out.push(Output::WantsChunk(from, priority));
     }
 
     /// Ends the transfer from a node, and returns true if there was one. The next tick begins
@@ -389,8 +393,8 @@ impl Replica {
             return false;
         };
         self.last_fetch = self.last_fetch.wrapping_add(1);
-        let (id, is_first) = (self.last_fetch, !transfer.wish.has_begun);
-        (transfer.wish.has_begun, transfer.asked) = (true, Some(id));
+        let (id, is_first) = (self.last_fetch, !transfer.priority.has_begun);
+        (transfer.priority.has_begun, transfer.asked) = (true, Some(id));
         let message = if from == owner {
             let (whole, resume) = (copy.extent.whole, &copy.resume_point);
             let begin = is_first.then(|| {
@@ -413,12 +417,12 @@ impl Replica {
     }
 
     /// Ends the transfer if it waits for this answer, and returns the priority of its next chunk.
-    fn take_answered(&mut self, from: Process, id: u32) -> Option<ChunkWish> {
+    fn take_answered(&mut self, from: Process, id: u32) -> Option<ChunkPriority> {
         let is_asked =
             |transfer: &mut Transfer| transfer.from == from && transfer.asked == Some(id);
         self.transfer
             .take_if(is_asked)
-            .map(|transfer| transfer.wish)
+            .map(|transfer| transfer.priority)
     }
 
     /// Adds a chunk to the copy, if it answers the last request.
@@ -428,7 +432,7 @@ impl Replica {
         from: Process,
         chunk: SnapshotChunk,
     ) {
-        let Some(wish) = self.take_answered(from, chunk.id) else {
+        let Some(priority) = self.take_answered(from, chunk.id) else {
             return;
         };
         // A chunk shows the owner's state after the operation `chunk.end`. It can be applied only
@@ -441,7 +445,7 @@ impl Replica {
             copy.fill();
             return self.acknowledge(step, true);
         }
-        self.want(step, from, wish);
+        self.want(step, from, priority);
     }
 
     // ---- a former copy that catches up -----------------------------------------------------------
@@ -462,8 +466,8 @@ impl Replica {
         from: Process,
         report: &Report,
     ) {
-        let wish = self.take_answered(from, report.attempt);
-        let (Some(wish), Some((former, copy))) = (wish, self.continuable()) else {
+        let priority = self.take_answered(from, report.attempt);
+        let (Some(priority), Some((former, copy))) = (priority, self.continuable()) else {
             return;
         };
         // The former copy needs only the operations before those that the present copy keeps. All
@@ -484,7 +488,7 @@ impl Replica {
             if former.end() >= needed.end() {
                 return;
             } else if former.end() > before {
-                return self.want(step, from, wish);
+                return self.want(step, from, priority);
             }
         }
         self.may_recall = false;

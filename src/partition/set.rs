@@ -33,7 +33,7 @@ use super::context::Context;
 use super::machine::Partition;
 use super::message::ReplicaMessage;
 use super::step::{LocalDisk, Members, Output, Step};
-use super::transfers::{CHUNK_BYTES, ChunkWish};
+use super::transfers::{CHUNK_BYTES, ChunkPriority};
 use crate::config::millis;
 use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
@@ -122,7 +122,7 @@ pub enum Effect<T> {
     /// Submit a change to the map. It may get lost.
     Propose(EntryChange),
     /// Call [`PartitionSet::next_chunk`] later; see [`Output::WantsChunk`].
-    WantsChunk(Process, PartitionId, ChunkWish),
+    WantsChunk(Process, PartitionId, ChunkPriority),
     /// Tell a sender the outcomes of its messages; see [`Output::Settled`].
     Settled {
         to: T,
@@ -357,7 +357,7 @@ impl<T> PartitionSet<T> {
             Output::AwaitDisk(position) => {
                 return self.await_disk(partition, DiskWait::Own(position));
             }
-            Output::WantsChunk(node, wish) => Effect::WantsChunk(node, partition, wish),
+            Output::WantsChunk(node, priority) => Effect::WantsChunk(node, partition, priority),
             Output::Settled {
                 to,
                 copies,

@@ -1,7 +1,7 @@
 //! The input and output of one call of a partition's state machine.
 
 use super::message::{Attempt, ReplicaMessage};
-use super::transfers::ChunkWish;
+use super::transfers::ChunkPriority;
 use crate::error::Outcome;
 use crate::id::{NodeId, StreamKey, ZoneName};
 use crate::map::{Entry, EntryChange, Holder};
@@ -25,7 +25,7 @@ pub enum LocalDisk {
 
 /// A member of the partition map, with what gossip says about it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Holding {
+pub struct HolderStatus {
     pub node: NodeId,
     pub holder: Holder,
     /// The last process that has joined.
@@ -51,7 +51,7 @@ pub struct Members<'a> {
     /// This node's holder, once it has joined that generation.
     pub me: Option<Holder>,
     /// All members of the map, this node included. Any other holder is gone.
-    pub holders: &'a [Holding],
+    pub holders: &'a [HolderStatus],
     /// This node has a lease, and sees a majority of the voters. Otherwise it commits and confirms
     /// nothing.
     pub has_majority: bool,
@@ -77,12 +77,12 @@ pub struct Members<'a> {
 
 impl<'a> Members<'a> {
     /// Returns the live members of the map, without this node.
-    pub(super) fn others(&self) -> impl Iterator<Item = &'a Holding> + use<'a> {
+    pub(super) fn others(&self) -> impl Iterator<Item = &'a HolderStatus> + use<'a> {
         let me = self.me;
         (self.holders.iter()).filter(move |member| member.is_live && Some(member.holder) != me)
     }
 
-    fn live(&self, process: Process) -> Option<&'a Holding> {
+    fn live(&self, process: Process) -> Option<&'a HolderStatus> {
         (self.holders.iter()).find(|member| member.process == process && member.is_live)
     }
 
@@ -97,7 +97,7 @@ impl<'a> Members<'a> {
     }
 
     /// Returns the member that has this holder, unless the holder is gone.
-    pub(super) fn of_holder(&self, holder: Holder) -> Option<&'a Holding> {
+    pub(super) fn of_holder(&self, holder: Holder) -> Option<&'a HolderStatus> {
         (self.holders.iter()).find(|member| member.holder == holder)
     }
 
@@ -113,7 +113,7 @@ impl<'a> Members<'a> {
 
     /// Returns the members that could take over as the owner, in the ring's order: they live, are
     /// not about to stop, and are in sync.
-    pub(super) fn eligible_owners(&self, entry: &Entry) -> impl Iterator<Item = &'a Holding> {
+    pub(super) fn eligible_owners(&self, entry: &Entry) -> impl Iterator<Item = &'a HolderStatus> {
         let members = self.preference.iter().filter_map(|node| self.live(*node));
         members.filter(|member| member.intent == Intent::Stay && entry.is_in_sync(member.holder))
     }
@@ -214,7 +214,7 @@ pub enum Output<T> {
     AwaitDisk(Position),
     /// Call [`super::Partition::next_chunk`] when [`super::Transfers`] has space for a chunk from
     /// this node.
-    WantsChunk(Process, ChunkWish),
+    WantsChunk(Process, ChunkPriority),
     /// Tell the sender the outcomes of its messages. It repeats those whose outcome is unknown,
     /// with the same ids.
     Settled {

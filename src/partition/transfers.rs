@@ -43,7 +43,7 @@ pub(super) const fn first_chunk_bytes(chunk_bytes: usize) -> usize {
 
 /// The priority of a partition's next chunk. The smallest value is served first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ChunkWish {
+pub struct ChunkPriority {
     /// Number of live copies that are in sync. The partition that is closest to a loss goes first.
     pub copies: usize,
     /// False for the first chunk of a transfer. That is small, so a copy that lacks little does not
@@ -51,7 +51,7 @@ pub struct ChunkWish {
     pub has_begun: bool,
 }
 
-impl ChunkWish {
+impl ChunkPriority {
     /// Returns the size of the chunk, in bytes. A single large message may exceed it.
     fn bytes(self) -> usize {
         if self.has_begun {
@@ -77,7 +77,7 @@ pub struct ChunkRequest {
 struct Window {
     /// The partitions that want a chunk, with at most a few entries for each. Among equal
     /// priorities the lowest partition goes first, so that copies become whole one after the other.
-    waiting: BTreeSet<(ChunkWish, PartitionId)>,
+    waiting: BTreeSet<(ChunkPriority, PartitionId)>,
     /// The requests without an answer, the oldest first.
     asked: VecDeque<ChunkRequest>,
     /// Time and size of the chunks that count for the size of the window, the oldest first.
@@ -138,9 +138,9 @@ impl Transfers {
     }
 
     /// Handles [`super::Output::WantsChunk`].
-    pub fn want(&mut self, from: Process, partition: PartitionId, wish: ChunkWish) {
+    pub fn want(&mut self, from: Process, partition: PartitionId, priority: ChunkPriority) {
         let window = self.windows.entry(from).or_insert_with(Window::new);
-        window.waiting.insert((wish, partition));
+        window.waiting.insert((priority, partition));
     }
 
     /// Takes a request that may be sent now. The caller calls [`super::Partition::next_chunk`], and
@@ -150,16 +150,17 @@ impl Transfers {
             return None;
         }
         let possible = self.windows.iter_mut().filter_map(|(&from, window)| {
-            let &(wish, partition) = window.waiting.first()?;
-            (wish.bytes() <= window.free_bytes(now)).then_some((wish, partition, from, window))
+            let &(priority, partition) = window.waiting.first()?;
+            (priority.bytes() <= window.free_bytes(now))
+                .then_some((priority, partition, from, window))
         });
-        let (wish, partition, from, window) =
-            possible.min_by_key(|(wish, partition, ..)| (*wish, *partition))?;
+        let (priority, partition, from, window) =
+            possible.min_by_key(|(priority, partition, ..)| (*priority, *partition))?;
         window.waiting.pop_first();
         let request = ChunkRequest {
             from,
             partition,
-            bytes: wish.bytes(),
+            bytes: priority.bytes(),
             asked_ms: now,
         };
         window.asked.push_back(request);
@@ -229,11 +230,11 @@ mod tests {
     use crate::partition::SnapshotChunk;
     use crate::store::{SnapshotMeta, StreamHash};
 
-    const FIRST: ChunkWish = ChunkWish {
+    const FIRST: ChunkPriority = ChunkPriority {
         copies: 1,
         has_begun: false,
     };
-    const NEXT: ChunkWish = ChunkWish {
+    const NEXT: ChunkPriority = ChunkPriority {
         copies: 1,
         has_begun: true,
     };
@@ -318,7 +319,11 @@ mod tests {
     #[test]
     fn the_partition_with_the_fewest_copies_goes_first_whichever_node_has_it() {
         let mut transfers = Transfers::new(usize::MAX);
-        transfers.want(node(1), PartitionId(1), ChunkWish { copies: 2, ..FIRST });
+        transfers.want(
+            node(1),
+            PartitionId(1),
+            ChunkPriority { copies: 2, ..FIRST },
+        );
         transfers.want(node(2), PartitionId(2), NEXT);
         assert_eq!(requested(&mut transfers, 0), [2, 1]);
     }

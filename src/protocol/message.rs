@@ -4,7 +4,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use crate::id::{RoomName, StreamKey, UserId};
-use crate::store::{self, Meta, Parts, Position};
+use crate::store::{self, Meta, MetaFlags, Position};
 
 /// About the size of a message in JSON without its names, its id and its body, in bytes.
 const MESSAGE_BYTES: usize = 100;
@@ -170,7 +170,7 @@ pub struct TransientMessages {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Lengths {
     id: u8,
-    parts: Parts,
+    parts: MetaFlags,
     body: usize,
 }
 

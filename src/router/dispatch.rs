@@ -68,7 +68,7 @@ use crate::runtime::log_throttle::LogThrottle;
 use crate::runtime::random;
 use crate::sending::{BatchStart, Batches, Held, HeldMessages, Source, TransientBatch};
 use crate::store::{
-    Budget, Changes, Consumer, Journal, Message, MessageKey, MessageRecord, Meta, Millis,
+    Budget, Consumer, Journal, JournalRecord, Message, MessageKey, MessageRecord, Meta, Millis,
     PART_BYTES, PartitionLog, Position, Process, Replay, Resume, SendCondition, SentMarks, Served,
 };
 use crate::subject::{
@@ -1627,7 +1627,7 @@ impl Router {
         read: impl FnOnce(&Served<'_>, &SentMarks) -> R,
     ) -> Result<R, Outcome> {
         self.with_shard(key, |shard, ctx| {
-            Ok(read(&shard.streams.served_past(ctx, key)?, ctx.sent))
+            Ok(read(&shard.streams.served_or_refusal(ctx, key)?, ctx.sent))
         })
     }
 
@@ -1666,7 +1666,7 @@ impl Router {
     }
 
     /// Returns the copies of a partition as records for the disk; see [`Journal::checkpoint`].
-    pub fn checkpoint_of(&self, id: PartitionId) -> Vec<Changes> {
+    pub fn checkpoint_of(&self, id: PartitionId) -> Vec<JournalRecord> {
         let (now, clock) = (millis(self.since_start()), self.wall_clock_at_zero());
         self.look_at(id, |partition| partition.checkpoint(now, clock, PART_BYTES))
     }
@@ -1874,8 +1874,8 @@ impl Router {
                         );
                     }
                 },
-                Output::WantsChunk(from, partition, wish) => {
-                    locked(&self.transfers).want(from, partition, wish)
+                Output::WantsChunk(from, partition, priority) => {
+                    locked(&self.transfers).want(from, partition, priority)
                 }
                 Output::Propose(change) => self.cluster.propose(change),
                 Output::Later(job) => jobs.push(job),

@@ -28,7 +28,7 @@ use crate::limits::user_work::UserBudgets;
 use crate::link::conversations::{IndexWrite, Step};
 use crate::link::{Answer, Append, Contents, Envelope, PeerId, Question, Request};
 use crate::map::EntryChange;
-use crate::partition::{self, ChunkWish, PartitionSet, Registered, ReplicaMessage};
+use crate::partition::{self, ChunkPriority, PartitionSet, Registered, ReplicaMessage};
 use crate::presence::{self, Confirmed, Presence, Readership};
 use crate::protocol::presence::{ClientEntry, Profile};
 use crate::protocol::{JoinRoom, Shared, TransientMessages};
@@ -104,7 +104,7 @@ pub(super) enum Output {
     GivenUp(Consumer, StreamKey, usize),
     Archive(ArchiveRequest),
     /// A partition wants a chunk of another node's copy.
-    WantsChunk(Process, PartitionId, ChunkWish),
+    WantsChunk(Process, PartitionId, ChunkPriority),
     /// A change for the partition map.
     Propose(EntryChange),
     /// Work that needs another lock.
@@ -802,9 +802,9 @@ impl Shard {
                     self.later(Job::Route(Envelope::new(StreamKey::Inbox(sender), notice)));
                 }
             }
-            Effect::WantsChunk(from, partition, wish) => {
-                self.outputs.push(Output::WantsChunk(from, partition, wish))
-            }
+            Effect::WantsChunk(from, partition, priority) => self
+                .outputs
+                .push(Output::WantsChunk(from, partition, priority)),
             Effect::Propose(change) => self.outputs.push(Output::Propose(change)),
             Effect::GivenUp(consumer, stream, count) => {
                 self.outputs.push(Output::GivenUp(consumer, stream, count))

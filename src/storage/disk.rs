@@ -24,7 +24,7 @@ use super::recovery::RecoveredDirectory;
 use super::set_aside::{self, SetAside};
 use crate::ring::PartitionId;
 use crate::router::Compactions;
-use crate::store::{Changes, Journal};
+use crate::store::{Journal, JournalRecord};
 use crate::wire::Wire as _;
 use crate::wire::proto::FileHeader;
 
@@ -52,7 +52,7 @@ pub(super) trait Source {
     /// Returns the time of the node's own clock.
     fn now(&self) -> Duration;
     /// Returns a checkpoint of a partition.
-    fn checkpoint(&self, partition: PartitionId) -> Vec<Changes>;
+    fn checkpoint(&self, partition: PartitionId) -> Vec<JournalRecord>;
 }
 
 /// What a [`Disk`] needs to know of its node.
@@ -101,7 +101,7 @@ struct Checkpoint {
     /// The partitions that have not been read yet.
     partitions: Vec<PartitionId>,
     /// The records of the last one that are not written yet.
-    records: VecDeque<Changes>,
+    records: VecDeque<JournalRecord>,
 }
 
 /// An operator's request for a compaction. It is carried out once all changes up to `after_count`
@@ -337,7 +337,7 @@ impl Disk {
 
     // ---- the journal -----------------------------------------------------------------------------
 
-    fn append(&mut self, source: &impl Source, records: Vec<Changes>) -> io::Result<()> {
+    fn append(&mut self, source: &impl Source, records: Vec<JournalRecord>) -> io::Result<()> {
         let mut changes = records.iter().flat_map(|record| &record.all);
         if changes.any(|(_, change)| change.may_erase()) {
             // The other half of the interval is for the compaction itself.

@@ -37,7 +37,7 @@ use self::disk::{Disk, Settings};
 pub(crate) use self::error::OpenError;
 use self::error::{FORMAT, Unusable, is_fault_of_disk};
 use self::recovery::RecoveredDirectory;
-pub(crate) use self::writer::{JournalWriter, Keeper};
+pub(crate) use self::writer::{JournalWriter, SetAsideHandle};
 use crate::config::{Config, DiskSync};
 use crate::ring::Partitions;
 use crate::router::{JournalHandle, Router};

@@ -9,7 +9,7 @@ use prost::Message as _;
 use super::error::{Unusable, is_fault_of_disk};
 use super::manifest::{self, COMPLETE, FileName, Files, MANIFEST, RESTORED, group_of};
 use super::record::{Flaw, RecordReader};
-use crate::store::{Changes, Replay};
+use crate::store::{JournalRecord, Replay};
 use crate::wire::proto::{FileHeader, Manifest};
 use crate::wire::{Wire as _, WireError};
 
@@ -146,7 +146,7 @@ impl RecoveredDirectory {
             let at = reader.position();
             match reader
                 .next_record()
-                .map(|content| content.map(Changes::decode))
+                .map(|content| content.map(JournalRecord::decode))
             {
                 None => break,
                 Some(Ok(Ok(changes))) => {

@@ -16,7 +16,7 @@ use crate::config::DiskSync;
 use crate::ring::PartitionId;
 use crate::router::Router;
 use crate::runtime::supervisor::propagate_panic;
-use crate::store::{Changes, Journal};
+use crate::store::{Journal, JournalRecord};
 use crate::util::lock::locked;
 
 /// Time between two attempts to use a disk that has failed.
@@ -39,7 +39,7 @@ impl Source for Router {
         self.since_start()
     }
 
-    fn checkpoint(&self, partition: PartitionId) -> Vec<Changes> {
+    fn checkpoint(&self, partition: PartitionId) -> Vec<JournalRecord> {
         self.checkpoint_of(partition)
     }
 }
@@ -60,12 +60,12 @@ pub(crate) struct JournalWriter {
 
 /// Keeps the copies of a node aside, before it gives up its cluster for another one.
 #[derive(Clone)]
-pub(crate) struct Keeper {
+pub(crate) struct SetAsideHandle {
     router: Arc<Router>,
     disk: Arc<Mutex<Disk>>,
 }
 
-impl Keeper {
+impl SetAsideHandle {
     /// Returns the path of a data directory that has the present copies.
     pub async fn keep_aside(&self) -> io::Result<PathBuf> {
         let Self { router, disk } = self.clone();
@@ -76,8 +76,8 @@ impl Keeper {
 
 impl JournalWriter {
     /// Returns a handle that can set this node's copies aside.
-    pub fn keeper(&self) -> Keeper {
-        Keeper {
+    pub fn set_aside(&self) -> SetAsideHandle {
+        SetAsideHandle {
             router: Arc::clone(&self.router),
             disk: Arc::clone(&self.disk),
         }

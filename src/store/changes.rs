@@ -1,7 +1,7 @@
 //! Messages that change: edits, deletes, appends and cancels; see "Messages that change" in
 //! docs/stored-data.md.
 //!
-//! A change is stored as a [`Step`] in the entry of its *target*, the message that it changes. So
+//! A change is stored as a [`ChangeStep`] in the entry of its *target*, the message that it changes. So
 //! it is copied and dropped with that message, and does not count against limits on the number of
 //! messages. A later operation *folds* the committed steps into the message: it applies them to the
 //! text, and keeps only the offset of the last one. A client cannot notice a fold, except that it
@@ -18,7 +18,7 @@ use super::log::PartitionLog;
 use super::message::Message;
 use super::meta::{ChangeKind, MessageChange, MessageState, Meta};
 use super::operation::Operation;
-use super::revision::{ChangeIndex, Folded, Revision, Step};
+use super::revision::{ChangeIndex, ChangeStep, Folded, Revision};
 use super::stream::{Entry, Stream};
 use super::version::Version;
 use crate::error::Outcome;
@@ -83,11 +83,11 @@ impl Message {
 }
 
 impl Entry {
-    fn steps(&self) -> &[Step] {
+    fn steps(&self) -> &[ChangeStep] {
         self.revision().map_or(&[], Revision::steps)
     }
 
-    fn steps_through(&self, offset: Offset) -> &[Step] {
+    fn steps_through(&self, offset: Offset) -> &[ChangeStep] {
         let steps = self.steps();
         &steps[..steps.partition_point(|step| step.offset <= offset)]
     }
@@ -129,7 +129,7 @@ impl Entry {
     /// Returns the state of the message after its changes up to an offset.
     pub fn state_as_of(&self, through: Offset) -> Option<MessageState> {
         let last = self.steps_through(through).last();
-        last.map_or_else(|| self.message.state(), Step::state)
+        last.map_or_else(|| self.message.state(), ChangeStep::state)
     }
 
     /// Returns true if the message takes appends.
@@ -175,7 +175,7 @@ impl Entry {
     /// edits it or appends to it. Otherwise the user could make it grow without being charged.
     pub(super) fn author_as_of(&self, through: Offset) -> Author {
         let mut steps = self.steps_through(through).iter();
-        if self.message.is_of_backend() && steps.any(Step::is_text_of_user) {
+        if self.message.is_of_backend() && steps.any(ChangeStep::is_text_of_user) {
             Author::user(self.message.from())
         } else {
             self.message.author
@@ -223,7 +223,7 @@ impl Entry {
     }
 
     /// Gives a new entry the changes that it has in another copy.
-    pub fn set_changes(&mut self, folded: Folded, steps: impl IntoIterator<Item = Step>) {
+    pub fn set_changes(&mut self, folded: Folded, steps: impl IntoIterator<Item = ChangeStep>) {
         *self.revision_mut() = Revision {
             folded,
             ..Revision::default()
@@ -231,7 +231,7 @@ impl Entry {
         steps.into_iter().for_each(|step| self.add_step(step));
     }
 
-    pub(super) fn add_step(&mut self, step: Step) {
+    pub(super) fn add_step(&mut self, step: ChangeStep) {
         let body_len = body_len_after(self.body_len(), &step.change);
         let revision = self.revision_mut();
         revision.body_len = body_len;
@@ -472,7 +472,7 @@ impl Stream {
     }
 
     /// Adds a step to the message at this index of `entries`.
-    fn add_step(&mut self, entry_index: usize, step: Step) {
+    fn add_step(&mut self, entry_index: usize, step: ChangeStep) {
         let (entry, index) = (
             &mut self.entries[entry_index],
             self.changes.get_or_insert_default(),
@@ -557,7 +557,7 @@ impl PartitionLog {
         key: &StreamKey,
         target: Offset,
         after: Offset,
-        step: Step,
+        step: ChangeStep,
     ) -> bool {
         self.clock = self.clock.max(step.version);
         let entry = self.stream(key).and_then(|stream| stream.entry(target));

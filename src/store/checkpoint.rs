@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use super::feed::FeedOffsets;
-use super::journal::{Change, Changes, Journal, Place, Recorder};
+use super::journal::{CopyChange, Journal, JournalRecord, RecordLocation, Recorder};
 use super::limits::Millis;
 use super::log::{PartitionLog, floors};
 use super::snapshot::{Chunk, SnapshotMeta};
@@ -53,15 +53,19 @@ impl PartitionLog {
 
     /// Returns the changes that build this copy from nothing. The history comes after the content.
     /// So if only the first changes reach the disk, the copy does not claim to have any operations.
-    fn as_changes(&self, now: Millis, part_bytes: usize) -> impl Iterator<Item = Change> + use<> {
+    fn as_changes(
+        &self,
+        now: Millis,
+        part_bytes: usize,
+    ) -> impl Iterator<Item = CopyChange> + use<> {
         let parts = self.parts(now, part_bytes).into_iter();
-        let parts = parts.map(move |chunk| Change::Part { now, chunk });
-        let begin = std::iter::once(Change::Begin);
+        let parts = parts.map(move |chunk| CopyChange::Part { now, chunk });
+        let begin = std::iter::once(CopyChange::Begin);
         let kept: Vec<_> = self.kept_after(0).cloned().collect();
         let kept: Vec<_> = (kept.chunks(KEPT_PART_MAX))
-            .map(|part| Change::Kept(part.to_vec()))
+            .map(|part| CopyChange::Kept(part.to_vec()))
             .collect();
-        let head = Change::Head(self.extent.clone());
+        let head = CopyChange::Head(self.extent.clone());
         begin.chain(parts).chain([head]).chain(kept)
     }
 
@@ -133,7 +137,7 @@ impl PartitionLog {
 impl Journal {
     /// Returns a checkpoint of a partition: records of about `part_bytes` each, which replace all
     /// its changes so far. `copies` must be all copies of the partition that this journal records.
-    /// `clock` is for [`Changes::clock`].
+    /// `clock` is for [`JournalRecord::clock`].
     pub fn checkpoint<'a>(
         &self,
         partition: PartitionId,
@@ -141,7 +145,7 @@ impl Journal {
         now: Millis,
         clock: u64,
         part_bytes: usize,
-    ) -> Vec<Changes> {
+    ) -> Vec<JournalRecord> {
         let (mut parts, mut last, mut bytes) = (Vec::new(), Vec::new(), 0);
         for copy in copies {
             let Some(recorder) = &copy.recorder else {
@@ -158,10 +162,10 @@ impl Journal {
         }
         parts.push(last);
         let (after, count) = (self.number(partition), parts.len());
-        let record = |(part, all): (u32, _)| Changes {
+        let record = |(part, all): (u32, _)| JournalRecord {
             clock,
             partition,
-            place: Place::Checkpoint {
+            location: RecordLocation::Checkpoint {
                 after,
                 part,
                 is_last: part as usize + 1 == count,

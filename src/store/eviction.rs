@@ -216,7 +216,7 @@ impl Survey {
 
 /// The result of a survey.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Plan {
+pub struct EvictionPlan {
     /// Offset up to which the history of each partition has to go, except in conversations.
     pub through: BTreeMap<PartitionId, Offset>,
     /// The same for conversations. It is empty while other history is enough.
@@ -281,7 +281,7 @@ impl Evictor {
     }
 
     /// Returns the history that has to go.
-    pub fn finish(&mut self, now: Millis, mut survey: Survey) -> Plan {
+    pub fn finish(&mut self, now: Millis, mut survey: Survey) -> EvictionPlan {
         let state = self.0.entry(survey.shortage.account).or_default();
         if survey.bytes < survey.shortage.limit / WORTHWHILE {
             state.next_ms = now + PAUSE_MS;
@@ -297,7 +297,7 @@ impl Evictor {
         for victim in std::mem::take(&mut survey.oldest) {
             survey.choose(&victim);
         }
-        Plan {
+        EvictionPlan {
             through: survey.through,
             conversations: survey.conversations,
             user: survey.user,

@@ -20,7 +20,7 @@ pub type CopyId = u64;
 
 /// One change of one copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Change {
+pub enum CopyChange {
     /// The copy begins. It is empty.
     Begin,
     /// The copy's history or its gap has changed.
@@ -56,20 +56,20 @@ pub enum Change {
 
 /// Changes of one partition that are written together: a record on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Changes {
+pub struct JournalRecord {
     /// The wall clock at the moment when the writing process's own clock was 0, in milliseconds
     /// since the Unix epoch. A later process converts the times in the changes with it.
     pub clock: u64,
     pub partition: PartitionId,
-    pub place: Place,
+    pub location: RecordLocation,
     /// The changes in their order, each with its copy.
-    pub all: Vec<(CopyId, Change)>,
+    pub all: Vec<(CopyId, CopyChange)>,
 }
 
 /// Whether a record belongs to the journal or to a checkpoint, and where in it. A node numbers the
 /// changes of each partition, so it notices when a record is missing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Place {
+pub enum RecordLocation {
     /// The record continues the partition after so many changes.
     Journal { after: u64 },
     /// The record is a part of a checkpoint: all copies of the partition, as they were after so
@@ -82,7 +82,7 @@ pub enum Place {
     },
 }
 
-impl Change {
+impl CopyChange {
     /// Returns the approximate size in memory and on disk, in bytes.
     pub(super) fn size(&self) -> usize {
         let content = match self {
@@ -201,7 +201,7 @@ struct Queued {
     /// Number of the partition's changes before this one.
     after: u64,
     copy: CopyId,
-    change: Change,
+    change: CopyChange,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -228,7 +228,7 @@ impl ChangeQueue {
 #[derive(Debug)]
 pub struct JournalBatch {
     /// One record for each partition that has changed.
-    pub records: Vec<Changes>,
+    pub records: Vec<JournalRecord>,
     /// The [`Journal::count`] after these changes.
     pub count: u64,
     /// True if more changes wait.
@@ -328,7 +328,7 @@ impl Journal {
     // ---- for the writer --------------------------------------------------------------------------
 
     /// Takes the oldest changes, until they have `bytes_max` bytes. `clock` is for
-    /// [`Changes::clock`].
+    /// [`JournalRecord::clock`].
     pub fn take(&self, bytes_max: usize, clock: u64) -> JournalBatch {
         let mut waiting = locked(&self.waiting);
         let (mut taken, mut bytes) = (Vec::new(), 0);
@@ -351,14 +351,16 @@ impl Journal {
         drop(waiting);
         let mut records = BTreeMap::new();
         for queued in taken {
-            let record = records.entry(queued.partition).or_insert_with(|| Changes {
-                clock,
-                partition: queued.partition,
-                place: Place::Journal {
-                    after: queued.after,
-                },
-                all: Vec::new(),
-            });
+            let record = records
+                .entry(queued.partition)
+                .or_insert_with(|| JournalRecord {
+                    clock,
+                    partition: queued.partition,
+                    location: RecordLocation::Journal {
+                        after: queued.after,
+                    },
+                    all: Vec::new(),
+                });
             record.all.push((queued.copy, queued.change));
         }
         JournalBatch {
@@ -445,7 +447,7 @@ impl Journal {
         locked(&self.waiting).number(partition)
     }
 
-    fn add(&self, partition: PartitionId, copy: CopyId, change: Change) {
+    fn add(&self, partition: PartitionId, copy: CopyId, change: CopyChange) {
         let size = change.size();
         let mut waiting = locked(&self.waiting);
         // A change is numbered even if it is dropped below, so that a replay notices that it is
@@ -489,7 +491,7 @@ impl Recorder {
     }
 
     /// Adds a change of the copy to the journal.
-    pub fn add(&self, change: Change) {
+    pub fn add(&self, change: CopyChange) {
         self.journal.add(self.partition, self.copy, change);
     }
 }

@@ -8,14 +8,14 @@ use super::budget::{Budget, Usage};
 use super::feed::{Feed, FeedEntry};
 use super::feed_event::Consumer;
 use super::history::{CopyExtent, EpochId, History, Offset};
-use super::journal::{Change, Recorder};
+use super::journal::{CopyChange, Recorder};
 use super::kept::{KeptOperation, KeptOperations};
 use super::keyed::{Forgotten, Key, KeyedEntry, MessageName, Value, Versioned, size_of_entry};
 use super::keyed_entries::KeyedEntries;
 use super::limits::{Author, FLOOR_BYTES, ID_BYTES, Millis, shrink};
 use super::message::{MessageKey, StreamHash, stream_hash};
 use super::operation::{Operation, Reported};
-use super::revision::Step;
+use super::revision::ChangeStep;
 use super::snapshot::{Chunk, ResumePoint, SnapshotMeta, StreamState};
 use super::stream::{Entry, Stream, Streams};
 use super::timeline::Timeline;
@@ -342,7 +342,7 @@ impl PartitionLog {
     }
 
     /// Adds a change to the journal, if the copy is stored on disk.
-    fn record_change(&self, change: impl FnOnce() -> Change) {
+    fn record_change(&self, change: impl FnOnce() -> CopyChange) {
         if let Some(recorder) = &self.recorder {
             recorder.add(change());
         }
@@ -357,7 +357,7 @@ impl PartitionLog {
         self.resume_point.take_if(|_| !extent.has_gap());
         self.kept.trim(extent.has_gap());
         self.extent = extent;
-        self.record_change(|| Change::Head(self.extent.clone()));
+        self.record_change(|| CopyChange::Head(self.extent.clone()));
     }
 
     /// Begins an epoch as its owner, unless the copy is already in that epoch. `lossy` marks the
@@ -444,7 +444,7 @@ impl PartitionLog {
     /// epoch.
     #[expect(clippy::too_many_lines, reason = "one arm for each kind of operation")]
     pub(crate) fn apply(&mut self, now: Millis, operation: &Operation) -> Offset {
-        self.record_change(|| Change::Apply {
+        self.record_change(|| CopyChange::Apply {
             now,
             operation: operation.clone(),
             committed: self.kept.committed,
@@ -494,7 +494,7 @@ impl PartitionLog {
                 change,
                 version,
             } => {
-                let step = Step {
+                let step = ChangeStep {
                     offset: at,
                     version: *version,
                     change: change.clone(),
@@ -951,7 +951,7 @@ impl PartitionLog {
     /// node does not have. It comes with the first chunk, so that new operations have the same
     /// effect on both copies from then on, and again with the last chunk.
     pub(crate) fn add(&mut self, now: Millis, chunk: Chunk) {
-        self.record_change(|| Change::Add {
+        self.record_change(|| CopyChange::Add {
             now,
             chunk: chunk.clone(),
         });
@@ -1074,7 +1074,7 @@ impl Drop for PartitionLog {
             }
         }
         self.change_keyed(|keyed| *keyed = KeyedEntries::default());
-        self.record_change(|| Change::End);
+        self.record_change(|| CopyChange::End);
     }
 }
 

@@ -325,7 +325,7 @@ impl PartitionLog {
     }
 
     /// Returns the operation that has to precede the addition of members, if the room has no tally.
-    pub fn starting_tally(&self, room: &StreamKey, version: Version) -> Option<Operation> {
+    pub fn start_tally_operation(&self, room: &StreamKey, version: Version) -> Option<Operation> {
         self.tally(room).is_none().then(|| {
             let value = Value::Tally(Arc::new(self.first_tally(room, version)));
             Self::put_operation(room, Key::Tally, Versioned { version, value })
@@ -334,7 +334,7 @@ impl PartitionLog {
 
     /// Returns the operation that adds a member, or repeats its addition. The room must have a
     /// tally.
-    pub fn adding(
+    pub fn add_member_operation(
         &self,
         room: &StreamKey,
         user: &UserId,
@@ -471,7 +471,7 @@ impl PartitionLog {
 
     /// Returns the operation that ends the pending state of a change, unless the membership has
     /// changed again.
-    pub fn settling(&self, change: &IndexChange) -> Option<Operation> {
+    pub fn clear_pending_operation(&self, change: &IndexChange) -> Option<Operation> {
         let room = StreamKey::Room(change.room.clone());
         let key = Key::Member(change.user.clone());
         let state = match self.member_record(&room, &key) {
@@ -489,7 +489,7 @@ impl PartitionLog {
 
     /// Returns the operation that writes a change into its user's index, unless that has it or a
     /// later one.
-    pub fn indexing(&self, change: &IndexChange) -> Option<Operation> {
+    pub fn index_operation(&self, change: &IndexChange) -> Option<Operation> {
         let value = if change.is_member {
             Value::Indexed
         } else {

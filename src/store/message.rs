@@ -7,7 +7,7 @@ use std::sync::Arc;
 use ring::digest::{Context, SHA256};
 
 use super::limits::{Author, ENTRY_BYTES, STREAM_BYTES};
-use super::meta::{ChangeKind, MessageChange, MessageState, Meta, Parts};
+use super::meta::{ChangeKind, MessageChange, MessageState, Meta, MetaFlags};
 use crate::id::{StreamKey, UserId};
 
 /// A stored message, without its offset and version. A clone copies no text.
@@ -22,7 +22,7 @@ pub struct Message {
     /// The length of the sender less one, because it has 1 to 256 bytes.
     from_last: u8,
     id_bytes: u8,
-    parts: Parts,
+    parts: MetaFlags,
     /// True if the sender wants to know when the message is acked.
     pub notify: bool,
 }

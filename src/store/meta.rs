@@ -122,9 +122,9 @@ impl<'a> MessageChange<'a> {
 
 /// Says which parts of a [`Meta`] a packed text has, with one bit for each.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Parts(u8);
+pub(crate) struct MetaFlags(u8);
 
-impl Parts {
+impl MetaFlags {
     const SESSION: u8 = 1;
     const UNSIGNED: u8 = 2;
     /// The bits of [`Meta::texts`].
@@ -227,31 +227,35 @@ impl<'a> Meta<'a> {
     ///
     /// # Panics
     /// If a text is longer than [`Self::TEXT_BYTES_MAX`].
-    pub(crate) fn pack(&self, out: &mut String) -> Parts {
-        let mut parts = if self.is_unsigned { Parts::UNSIGNED } else { 0 };
+    pub(crate) fn pack(&self, out: &mut String) -> MetaFlags {
+        let mut parts = if self.is_unsigned {
+            MetaFlags::UNSIGNED
+        } else {
+            0
+        };
         if let Some(SessionId(id)) = self.session {
-            parts |= Parts::SESSION;
+            parts |= MetaFlags::SESSION;
             pack_number(out, id);
         }
-        for (text, bit) in self.texts().into_iter().zip(Parts::TEXTS) {
+        for (text, bit) in self.texts().into_iter().zip(MetaFlags::TEXTS) {
             if !text.is_empty() {
                 parts |= bit;
                 pack_text(out, text);
             }
         }
         if let Some(state) = self.state {
-            parts |= Parts::STATE;
+            parts |= MetaFlags::STATE;
             out.push(char::from(state as u8));
         }
         if let Some(change) = self.change {
-            parts |= Parts::CHANGE;
+            parts |= MetaFlags::CHANGE;
             out.push(char::from(change.kind as u8));
             pack_text(out, change.author);
             pack_text(out, change.target);
             pack_number(out, change.offset);
             pack_number(out, change.version.0);
         }
-        Parts(parts)
+        MetaFlags(parts)
     }
 }
 

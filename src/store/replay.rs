@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::budget::Budget;
-use super::journal::{Change, Changes, CopyId, Journal, Place, Recorder};
+use super::journal::{CopyChange, CopyId, Journal, JournalRecord, RecordLocation, Recorder};
 use super::limits::Millis;
 use super::log::PartitionLog;
 use crate::ring::PartitionId;
@@ -64,14 +64,14 @@ impl Replay {
 
     /// Applies a record. The caller gives a partition's checkpoint first, and then its later
     /// changes in their order.
-    pub fn repeat(&mut self, changes: Changes) {
+    pub fn repeat(&mut self, changes: JournalRecord) {
         for (copy, _) in &changes.all {
             self.journal.last_copy.fetch_max(*copy, Ordering::Relaxed);
         }
         let now = |at: Millis| (at + changes.clock).saturating_sub(self.clock);
         let restored = self.partitions.entry(changes.partition).or_default();
-        match changes.place {
-            Place::Journal { after } => {
+        match changes.location {
+            RecordLocation::Journal { after } => {
                 let end = after.saturating_add(changes.all.len() as u64);
                 restored.seen = restored.seen.max(end);
                 // Use a record only if it has the next change. After a missing change all later
@@ -84,7 +84,7 @@ impl Replay {
                     restored.applied = end;
                 }
             }
-            Place::Checkpoint {
+            RecordLocation::Checkpoint {
                 after,
                 part,
                 is_last,
@@ -168,17 +168,17 @@ fn apply(
     copies: &mut Copies,
     budget: &Arc<Budget>,
     now: impl Fn(Millis) -> Millis,
-    (id, change): (CopyId, Change),
+    (id, change): (CopyId, CopyChange),
 ) {
-    if change == Change::Begin {
+    if change == CopyChange::Begin {
         copies.insert(id, PartitionLog::new(budget));
     }
     let Some(copy) = copies.get_mut(&id) else {
         return;
     };
     match change {
-        Change::Head(extent) => copy.set_extent(extent),
-        Change::Apply {
+        CopyChange::Head(extent) => copy.set_extent(extent),
+        CopyChange::Apply {
             now: at,
             operation,
             committed,
@@ -187,10 +187,10 @@ fn apply(
             copy.apply(now(at), &operation);
         }
         // A copy without a history cannot have operations.
-        Change::Begin | Change::Apply { .. } => {}
-        Change::Kept(all) => all.into_iter().for_each(|kept| copy.kept.push(kept)),
-        Change::Add { now: at, chunk } => copy.add(now(at), chunk),
-        Change::Part { now: at, chunk } => copy.add_part(now(at), chunk),
-        Change::End => _ = copies.remove(&id),
+        CopyChange::Begin | CopyChange::Apply { .. } => {}
+        CopyChange::Kept(all) => all.into_iter().for_each(|kept| copy.kept.push(kept)),
+        CopyChange::Add { now: at, chunk } => copy.add(now(at), chunk),
+        CopyChange::Part { now: at, chunk } => copy.add_part(now(at), chunk),
+        CopyChange::End => _ = copies.remove(&id),
     }
 }

@@ -11,7 +11,7 @@ use super::log::PartitionLog;
 use super::members::membership;
 use super::meta::{ChangeKind, MessageState};
 use super::operation::{Operation, Reported};
-use super::revision::Step;
+use super::revision::ChangeStep;
 use super::sent::SentMarks;
 use super::stream::Entry;
 use super::version::Version;
@@ -57,7 +57,7 @@ impl PartitionLog {
                 ..
             } if change.change()?.kind != ChangeKind::Append => {
                 let mut entry = self.stream(stream)?.entry(*target)?.clone();
-                entry.add_step(Step {
+                entry.add_step(ChangeStep {
                     offset: next,
                     version: *version,
                     change: change.clone(),

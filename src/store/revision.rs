@@ -11,7 +11,7 @@ use super::version::Version;
 
 /// A change that is not folded into its target yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Step {
+pub struct ChangeStep {
     /// Offset of the operation that made the change.
     pub offset: Offset,
     pub version: Version,
@@ -19,7 +19,7 @@ pub struct Step {
     pub change: Message,
 }
 
-impl Step {
+impl ChangeStep {
     pub(super) fn kind(&self) -> Option<ChangeKind> {
         self.change.change().map(|change| change.kind)
     }
@@ -73,7 +73,7 @@ pub struct Folded {
 pub struct Revision {
     pub folded: Folded,
     /// By rising offset, all after `folded`.
-    pub(super) steps: Vec<Step>,
+    pub(super) steps: Vec<ChangeStep>,
     /// Sum of the sizes of the steps.
     pub(super) step_bytes: usize,
     /// Size of the body after all steps, in bytes. It means nothing without steps.
@@ -82,7 +82,7 @@ pub struct Revision {
 
 impl Revision {
     /// Returns the changes that are not folded yet, the oldest first.
-    pub fn steps(&self) -> &[Step] {
+    pub fn steps(&self) -> &[ChangeStep] {
         &self.steps
     }
 

@@ -207,9 +207,9 @@ mod tests {
     use super::*;
 
     /// A step as (version, from, next, has failed).
-    type Step = (u64, u32, Option<u32>, bool);
+    type ChangeStep = (u64, u32, Option<u32>, bool);
 
-    fn is_left_open_by(steps: &[Step]) -> bool {
+    fn is_left_open_by(steps: &[ChangeStep]) -> bool {
         let marks = SentMarks::default();
         for &(version, from, next, has_failed) in steps {
             let mark = SentMark {

@@ -9,7 +9,7 @@ const PRECISION: Millis = 4;
 
 /// The operations up to `offset` are at least `age_ms` old.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Point {
+pub struct AgePoint {
     pub age_ms: Millis,
     pub offset: Offset,
 }
@@ -21,7 +21,7 @@ pub struct Point {
 /// in an exponential histogram (Datar et al., 2002): a month in steps of ten minutes takes fewer
 /// than 60.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Timeline(pub Vec<Point>);
+pub struct Timeline(pub Vec<AgePoint>);
 
 impl Timeline {
     /// Adds `by_ms` to all ages, and adds a point for the operations up to `offset`. Of the points
@@ -31,7 +31,7 @@ impl Timeline {
         for point in points.iter_mut() {
             point.age_ms = point.age_ms.saturating_add(by_ms);
         }
-        points.push(Point { age_ms: 0, offset });
+        points.push(AgePoint { age_ms: 0, offset });
         let older = points.partition_point(|point| point.age_ms >= longest_ms);
         points.drain(..older.saturating_sub(1));
         // Remove each point whose neighbours are close enough to each other.

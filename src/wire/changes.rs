@@ -9,7 +9,7 @@ use super::{Wire, WireError, proto};
 use crate::id::UserId;
 use crate::protocol::is_request_id;
 use crate::store::{
-    ChangeKind, Entry, Folded, Message, MessageChange, MessageState, Revision, Step,
+    ChangeKind, ChangeStep, Entry, Folded, Message, MessageChange, MessageState, Revision,
 };
 
 impl Wire for MessageState {
@@ -96,7 +96,7 @@ pub(super) fn read_change_message(proto: Option<proto::Message>) -> Result<Messa
 
 /// Converts the changes of a message.
 pub(super) fn write_revision(revision: &Revision) -> proto::Revision {
-    let step = |step: &Step| revision::Step {
+    let step = |step: &ChangeStep| revision::Step {
         offset: step.offset,
         version: step.version.into_proto(),
         change: Some(step.change.clone().into_proto()),
@@ -121,7 +121,7 @@ pub(super) fn read_revision(proto: proto::Revision, entry: &mut Entry) -> Result
         id: proto.id.into(),
     };
     let steps = list(proto.steps, |step| {
-        Ok(Step {
+        Ok(ChangeStep {
             offset: number(step.offset)?,
             version: Wire::from_proto(step.version)?,
             change: read_change_message(step.change)?,

@@ -34,11 +34,11 @@ use crate::protocol::room::RosterPage;
 use crate::protocol::{Recipient, Shared, TransientMessages};
 use crate::ring::{Digest, PartitionId};
 use crate::store::{
-    Bookmark, Change, ChangeKind, Changes, Chunk, CopyExtent, Count, Cursor, Entry, Epoch, EpochId,
-    Eviction, FeedOffsets, Folded, Forgotten, History, KeptOperation, Key, KeyedEntry,
-    MembershipRecord, Message, MessageChange, MessageKey, MessageName, MessageState, Meta,
-    Milestone, Offset, Operation, Part, Place, Point, Position, Recount, Resume, Rights, Run,
-    SavedMessage, SavedStream, SendCondition, SentMark, Skipped, SnapshotMeta, StreamHash,
+    AgePoint, Bookmark, ChangeKind, Chunk, CopyChange, CopyExtent, Count, Cursor, Entry, Epoch,
+    EpochId, Eviction, FeedOffsets, Folded, Forgotten, History, JournalRecord, KeptOperation, Key,
+    KeyedEntry, MembershipRecord, Message, MessageChange, MessageKey, MessageName, MessageState,
+    Meta, Milestone, Offset, Operation, Part, Position, RecordLocation, Recount, Resume, Rights,
+    Run, SavedMessage, SavedStream, SendCondition, SentMark, Skipped, SnapshotMeta, StreamHash,
     StreamHistory, StreamState, Tally, Timeline, Value, Version, Versioned,
 };
 use crate::util::trace::TraceContext;
@@ -1042,11 +1042,11 @@ pub fn meta() -> SnapshotMeta {
             ids: 7,
         },
         timeline: Timeline(vec![
-            Point {
+            AgePoint {
                 age_ms: 600_000,
                 offset: 9,
             },
-            Point {
+            AgePoint {
                 age_ms: 0,
                 offset: 19,
             },
@@ -1055,18 +1055,18 @@ pub fn meta() -> SnapshotMeta {
 }
 
 /// Returns an entry of the journal with every kind of change.
-pub fn changes() -> Changes {
-    let (head, kept) = (Change::Head(extent()), Change::Kept(kept()));
-    let add = Change::Add {
+pub fn changes() -> JournalRecord {
+    let (head, kept) = (CopyChange::Head(extent()), CopyChange::Kept(kept()));
+    let add = CopyChange::Add {
         now: 2000,
         chunk: chunk(),
     };
-    let apply = Change::Apply {
+    let apply = CopyChange::Apply {
         now: 2001,
         operation: Operation::Barrier,
         committed: 300,
     };
-    let part = Change::Part {
+    let part = CopyChange::Part {
         now: 2002,
         chunk: Chunk {
             streams: vec![stream()],
@@ -1074,11 +1074,19 @@ pub fn changes() -> Changes {
             ..chunk()
         },
     };
-    let all = [Change::Begin, part, head, kept, add, apply, Change::End];
-    Changes {
+    let all = [
+        CopyChange::Begin,
+        part,
+        head,
+        kept,
+        add,
+        apply,
+        CopyChange::End,
+    ];
+    JournalRecord {
         clock: 1_732_350_000_123,
         partition: PartitionId(300),
-        place: Place::Checkpoint {
+        location: RecordLocation::Checkpoint {
             after: 70,
             part: 2,
             is_last: true,
@@ -1265,7 +1273,7 @@ fn snapshot_with_changes() -> ReplicaMessage {
         version: VERSION,
         id: "e1".into(),
     };
-    let step = crate::store::Step {
+    let step = crate::store::ChangeStep {
         offset: 21,
         version: VERSION,
         change: message_change(),

@@ -4,19 +4,19 @@ use super::field::{list, number, required};
 use super::proto::change::{self, Kind};
 use super::{Wire, WireError, proto};
 use crate::ring::PartitionId;
-use crate::store::{Change, Changes, Place};
+use crate::store::{CopyChange, JournalRecord, RecordLocation};
 
-impl Wire for Changes {
+impl Wire for JournalRecord {
     type Proto = proto::Changes;
 
     fn into_proto(self) -> Self::Proto {
-        let change = |(copy, change): (_, Change)| proto::Change {
+        let change = |(copy, change): (_, CopyChange)| proto::Change {
             copy,
             kind: Some(change.into_proto()),
         };
-        let (after, checkpoint) = match self.place {
-            Place::Journal { after } => (after, None),
-            Place::Checkpoint {
+        let (after, checkpoint) = match self.location {
+            RecordLocation::Journal { after } => (after, None),
+            RecordLocation::Checkpoint {
                 after,
                 part,
                 is_last,
@@ -34,15 +34,15 @@ impl Wire for Changes {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let change = |change: proto::Change| {
             let kind = change.kind.ok_or(WireError::UnknownKind("change"))?;
-            Ok((number(change.copy)?, Change::from_proto(kind)?))
+            Ok((number(change.copy)?, CopyChange::from_proto(kind)?))
         };
         let after = proto.after;
         Ok(Self {
             clock: number(proto.clock_ms)?,
             partition: PartitionId::from_proto(proto.partition)?,
-            place: match proto.checkpoint {
-                None => Place::Journal { after },
-                Some(checkpoint) => Place::Checkpoint {
+            location: match proto.checkpoint {
+                None => RecordLocation::Journal { after },
+                Some(checkpoint) => RecordLocation::Checkpoint {
                     after,
                     part: checkpoint.part,
                     is_last: checkpoint.is_last,
@@ -53,7 +53,7 @@ impl Wire for Changes {
     }
 }
 
-impl Wire for Change {
+impl Wire for CopyChange {
     type Proto = Kind;
 
     fn into_proto(self) -> Self::Proto {

@@ -11,9 +11,9 @@ use super::proto::map::record::{self, Kind};
 use super::{Wire, WireError};
 use crate::id::{Generation, NodeId};
 use crate::map::{
-    Entries, Entry, EntryChange, EntryChangeKind, EntryChanges, Holder, Join, MEMBERS_MAX, MapId,
-    MapMember, NamedCopy, Owner, PartitionMap, Place, ProposedCopy, Record, Removal, Stamp,
-    TOKENS_MAX, Token,
+    Entries, Entry, EntryChange, EntryChangeKind, EntryChanges, ExclusiveResources, Holder, Join,
+    MEMBERS_MAX, MapId, MapMember, NamedCopy, Owner, PartitionMap, ProposedCopy, Record, Removal,
+    Stamp, TOKENS_MAX, Token,
 };
 use crate::ring::{PartitionId, Partitions};
 
@@ -52,7 +52,7 @@ impl Wire for Stamp {
     }
 }
 
-impl Wire for Place {
+impl Wire for ExclusiveResources {
     type Proto = proto::Place;
 
     fn into_proto(self) -> Self::Proto {
@@ -85,7 +85,7 @@ impl Wire for (NodeId, MapMember) {
             process: member.process.0,
             token: member.token.0,
             holder: member.holder.0,
-            place: Some(member.place.into_proto()),
+            place: Some(member.resources.into_proto()),
             has_disk: member.has_disk,
             had_copies: member.had_copies,
             is_leaving: member.is_leaving,
@@ -100,7 +100,7 @@ impl Wire for (NodeId, MapMember) {
             process: Generation(number(proto.process)?),
             token: Token(proto.token),
             holder: Holder(proto.holder),
-            place: required(proto.place)?,
+            resources: required(proto.place)?,
             has_disk: proto.has_disk,
             had_copies: proto.had_copies,
             is_leaving: proto.is_leaving,
@@ -293,7 +293,7 @@ impl Wire for Join {
             process: self.process.0,
             token: self.token.0,
             inherited: self.inherited.into_proto(),
-            place: Some(self.place.into_proto()),
+            place: Some(self.resources.into_proto()),
             has_disk: self.has_disk,
             had_copies: self.had_copies,
             seen: Some(self.seen.into_proto()),
@@ -306,7 +306,7 @@ impl Wire for Join {
             process: Generation(number(proto.process)?),
             token: Token(proto.token),
             inherited: at_most(TOKENS_MAX, proto.inherited)?,
-            place: required(proto.place)?,
+            resources: required(proto.place)?,
             has_disk: proto.has_disk,
             had_copies: proto.had_copies,
             seen: required(proto.seen)?,

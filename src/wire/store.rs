@@ -14,8 +14,8 @@ use super::{Wire, WireError, proto};
 use crate::id::{RoomName, SessionId, StreamKey, UserId};
 use crate::protocol::is_request_id;
 use crate::store::{
-    Chunk, CopyExtent, Count, Entry, Epoch, EpochId, Forgotten, History, KeptOperation, Message,
-    MessageKey, Meta, Offset, Operation, Point, Position, Process, Recount, ResumePoint,
+    AgePoint, Chunk, CopyExtent, Count, Entry, Epoch, EpochId, Forgotten, History, KeptOperation,
+    Message, MessageKey, Meta, Offset, Operation, Position, Process, Recount, ResumePoint,
     SnapshotMeta, StreamHash, StreamState, Timeline,
 };
 
@@ -674,14 +674,14 @@ impl Wire for Timeline {
     type Proto = Vec<snapshot_meta::Point>;
 
     fn into_proto(self) -> Self::Proto {
-        let point = |Point { age_ms, offset }| snapshot_meta::Point { age_ms, offset };
+        let point = |AgePoint { age_ms, offset }| snapshot_meta::Point { age_ms, offset };
         self.0.into_iter().map(point).collect()
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let points = list(proto, |point| {
             let (age_ms, offset) = (number(point.age_ms)?, number(point.offset)?);
-            Ok(Point { age_ms, offset })
+            Ok(AgePoint { age_ms, offset })
         })?;
         let is_in_order =
             points.is_sorted_by(|one, next| one.age_ms >= next.age_ms && one.offset < next.offset);

@@ -24,8 +24,8 @@ use crate::protocol::presence::{ClientChanges, Profile};
 use crate::ring::view::{Disk, DiskState, Member, MemberState, Unsteady};
 use crate::ring::{Digest, PartitionId, Partitions};
 use crate::store::{
-    Change, Changes, CopyExtent, Count, Entry, EpochId, Message, MessageKey, Meta, Operation,
-    SendCondition, SnapshotMeta, StreamHash, StreamState, Version,
+    CopyChange, CopyExtent, Count, Entry, EpochId, JournalRecord, Message, MessageKey, Meta,
+    Operation, SendCondition, SnapshotMeta, StreamHash, StreamState, Version,
 };
 
 fn encoded(value: &(impl Wire<Proto: prost::Message> + Clone)) -> Bytes {
@@ -71,7 +71,10 @@ fn requests_and_replies_survive_encoding() {
 
 #[test]
 fn the_changes_of_a_journal_survive_encoding() {
-    assert_eq!(Changes::decode(&changes().encode_to_vec()), Ok(changes()));
+    assert_eq!(
+        JournalRecord::decode(&changes().encode_to_vec()),
+        Ok(changes())
+    );
 }
 
 #[test]
@@ -121,12 +124,12 @@ fn the_meta_of_a_message_survives_the_journal_and_a_backup() {
     };
     for (_, change) in &mut journal.all {
         match change {
-            Change::Apply { operation, .. } => *operation = append.clone(),
-            Change::Part { chunk, .. } => chunk.streams = vec![state.clone()],
+            CopyChange::Apply { operation, .. } => *operation = append.clone(),
+            CopyChange::Part { chunk, .. } => chunk.streams = vec![state.clone()],
             _ => {}
         }
     }
-    assert_eq!(Changes::decode(&encoded(&journal)), Ok(journal));
+    assert_eq!(JournalRecord::decode(&encoded(&journal)), Ok(journal));
     let mut saved = saved_stream();
     saved.messages[0].message = message;
     let block = Block(vec![saved]);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use ringpost::map::Token;
 use ringpost::partition::ReplicaMessage;
 use ringpost::ring::PartitionId;
-use ringpost::store::{Changes, Journal, Millis, Position, Process, Replay};
+use ringpost::store::{Journal, JournalRecord, Millis, Position, Process, Replay};
 
 use super::node::{Input, Node, PARTITIONS};
 use super::world::{Event, World};
@@ -49,11 +49,11 @@ pub enum Waiting {
 pub struct Disk {
     /// Names the directory as a voter.
     pub number: u64,
-    records: Vec<Changes>,
+    records: Vec<JournalRecord>,
     /// The processes whose copies the machine has completely. Without a disk that is only the running one.
     pub tokens: Vec<Token>,
     /// An earlier state of the records.
-    backup: Vec<Changes>,
+    backup: Vec<JournalRecord>,
 }
 
 impl Disk {

@@ -5,7 +5,9 @@ use std::sync::{Arc, Mutex};
 
 use ringpost::id::{Generation, NodeId};
 use ringpost::map::{Holder, Standing};
-use ringpost::partition::{ChunkWish, Holding, Members, Partition, ReplicaMessage, Transfers};
+use ringpost::partition::{
+    ChunkPriority, HolderStatus, Members, Partition, ReplicaMessage, Transfers,
+};
 use ringpost::ring::view::{Intent, LazyRing, Member, MemberState, View};
 use ringpost::ring::{PartitionId, Partitions, Seed};
 use ringpost::store::{Budget, Journal, Millis, Offset, Process, Retention, Version};
@@ -37,7 +39,7 @@ pub enum Input {
     Connected(Process),
     Message(PartitionId, Process, ReplicaMessage),
     Request(Ticket, PartitionId, Request),
-    WantsChunk(PartitionId, Process, ChunkWish),
+    WantsChunk(PartitionId, Process, ChunkPriority),
     /// The disk has written all changes so far.
     Written,
 }
@@ -100,7 +102,7 @@ pub fn view_of(me: usize, rumours: &[Rumour]) -> View {
 pub struct Placement {
     map: u64,
     pub me: Option<Holder>,
-    pub holders: Vec<Holding>,
+    pub holders: Vec<HolderStatus>,
     /// By partition.
     preferences: Vec<Vec<Process>>,
     sees_majority: bool,
@@ -119,7 +121,7 @@ impl Placement {
             let process = Process::new(id, member.process);
             let is_live = member.has_joined && live().any(|rumour| rumour.process == process);
             let seen = node.view.member(id).filter(|_| is_live);
-            Holding {
+            HolderStatus {
                 node: id.clone(),
                 holder: member.holder,
                 process,
@@ -129,7 +131,7 @@ impl Placement {
                 had_copies: member.had_copies,
             }
         });
-        let holders: Vec<Holding> = holders.collect();
+        let holders: Vec<HolderStatus> = holders.collect();
         let has_joined = |process: &Process| {
             (holders.iter()).any(|member| member.is_live && member.process == *process)
         };

@@ -244,7 +244,7 @@ impl World {
         applicant.had_copies = node.slots.iter().any(|slot| slot.state.copy().is_some());
         if self.has_faults && self.rng.one_in(6) {
             // At another address it cannot prove that the last process has stopped.
-            applicant.place.peer = now.to_string().into();
+            applicant.resources.peer = now.to_string().into();
         }
         disk.tokens = applicant.tokens();
         self.agreed.start(applicant, Duration::ZERO);
@@ -546,7 +546,9 @@ impl World {
             Input::Request(ticket, partition, request) => {
                 self.serve(machine, partition, ticket, request);
             }
-            Input::WantsChunk(partition, from, wish) => node.transfers.want(from, partition, wish),
+            Input::WantsChunk(partition, from, priority) => {
+                node.transfers.want(from, partition, priority);
+            }
             Input::Written => self.end_write(machine),
         }
     }
@@ -642,11 +644,11 @@ impl World {
                 self.submit(machine, Record::Entries(EntryChanges { unix_us, all }));
                 self.strike_perhaps(machine);
             }
-            Output::WantsChunk(from, wish) => {
+            Output::WantsChunk(from, priority) => {
                 let delay = self.rng.below(self.setup.copying_ms);
                 self.after(
                     delay,
-                    Event::Input(me, Input::WantsChunk(partition, from, wish)),
+                    Event::Input(me, Input::WantsChunk(partition, from, priority)),
                 );
             }
             Output::Settled {

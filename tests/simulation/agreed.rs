@@ -16,7 +16,8 @@ use std::time::Duration;
 
 use ringpost::id::{Generation, NodeId};
 use ringpost::map::{
-    Applicant, Change, Coordinator, LEASE, MapId, PartitionMap, Place, Record, Standing, Token,
+    Applicant, Coordinator, ExclusiveResources, LEASE, MapChange, MapId, PartitionMap, Record,
+    Standing, Token,
 };
 use ringpost::ring::view::View;
 
@@ -53,7 +54,7 @@ pub enum News {
     /// A record was applied. `change` is `None` if it was late, repeated or refused.
     Applied {
         record: Record,
-        change: Option<Change>,
+        change: Option<MapChange>,
         before: Arc<PartitionMap>,
         after: Arc<PartitionMap>,
     },
@@ -75,7 +76,7 @@ pub fn applicant(node: &NodeId, process: Generation, directory: Option<u64>) -> 
         process,
         token: Token(token),
         inherited: Vec::new(),
-        place: Place {
+        resources: ExclusiveResources {
             peer: node.as_str().into(),
             directory,
         },
@@ -179,7 +180,7 @@ impl Agreed {
     pub fn start(&mut self, applicant: Applicant, clock_zero: Duration) {
         let node = applicant.node.clone();
         self.stop(&node);
-        let log = applicant.place.directory.unwrap_or(applicant.token.0);
+        let log = applicant.resources.directory.unwrap_or(applicant.token.0);
         let voter = Voter { node, log };
         (self.logs).retain(|old, _| old.node != voter.node || *old == voter);
         let node = Node {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use rand::RngExt as _;
 use ringpost::map::Token;
 use ringpost::router::{JournalHandle, Router};
-use ringpost::store::{Changes, Journal};
+use ringpost::store::{Journal, JournalRecord};
 
 use super::scenario::{DiskFate, MS, SECOND};
 use super::world::{Event, Pid, World};
@@ -16,7 +16,7 @@ const DARK: u64 = 2 * SECOND;
 /// What a machine keeps without power.
 #[derive(Default)]
 pub struct Disk {
-    records: Vec<Changes>,
+    records: Vec<JournalRecord>,
     /// The tokens of the last process. Empty unless the directory is intact.
     pub tokens: Vec<Token>,
     /// Counts how often the directory was lost or put back.

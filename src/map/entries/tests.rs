@@ -2,7 +2,7 @@ use super::EntryChangeKind::{Elect, HandOver, Name, Rebuilt};
 use super::*;
 use crate::map::fixture::submit;
 use crate::map::tests::{map_of, node, process, step};
-use crate::map::{Change, MapId, PartitionMap, Record, Removal};
+use crate::map::{MapChange, MapId, PartitionMap, Record, Removal};
 
 const PARTITION: PartitionId = PartitionId(3);
 const NEXT_GENERATION: MapId = MapId {
@@ -281,7 +281,7 @@ fn the_elections_of_many_records_make_one_line() {
         let change = |id| map.entries.of(id).change(id, kind.clone());
         let all = partitions.map(PartitionId).map(change).collect();
         match submit(&mut map, all) {
-            Some(Change::Entries(summary)) => summary,
+            Some(MapChange::Entries(summary)) => summary,
             other => panic!("{other:?}"),
         }
     };

@@ -187,7 +187,7 @@ impl<T> PartitionSet<T> {
             let version = copy.next_version(step.clock.max(update.above.next()));
             let removal = |user| match copy.member(&stream, user) {
                 Some(later) if update.only_up_to.is_some_and(|bound| later.version > bound) => {
-                    copy.adding(&stream, user, Grant::default(), later.version)
+                    copy.add_member_operation(&stream, user, Grant::default(), later.version)
                 }
                 // A removal with a bound gets that version instead of a new one, so that a later
                 // addition which is still on its way wins over it.
@@ -201,10 +201,12 @@ impl<T> PartitionSet<T> {
             };
             let mut operations: Vec<_> = update.remove.iter().map(removal).collect();
             if !update.add.is_empty() {
-                operations.extend(copy.starting_tally(&stream, version));
+                operations.extend(copy.start_tally_operation(&stream, version));
             }
             machine.append_all(step, &operations);
-            let addition = |user| owner_copy(machine).adding(&stream, user, update.grant, version);
+            let addition = |user| {
+                owner_copy(machine).add_member_operation(&stream, user, update.grant, version)
+            };
             let operations: Vec<_> = update.add.iter().map(addition).collect();
             machine.append_all(step, &operations);
             let (copy, users) = (owner_copy(machine), update.add.iter().chain(&update.remove));
@@ -340,7 +342,9 @@ impl<T> PartitionSet<T> {
             let partition = ctx.view.partition(changes[0].room.as_str());
             let machine = self.of(partition);
             if let Some((copy, _)) = machine.served().and(machine.accepting()) {
-                let operations = changes.iter().filter_map(|change| copy.settling(change));
+                let operations = changes
+                    .iter()
+                    .filter_map(|change| copy.clear_pending_operation(change));
                 self.apply(ctx, partition, operations.collect());
             }
         }
@@ -375,7 +379,7 @@ impl<T> PartitionSet<T> {
                 return Err(Outcome::NotOwner);
             }
             for change in changes {
-                if let Some(operation) = owner_copy(machine).indexing(change) {
+                if let Some(operation) = owner_copy(machine).index_operation(change) {
                     machine.append(step, &operation);
                 }
             }

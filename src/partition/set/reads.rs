@@ -83,7 +83,7 @@ impl<T> PartitionSet<T> {
         (count, bytes_max): (usize, usize),
         visible_from: Version,
     ) -> Result<StreamHistory, Outcome> {
-        let served = self.served_past(ctx, key)?;
+        let served = self.served_or_refusal(ctx, key)?;
         let wanted = before.map(|at| served.copy.with_epoch(at));
         let before = wanted.filter(|at| served.is_ahead(*at) || served.copy.history().knows(*at));
         let end = before.map_or(served.committed, |at| at.offset.saturating_sub(1));
@@ -114,7 +114,11 @@ impl<T> PartitionSet<T> {
 
     /// Like [`Self::served`], but returns the outcome for the request if this node does not serve
     /// the stream.
-    pub fn served_past(&self, ctx: &Context<'_>, key: &StreamKey) -> Result<Served<'_>, Outcome> {
+    pub fn served_or_refusal(
+        &self,
+        ctx: &Context<'_>,
+        key: &StreamKey,
+    ) -> Result<Served<'_>, Outcome> {
         (self.served(ctx, key)).ok_or_else(|| refusal(ctx, ctx.partition(key)))
     }
 

@@ -15,7 +15,7 @@ use crate::storage::disk::{Disk, Settings, Source};
 use crate::storage::error::FORMAT;
 use crate::storage::recovery::{self, LossReason};
 use crate::store::{
-    Changes, Count, EpochId, Journal, Message, Operation, PartitionLog, Replay, Version,
+    Count, EpochId, Journal, JournalRecord, Message, Operation, PartitionLog, Replay, Version,
 };
 use crate::wire::proto::FileHeader;
 
@@ -109,7 +109,7 @@ impl Source for Copies {
         self.now
     }
 
-    fn checkpoint(&self, partition: PartitionId) -> Vec<Changes> {
+    fn checkpoint(&self, partition: PartitionId) -> Vec<JournalRecord> {
         let copies = self.all.get(&partition).into_iter();
         self.journal.checkpoint(partition, copies, 1000, 0, 1024)
     }

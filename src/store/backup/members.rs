@@ -141,7 +141,7 @@ impl PartitionLog {
         if let (Value::Member(member), Some((saved, _))) =
             (&mut state.value, record(Some(saved), None))
         {
-            operations.extend(self.starting_tally(room, state.version));
+            operations.extend(self.start_tally_operation(room, state.version));
             let count = saved.count.min(self.last_number(room));
             if count > member.count {
                 (member.count, member.has_read) = (count, saved.has_read);

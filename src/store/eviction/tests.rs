@@ -74,7 +74,7 @@ impl Node {
             for (id, copy) in (0..).zip(&self.copies) {
                 survey.read(PartitionId(id), copy);
             }
-            let Plan {
+            let EvictionPlan {
                 mut through, user, ..
             } = self.evictor.finish(self.now, survey);
             through.retain(|partition, _| Some(*partition) != self.unreachable);

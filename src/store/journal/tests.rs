@@ -66,7 +66,7 @@ fn state(copy: &PartitionLog) -> State {
     }
 }
 
-fn restore(records: impl IntoIterator<Item = Changes>) -> Option<PartitionLog> {
+fn restore(records: impl IntoIterator<Item = JournalRecord>) -> Option<PartitionLog> {
     let mut replay = Replay::new(&Arc::default(), &Arc::default(), 0);
     records.into_iter().for_each(|record| replay.repeat(record));
     replay.end().remove(&PARTITION)?.pop()

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::id::{Generation, NodeId};
 use crate::map::{
-    Entry, EntryChange, EntryChangeKind, EntryChanges, Holder, Join, NamedCopy, Owner,
-    PartitionMap, Place, ProposedCopy, Record, Removal, Token,
+    Entry, EntryChange, EntryChangeKind, EntryChanges, ExclusiveResources, Holder, Join, NamedCopy,
+    Owner, PartitionMap, ProposedCopy, Record, Removal, Token,
 };
 use crate::ring::PartitionId;
 use crate::store::{EpochId, Process};
@@ -20,7 +20,7 @@ fn join() -> Record {
         process: Generation(1_798_000_000_000),
         token: Token(u64::MAX),
         inherited: vec![Token(5), Token(6)],
-        place: Place {
+        resources: ExclusiveResources {
             peer: "host:7101".into(),
             directory: Some(9),
         },

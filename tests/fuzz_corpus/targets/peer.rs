@@ -11,7 +11,7 @@ use ringpost::config::{Config, MinCopies, Shares};
 use ringpost::conversations::requests;
 use ringpost::id::{Generation, NodeId, StreamKey, UserId};
 use ringpost::link::{PeerId, Request};
-use ringpost::map::{Applicant, Coordinator, PartitionMap, Place, Standing, Token};
+use ringpost::map::{Applicant, Coordinator, ExclusiveResources, PartitionMap, Standing, Token};
 use ringpost::partition::PartitionConfig;
 use ringpost::presence::Query;
 use ringpost::protocol::json::{encode, parse};
@@ -54,7 +54,7 @@ static MAP: LazyLock<PartitionMap> = LazyLock::new(|| {
             process: member.generation,
             token: Token(1),
             inherited: Vec::new(),
-            place: Place {
+            resources: ExclusiveResources {
                 peer: Arc::clone(&member.peer),
                 directory: None,
             },
