@@ -169,7 +169,7 @@ fn main() {
     let sessions: Vec<_> = mine
         .map(|user| {
             let session = router.open(SessionConfig {
-                principal: Principal::believed(user.clone()),
+                principal: Principal::without_token(user.clone()),
                 onward: "".into(),
                 is_raw: false,
                 sees_clients: false,

@@ -1,7 +1,7 @@
 //! Names: nodes, zones, users, rooms, sessions and generations, each a type of its own.
 //!
 //! Names are cheap to clone and are compared byte by byte. Names of users and rooms need no allocation up to 23 bytes.
-//! Logs use `Shown`, so that a name cannot forge log lines.
+//! Logs use `Quoted`, so that a name cannot forge log lines.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -181,12 +181,12 @@ impl From<&UserId> for StreamKey {
 /// Displays untrusted text in a log: quoted, escaped and cut. The output has at most ten bytes for each character, plus two dozen.
 #[derive(Debug, Clone, Copy)]
 #[doc(hidden)]
-pub struct Shown<'a> {
+pub struct Quoted<'a> {
     text: &'a str,
     chars_max: usize,
 }
 
-impl<'a> Shown<'a> {
+impl<'a> Quoted<'a> {
     /// Shows a name, or enough of it to recognise it.
     pub fn new(text: &'a str) -> Self {
         Self::up_to(64, text)
@@ -198,7 +198,7 @@ impl<'a> Shown<'a> {
     }
 }
 
-impl fmt::Display for Shown<'_> {
+impl fmt::Display for Quoted<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.text.char_indices().nth(self.chars_max) {
             None => write!(f, "{:?}", self.text),
@@ -300,7 +300,7 @@ mod tests {
 
     #[test]
     fn shown_text_is_escaped_and_truncated() {
-        let shown = |text: &str| Shown::new(text).to_string();
+        let shown = |text: &str| Quoted::new(text).to_string();
         assert_eq!(shown("Zo\u{eb} 🦀"), "\"Zo\u{eb} 🦀\"");
         assert_eq!(shown("a\n\u{1b}[31m\""), r#""a\n\u{1b}[31m\"""#);
         assert_eq!(shown("\u{202e}\u{2028}"), r#""\u{202e}\u{2028}""#);

@@ -25,8 +25,8 @@ use crate::protocol::api::order::{Item, Refused, check_count, push_for_users, to
 use crate::protocol::api::{Fault, bad, body_bytes_max, room_name, user_id};
 use crate::protocol::json::objects::millis_rounded_up;
 use crate::protocol::{
-    self, Qos, REQUEST_ID_BYTES_MAX, Receipt, Recipient, SendKind, SendMeta, check_body,
-    check_promise, checked_target, is_request_id,
+    self, Qos, REQUEST_ID_BYTES_MAX, Receipt, Recipient, SendKind, SendMeta, check_body, check_qos,
+    checked_target, is_request_id,
 };
 
 /// Answers a gRPC call of either service: the API or health.
@@ -161,7 +161,7 @@ fn checked(message: &SendRequest) -> Result<Item<'_>, Fault> {
         Ok(api::Qos::Unspecified) => Qos::default_for(&to),
         Err(_) => return Err(bad(format!("unknown `qos`: {}", message.qos))),
     };
-    check_promise(&to, qos, message.notify).map_err(bad)?;
+    check_qos(&to, qos, message.notify).map_err(bad)?;
     let from = user_id(&message.from)?;
     let kind = kind_of(message)?;
     let body = match kind {

@@ -9,7 +9,7 @@ use hyper::{Response, Version};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use crate::net::strangers::{Reservation, Strangers};
+use crate::net::pre_auth::{Reservation, SharedPreAuthBudget};
 
 /// Most HTTP/2 requests of such a connection at a time; with more it is closed. The dashboard has fewer files.
 const REQUESTS_MAX: usize = 16;
@@ -23,7 +23,7 @@ pub(super) struct Keyless {
 
 impl Keyless {
     /// Registers a new connection among `strangers`, where the oldest gives way first.
-    pub fn new(strangers: &Strangers) -> Self {
+    pub fn new(strangers: &SharedPreAuthBudget) -> Self {
         Self {
             reservation: strangers.reserve(None),
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),

@@ -54,7 +54,7 @@ use crate::credentials::{ApiKeys, KeyRights, Reloaded, ServerTls, speaks_plain_h
 use crate::error::ErrorCode;
 use crate::metrics::gauges::Gauges;
 use crate::net::accept::accept_all;
-use crate::net::strangers::Strangers;
+use crate::net::pre_auth::SharedPreAuthBudget;
 use crate::net::tls::Socket;
 use crate::protocol::api::{Fault, bad, body_bytes_max};
 use crate::router::Router;
@@ -107,7 +107,7 @@ impl Admin {
             is_loopback,
             keyless: None,
         };
-        let strangers = Strangers::new(usize::MAX, usize::MAX);
+        let strangers = SharedPreAuthBudget::new(usize::MAX, usize::MAX);
         accept_all(listener, counters, &self.tasks.stop, |stream, remote| {
             let slot = Arc::clone(&slots).try_acquire_owned().ok();
             if slot.is_none() {

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use super::outcome::Failure;
-use ringpost::auth::access::{Access, Action, Rules, Subject, Verdict};
+use ringpost::auth::access::{Access, AccessVerdict, Action, Rules, Subject};
 use ringpost::auth::login::{SessionClaims, user_of};
 use ringpost::id::{ANONYMOUS_PREFIX, UserId};
 use ringpost::util::json::parse_object;
@@ -62,13 +62,13 @@ fn decide(args: &AccessArgs) -> Result<(bool, String), Failure> {
             };
             let (member, other, join) = (act(true), act(false), decide(Action::Join(room)));
             let is_for_members =
-                member.verdict == Verdict::Allowed && other.verdict != Verdict::Allowed;
+                member.verdict == AccessVerdict::Allowed && other.verdict != AccessVerdict::Allowed;
             // A client that may join would do so first.
             match join.verdict {
-                Verdict::Allowed if is_for_members => {
+                AccessVerdict::Allowed if is_for_members => {
                     return Ok((true, format!("{member}, after joining it")));
                 }
-                Verdict::AskBackend if is_for_members => {
+                AccessVerdict::AskBackend if is_for_members => {
                     let what = if action == AccessAction::Send {
                         "send"
                     } else {
@@ -81,7 +81,10 @@ fn decide(args: &AccessArgs) -> Result<(bool, String), Failure> {
         }
         (_, None, None) => return Err(refused("a room or --to is required")),
     };
-    Ok((decision.verdict == Verdict::Allowed, decision.to_string()))
+    Ok((
+        decision.verdict == AccessVerdict::Allowed,
+        decision.to_string(),
+    ))
 }
 
 /// Reads a file of access rules.

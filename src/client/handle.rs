@@ -14,7 +14,7 @@ use super::address::Target;
 use super::conversations::{Conversations, Members};
 use super::driver::{Shared, now};
 use super::error::{Error, Failure, SendError};
-use super::machine::{Caller, Kind, Machine, OpenMessage, Outcome};
+use super::machine::{Caller, Machine, OpenMessage, RequestKind, RequestResult};
 use super::messages::{Change, Event, History, Joined, Position, Receipt};
 use super::messages::{Recipient, RoomPage, Stats};
 use super::options::{ChangeOptions, Options, Qos, SendOptions};
@@ -97,9 +97,9 @@ impl Client {
         let id = checked_id(options.id)?;
         let stored = options.qos == Qos::AtLeastOnce && *to != Recipient::Everyone;
         let kind = if stored {
-            Kind::AtLeastOnce
+            RequestKind::AtLeastOnce
         } else {
-            Kind::AtMostOnce
+            RequestKind::AtMostOnce
         };
         let request = Request::Send {
             id: &id,
@@ -210,14 +210,16 @@ impl Client {
         };
         let text = Request::change(head, change).encode();
         let kind = match change {
-            Change::Append { text, done } => Kind::Append {
+            Change::Append { text, done } => RequestKind::Append {
                 target: Box::new(OpenMessage {
                     to: to.clone(),
                     id: target.to_owned(),
                 }),
                 is_last: done && text.is_empty(),
             },
-            Change::Edit { .. } | Change::Delete | Change::Cancel { .. } => Kind::AtLeastOnce,
+            Change::Edit { .. } | Change::Delete | Change::Cancel { .. } => {
+                RequestKind::AtLeastOnce
+            }
         };
         let send = |machine: &mut Machine, caller| machine.request(&id, text, kind, caller);
         let reply = self.request(send).await?;
@@ -230,7 +232,7 @@ impl Client {
     /// # Errors
     /// [`SendError`]. The request is repeated after a reconnect.
     pub async fn rooms(&self, after: Option<&str>, limit: u32) -> Result<Conversations, SendError> {
-        let reply = self.query(Kind::Other, |id| {
+        let reply = self.query(RequestKind::Other, |id| {
             Request::Rooms { id, after, limit }.encode()
         });
         reply.await?.page().ok_or_else(unexpected_reply)
@@ -246,7 +248,7 @@ impl Client {
         after: Option<&str>,
         limit: u32,
     ) -> Result<Members, SendError> {
-        let reply = self.query(Kind::Other, |id| {
+        let reply = self.query(RequestKind::Other, |id| {
             Request::Members {
                 id,
                 room,
@@ -263,7 +265,7 @@ impl Client {
     /// # Errors
     /// [`SendError`]. The request is repeated after a reconnect.
     pub async fn read(&self, room: &str, position: &Position) -> Result<(), SendError> {
-        let reply = self.query(Kind::Other, |id| {
+        let reply = self.query(RequestKind::Other, |id| {
             Request::Read { id, room, position }.encode()
         });
         reply.await.map(drop)
@@ -274,7 +276,7 @@ impl Client {
     /// # Errors
     /// [`SendError`]. The request is repeated after a reconnect.
     pub async fn presence(&self, users: &[&str]) -> Result<HashMap<String, bool>, SendError> {
-        let reply = self.query(Kind::Other, |id| {
+        let reply = self.query(RequestKind::Other, |id| {
             Request::UserPresence { id, users }.encode()
         });
         reply.await?.online.ok_or_else(unexpected_reply)
@@ -348,7 +350,7 @@ impl Client {
     /// # Errors
     /// [`SendError`]. The request is repeated after a reconnect.
     pub async fn room_page(&self, room: &str, after: Option<&str>) -> Result<RoomPage, SendError> {
-        let reply = self.query(Kind::Other, |id| {
+        let reply = self.query(RequestKind::Other, |id| {
             Request::RoomPresence { id, room, after }.encode()
         });
         reply.await?.page().ok_or_else(unexpected_reply)
@@ -365,7 +367,7 @@ impl Client {
         before: Option<&Position>,
         limit: u32,
     ) -> Result<History, SendError> {
-        let reply = self.query(Kind::Other, |id| {
+        let reply = self.query(RequestKind::Other, |id| {
             Request::History {
                 id,
                 stream,
@@ -390,14 +392,18 @@ impl Client {
         argument: &(impl Serialize + ?Sized),
     ) -> Result<String, SendError> {
         let body = &*json_of(argument)?;
-        let reply = self.query(Kind::AtMostOnce, |id| {
+        let reply = self.query(RequestKind::AtMostOnce, |id| {
             Request::Call { id, method, body }.encode()
         });
         reply.await?.body.ok_or_else(unexpected_reply)
     }
 
     /// Sends the request that `encode` writes for a new id, and waits for its reply.
-    async fn query(&self, kind: Kind, encode: impl FnOnce(&str) -> Vec<u8>) -> Outcome {
+    async fn query(
+        &self,
+        kind: RequestKind,
+        encode: impl FnOnce(&str) -> Vec<u8>,
+    ) -> RequestResult {
         let ask =
             |machine: &mut Machine, id: &str, caller| machine.request(id, encode(id), kind, caller);
         self.ask(ask).await
@@ -407,7 +413,7 @@ impl Client {
     async fn ask(
         &self,
         make: impl FnOnce(&mut Machine, &str, Caller) -> Result<(), SendError>,
-    ) -> Outcome {
+    ) -> RequestResult {
         let id = random_id();
         let reply = self.request(|machine, caller| make(machine, &id, caller));
         settled(reply.await?.await)
@@ -417,7 +423,7 @@ impl Client {
     async fn request(
         &self,
         make: impl FnOnce(&mut Machine, Caller) -> Result<(), SendError>,
-    ) -> Result<oneshot::Receiver<Outcome>, SendError> {
+    ) -> Result<oneshot::Receiver<RequestResult>, SendError> {
         let permit = Arc::clone(&self.shared.permits).acquire_owned().await;
         let permit = permit.expect("the semaphore is never closed");
         let (reply, received) = oneshot::channel();
@@ -470,7 +476,7 @@ impl Client {
 #[must_use = "only the receipt tells whether the message was accepted"]
 pub struct PendingReceipt {
     id: String,
-    reply: oneshot::Receiver<Outcome>,
+    reply: oneshot::Receiver<RequestResult>,
 }
 
 impl PendingReceipt {
@@ -490,7 +496,7 @@ impl Future for PendingReceipt {
 }
 
 /// Unwraps the result of a request. The channel closes without a result only if the client was dropped.
-fn settled(outcome: Result<Outcome, oneshot::error::RecvError>) -> Outcome {
+fn settled(outcome: Result<RequestResult, oneshot::error::RecvError>) -> RequestResult {
     outcome.unwrap_or(Err(SendError::Unknown(Error::ByProgram)))
 }
 

@@ -48,7 +48,7 @@ use self::member::MemberTask;
 use self::network::Network;
 use crate::id::NodeId;
 use crate::map::{Applicant, ExclusiveResources, Record, Removal, Standing, Token};
-use crate::peer::{Gate, MapCalls, MapService, SeedAddresses};
+use crate::peer::{MapCalls, MapService, PeerGate, SeedAddresses};
 use crate::ring::view::View;
 use crate::router::Router;
 use crate::runtime::tasks::Tasks;
@@ -66,7 +66,7 @@ const LEAVE_MAX: Duration = Duration::from_secs(4);
 /// What the map needs from the rest of a node.
 pub(crate) struct Setup {
     pub router: Arc<Router>,
-    pub gate: Arc<Gate>,
+    pub gate: Arc<PeerGate>,
     pub views: watch::Receiver<Arc<View>>,
     pub seeds: watch::Receiver<SeedAddresses>,
     /// `None` without a data directory.

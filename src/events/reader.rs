@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::queue::{EventQueue, Health, Next, QueueConfig, Queueable, Response, Settled};
-use super::turns::Turns;
+use super::turns::RoundRobin;
 use crate::id::{StreamKey, UserId};
 use crate::partition::{Context, PartitionSet};
 use crate::store::{Consumer, EventKind, FeedEvent, Position};
@@ -114,7 +114,7 @@ pub(crate) struct Reader {
     consumer: Consumer,
     config: QueueConfig,
     queue: EventQueue<EventRef>,
-    turns: Turns,
+    turns: RoundRobin,
     done: PartsDone,
     in_flight: Vec<Arc<EventRef>>,
 }
@@ -126,7 +126,7 @@ impl Reader {
             consumer,
             config,
             queue: EventQueue::new(config),
-            turns: Turns::default(),
+            turns: RoundRobin::default(),
             done: PartsDone::default(),
             in_flight: Vec::new(),
         }

@@ -17,13 +17,13 @@ const STREAM_PAUSE: Duration = Duration::from_micros(5);
 
 /// The streams that wait for their turn. A stream is among them at most once for each payer.
 #[derive(Debug, Default)]
-pub struct Turns {
+pub struct RoundRobin {
     /// Each payer has at least one stream.
     waiting: VecDeque<(Payer, VecDeque<StreamKey>)>,
     search_at: Option<Instant>,
 }
 
-impl Turns {
+impl RoundRobin {
     /// Returns true if all streams have had their turn.
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
@@ -74,7 +74,7 @@ mod tests {
 
     #[test]
     fn a_new_payer_does_not_wait_for_the_many_streams_of_another() {
-        let (mut turns, start) = (Turns::default(), Instant::now());
+        let (mut turns, start) = (RoundRobin::default(), Instant::now());
         let flood = || (0..1000).map(|number| stream("eve", number));
         turns.add(start, flood().collect());
         assert_eq!(turns.take().unwrap().as_str(), "eve0");

@@ -9,7 +9,7 @@ use hyper::header::USER_AGENT;
 
 use super::server::Server;
 use crate::inspect::{ClientInfo, cut};
-use crate::limits::admission::{Admission, Limit, Verdict};
+use crate::limits::admission::{Admission, AdmissionVerdict, Limit};
 use crate::util::lock::locked;
 use crate::util::networks::is_in;
 use crate::websocket::handshake::{Rejection, forwarded};
@@ -31,7 +31,7 @@ pub(super) struct Admitted {
 #[derive(Clone, Copy)]
 struct Counted {
     client: SocketAddr,
-    verdict: Verdict,
+    verdict: AdmissionVerdict,
 }
 
 impl Admitted {
@@ -42,7 +42,7 @@ impl Admitted {
     pub fn new(server: &Arc<Server>, remote: SocketAddr) -> Option<Box<Self>> {
         let tls = server.tls.is_some();
         let verdict = server.admission(|admission, now| admission.open(remote.ip(), tls, now));
-        if let Verdict::Dropped(limit) = verdict {
+        if let AdmissionVerdict::Dropped(limit) = verdict {
             server.refuse(remote, limit);
             return None;
         }
@@ -86,7 +86,7 @@ impl Admitted {
 
     /// Counts the connection for `client` instead of the previous address. `tls` says that a TLS handshake would be needed
     /// to tell the client of a refusal.
-    pub fn count_for(&self, client: SocketAddr, tls: bool) -> Verdict {
+    pub fn count_for(&self, client: SocketAddr, tls: bool) -> AdmissionVerdict {
         let mut counted = locked(&self.counted);
         if counted.client.ip() != client.ip() {
             counted.verdict = self.server.admission(|admission, now| {
@@ -110,8 +110,8 @@ impl Admitted {
             });
         }
         let limit = match verdict {
-            Verdict::Over(limit) | Verdict::Dropped(limit) => limit,
-            Verdict::Admitted => {
+            AdmissionVerdict::Over(limit) | AdmissionVerdict::Dropped(limit) => limit,
+            AdmissionVerdict::Admitted => {
                 if (self.server).admission(|admission, now| admission.handshake(client.ip(), now)) {
                     return Ok(());
                 }

@@ -4,7 +4,7 @@ use hyper::HeaderMap;
 
 use super::admitted::Admitted;
 use crate::auth::login::{
-    BadTicket, ConnectionToken, Introduction, LoginHeaders, Principal, TokenError,
+    BadTicket, ConnectionToken, LoginDetails, LoginHeaders, Principal, TokenError,
 };
 use crate::error::ErrorCode;
 use crate::id::UserId;
@@ -22,7 +22,7 @@ pub(super) struct Credentials<'a> {
     pub token: Option<&'a str>,
     /// What the backend gets to see of a client without a token.
     pub headers: &'a LoginHeaders,
-    pub introduction: Introduction<'a>,
+    pub introduction: LoginDetails<'a>,
 }
 
 /// A client that may connect.
@@ -125,7 +125,7 @@ impl Admitted {
                 Some(user) => user.clone(),
                 None => self.anonymous_id().ok_or(AuthError::NoUser)?,
             };
-            return Ok(Principal::believed(user).into());
+            return Ok(Principal::without_token(user).into());
         };
         if let Some(ticket) = credentials.ticket {
             let redirects = &router.sessions.redirects;
@@ -169,7 +169,7 @@ impl Admitted {
         let backend = server.sessions.backend.as_ref();
         let Some(backend) = backend.filter(|_| users.has_logins() && !is_anonymous) else {
             let user = self.anonymous_id().ok_or(AuthError::NoToken)?;
-            return Ok(Principal::believed(user).into());
+            return Ok(Principal::without_token(user).into());
         };
         let question = credentials.introduction.question(credentials.headers);
         let question = question.map_err(|_| AuthError::Data)?;

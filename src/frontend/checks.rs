@@ -6,7 +6,7 @@ use hyper::{HeaderMap, Response};
 
 use super::admitted::Admitted;
 use super::response::{Body, preflight, rejected};
-use crate::id::{Shown, UserId};
+use crate::id::{Quoted, UserId};
 use crate::router::Slot;
 use crate::util::lock::locked;
 use crate::websocket::handshake::{self, Rejection, origin, set_headers};
@@ -56,7 +56,7 @@ impl Admitted {
         let urls = topology.view.members.iter().map(|member| &*member.url);
         let allowed = &self.server.allowed_origins;
         let mut checked = origin::allowed(allowed, handshake::host(headers), urls, headers);
-        if self.server.config.users.has_logins() && origin::is_concealed(headers) {
+        if self.server.config.users.has_logins() && origin::is_cross_site_without_origin(headers) {
             checked = Err(Rejection::new(
                 403,
                 "a page of another origin must name its Origin",
@@ -66,7 +66,7 @@ impl Admitted {
             // Browsers do not tell the page's developer why the connection failed, so the log does.
             if let Some(pages) = locked(&self.server.refused_origins_log).allow() {
                 let origin = headers.get(ORIGIN).and_then(|origin| origin.to_str().ok());
-                let origin = Shown::up_to(ORIGIN_CHARS_MAX, origin.unwrap_or_default());
+                let origin = Quoted::up_to(ORIGIN_CHARS_MAX, origin.unwrap_or_default());
                 tracing::warn!(%origin, %reason, pages, "a page is refused");
             }
         })

@@ -15,7 +15,7 @@ use super::server::Server;
 use super::socket::Stream;
 use super::{http, socket};
 use crate::credentials::speaks_plain_http;
-use crate::limits::admission::Verdict;
+use crate::limits::admission::AdmissionVerdict;
 use crate::net::accept::accept_all;
 use crate::util::lock::locked;
 use crate::util::networks::is_in;
@@ -68,7 +68,9 @@ impl Admitted {
             match header.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
                 Ok(Some(client)) => {
                     self.remote = client;
-                    if let Verdict::Dropped(limit) = self.count_for(client, server.tls.is_some()) {
+                    if let AdmissionVerdict::Dropped(limit) =
+                        self.count_for(client, server.tls.is_some())
+                    {
                         server.refuse(client, limit);
                         return;
                     }

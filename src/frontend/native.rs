@@ -14,7 +14,7 @@ use super::checks::STARTING;
 use super::driver::NewSession;
 use super::endpoint::{AfterUpgrade, Answer, Endpoint};
 use super::response::{HttpResult, JSON, response};
-use crate::auth::login::{Introduction, Principal};
+use crate::auth::login::{LoginDetails, Principal};
 use crate::config::{Redirect, address};
 use crate::error::{CloseCode, ErrorCode, Refusal};
 use crate::id::NodeId;
@@ -206,7 +206,7 @@ async fn authenticate(
         ticket: query.ticket.as_ref().map(Hidden::reveal),
         token: token.filter(|_| !is_for_backend),
         headers: &client.login_headers(headers),
-        introduction: Introduction::default(),
+        introduction: LoginDetails::default(),
     };
     Ok(client.authenticate(credentials).await?.principal)
 }

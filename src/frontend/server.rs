@@ -9,8 +9,8 @@ use crate::credentials::{ServerTls, TokenKeys};
 use crate::handler::{Handle, Program};
 use crate::limits::admission::Admission;
 use crate::limits::anonymous::AnonymousIds;
-use crate::limits::rate::Used;
-use crate::net::strangers::Strangers;
+use crate::limits::rate::Bucket;
+use crate::net::pre_auth::SharedPreAuthBudget;
 use crate::router::Router;
 use crate::runtime::log_throttle::LogThrottle;
 use crate::runtime::tasks::Tasks;
@@ -39,11 +39,11 @@ pub(crate) struct Server {
     pub allowed_origins: Vec<AllowedOrigin>,
     pub compressor: Compressor,
     /// How much of the rate for `/locate` is used, by all clients together.
-    pub locates: Mutex<Used>,
+    pub locates: Mutex<Bucket>,
     /// Counts connections and handshakes for each address.
     pub admission: Mutex<Admission>,
     /// Memory for unfinished requests of clients that are not authenticated yet.
-    pub strangers: Strangers,
+    pub strangers: SharedPreAuthBudget,
     /// Limits how often refused origins are logged.
     pub refused_origins_log: Mutex<LogThrottle>,
     /// Limits how often clients refused for a limit are logged.

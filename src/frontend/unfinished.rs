@@ -9,7 +9,7 @@ use hyper::body::{Body as _, Incoming};
 use tokio::time::timeout;
 
 use super::admitted::Admitted;
-use crate::net::strangers::{Reservation, Strangers};
+use crate::net::pre_auth::{Reservation, SharedPreAuthBudget};
 use crate::websocket::frame::FrameLimits;
 use crate::websocket::handshake::Rejection;
 
@@ -24,9 +24,9 @@ pub(super) const REFUSED_FRAMES: FrameLimits = FrameLimits {
 };
 
 /// Returns the budget of a node: 8 MiB, and 2 MiB for one address, or more if messages may exceed 64 KiB.
-pub(crate) fn budget(message_bytes_max: usize) -> Strangers {
+pub(crate) fn budget(message_bytes_max: usize) -> SharedPreAuthBudget {
     let unit = message_bytes_max.max(64 * 1024);
-    Strangers::new(unit.saturating_mul(128), unit.saturating_mul(32))
+    SharedPreAuthBudget::new(unit.saturating_mul(128), unit.saturating_mul(32))
 }
 
 /// The memory of one request, counted until this value is dropped.

@@ -17,7 +17,7 @@ use crate::protocol::conversation::{
 };
 use crate::protocol::room::RosterPage;
 use crate::protocol::{
-    Messages, Page, Qos, Receipt, Recipient, SendKind, SendMeta, SendRequest, check_promise,
+    Messages, Page, Qos, Receipt, Recipient, SendKind, SendMeta, SendRequest, check_qos,
     checked_target, is_request_id,
 };
 use crate::router::{BackendReceipt, Router};
@@ -182,7 +182,7 @@ impl Handle {
             return Err(ErrorCode::TooLarge.into());
         }
         let qos = options.qos.unwrap_or_else(|| Qos::default_for(&to));
-        check_promise(&to, qos, options.notify).map_err(bad)?;
+        check_qos(&to, qos, options.notify).map_err(bad)?;
         let id = options.id.unwrap_or_else(new_id);
         if !is_request_id(&id) {
             return Err(bad("an id has 1 to 64 bytes"));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-use super::rate::{Rate, Used};
+use super::rate::{Bucket, Rate};
 use crate::config::Config;
 use crate::util::map::Map;
 use crate::util::networks::is_in;
@@ -41,13 +41,13 @@ struct Address {
     connections: usize,
     /// Connections beyond a limit that wait for their answer.
     rejecting: usize,
-    handshakes: Used,
-    connects: Used,
+    handshakes: Bucket,
+    connects: Bucket,
 }
 
 /// What happens to a new connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum AdmissionVerdict {
     /// Serve it.
     Admitted,
     /// Answer that there are too many.
@@ -87,7 +87,7 @@ impl Admission {
     }
 
     /// Decides about a new connection. Its end must be reported to [`Self::close`].
-    pub fn open(&mut self, from: IpAddr, tls: bool, now: Duration) -> Verdict {
+    pub fn open(&mut self, from: IpAddr, tls: bool, now: Duration) -> AdmissionVerdict {
         let (connects, per_address_max) = (self.connects, self.per_address_max);
         let is_limited = !is_in(&self.exempt, from);
         let is_full = self.connections >= self.connections_max;
@@ -102,26 +102,26 @@ impl Admission {
         } else {
             address.connections += 1;
             self.connections += 1;
-            return Verdict::Admitted;
+            return AdmissionVerdict::Admitted;
         };
         let is_greedy = is_limited && address.rejecting >= REJECTING_PER_ADDRESS_MAX;
         if limit == Limit::Rate && tls || is_greedy || rejecting >= REJECTING_MAX {
-            return Verdict::Dropped(limit);
+            return AdmissionVerdict::Dropped(limit);
         }
         address.rejecting += 1;
         self.rejecting += 1;
-        Verdict::Over(limit)
+        AdmissionVerdict::Over(limit)
     }
 
     /// Records the end of a connection. `verdict` is what [`Self::open`] has returned for it.
-    pub fn close(&mut self, from: IpAddr, verdict: Verdict, now: Duration) {
+    pub fn close(&mut self, from: IpAddr, verdict: AdmissionVerdict, now: Duration) {
         match verdict {
-            Verdict::Dropped(_) => {}
-            Verdict::Over(_) => {
+            AdmissionVerdict::Dropped(_) => {}
+            AdmissionVerdict::Over(_) => {
                 self.rejecting -= 1;
                 self.address(from, now).rejecting -= 1;
             }
-            Verdict::Admitted => {
+            AdmissionVerdict::Admitted => {
                 self.connections -= 1;
                 self.address(from, now).connections -= 1;
             }
@@ -136,7 +136,7 @@ impl Admission {
 
     /// Returns the address whose limits apply to a client, or `None` if the client is exempt from them.
     pub fn limited(&self, from: IpAddr) -> Option<IpAddr> {
-        (!is_in(&self.exempt, from)).then(|| customer(from))
+        (!is_in(&self.exempt, from)).then(|| address_key(from))
     }
 
     /// Returns the state of an address, and creates it if needed. Now and then removes idle addresses whose buckets are full.
@@ -149,13 +149,13 @@ impl Admission {
             self.sweep_at = SWEEP_MIN.max(2 * self.addresses.len());
             self.addresses.shrink_to(self.sweep_at);
         }
-        self.addresses.entry(customer(from)).or_default()
+        self.addresses.entry(address_key(from)).or_default()
     }
 }
 
 /// Returns the key under which an address is limited. For IPv6 that is its /64
 /// network, because one customer usually has a whole one.
-pub fn customer(ip: IpAddr) -> IpAddr {
+pub fn address_key(ip: IpAddr) -> IpAddr {
     match ip.to_canonical() {
         IpAddr::V6(six) => Ipv6Addr::from_bits(six.to_bits() & (!0 << 64)).into(),
         four @ IpAddr::V4(_) => four,

@@ -3,7 +3,7 @@
 pub(crate) mod admission;
 pub(crate) mod anonymous;
 pub(crate) mod overload;
+pub(crate) mod pre_auth;
 pub(crate) mod rate;
-pub(crate) mod strangers;
 pub(crate) mod user_work;
 pub(crate) mod work;

@@ -14,7 +14,7 @@ pub struct Rate {
 
 /// The token bucket of one source, stored as the time at which it is full again, in nanoseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Used(u64);
+pub struct Bucket(u64);
 
 impl Rate {
     /// Allows `per_second` events on average and `burst` at once after a pause. Both are at least 1.
@@ -32,7 +32,7 @@ impl Rate {
     }
 
     /// Returns whether one more event may pass now, and counts it if so. Times count from an arbitrary, common origin.
-    pub fn take(&self, used: &mut Used, now: Duration) -> bool {
+    pub fn take(&self, used: &mut Bucket, now: Duration) -> bool {
         let now = nanoseconds(now);
         let full_at = used.0.max(now) + self.interval_ns;
         let pass = full_at - now <= self.burst_ns;
@@ -44,7 +44,7 @@ impl Rate {
 
     /// Charges events that have already passed. Returns the pause until the source is within its burst again, at most
     /// [`PAUSE_MAX`]. The debt above that is dropped.
-    pub fn charge(&self, used: &mut Used, events: u32, now: Duration) -> Duration {
+    pub fn charge(&self, used: &mut Bucket, events: u32, now: Duration) -> Duration {
         let now = nanoseconds(now);
         let cost = self.interval_ns.saturating_mul(u64::from(events));
         let full_at = used.0.max(now).saturating_add(cost);
@@ -58,7 +58,7 @@ impl Rate {
     /// Unlike [`Self::charge`] it drops no debt, so each caller gets a later time than the one before.
     pub fn book(
         &self,
-        used: &mut Used,
+        used: &mut Bucket,
         events: u32,
         wait_max: Duration,
         now: Duration,
@@ -74,7 +74,7 @@ impl Rate {
 
     /// Charges an estimate. Returns the number of events that may be refunded, which
     /// excludes the debt that [`Self::charge`] has dropped.
-    pub fn reserve(&self, used: &mut Used, events: u32, now: Duration) -> u32 {
+    pub fn reserve(&self, used: &mut Bucket, events: u32, now: Duration) -> u32 {
         let before = used.0.max(nanoseconds(now));
         self.charge(used, events, now);
         let added = used.0.saturating_sub(before).checked_div(self.interval_ns);
@@ -82,13 +82,13 @@ impl Rate {
     }
 
     /// Takes back events that [`Self::reserve`] has returned.
-    pub fn refund(&self, used: &mut Used, events: u32) {
+    pub fn refund(&self, used: &mut Bucket, events: u32) {
         let cost = self.interval_ns.saturating_mul(u64::from(events));
         used.0 = used.0.saturating_sub(cost);
     }
 }
 
-impl Used {
+impl Bucket {
     /// Returns whether the bucket is full, so that the state of the source can be dropped.
     pub fn is_full(self, now: Duration) -> bool {
         self.0 <= nanoseconds(now)
@@ -108,8 +108,8 @@ mod tests {
     #[test]
     fn each_source_has_a_burst_and_then_the_rate() {
         let rate = Rate::new(10, 30);
-        let (mut one, mut other) = (Used::default(), Used::default());
-        let passed = |used: &mut Used, ms| {
+        let (mut one, mut other) = (Bucket::default(), Bucket::default());
+        let passed = |used: &mut Bucket, ms| {
             let now = Duration::from_millis(ms);
             (0..100).filter(|_| rate.take(used, now)).count()
         };
@@ -125,7 +125,7 @@ mod tests {
     fn a_refund_takes_back_only_what_the_estimate_has_added() {
         let (rate, now) = (Rate::new(10, 10), Duration::from_secs(100));
         for events in [20, 55, 1000] {
-            let mut used = Used::default();
+            let mut used = Bucket::default();
             let debt = rate.charge(&mut used, events, now);
             let reserved = rate.reserve(&mut used, 20, now);
             rate.refund(&mut used, reserved);
@@ -141,7 +141,7 @@ mod tests {
             steps in proptest::collection::vec((0_u64..200_000, 1_usize..50), 1..200),
         ) {
             let rate = Rate::new(per_second, burst);
-            let (mut used, mut now_us, mut passed) = (Used::default(), 0, 0_u64);
+            let (mut used, mut now_us, mut passed) = (Bucket::default(), 0, 0_u64);
             for (us, tries) in steps {
                 now_us += us;
                 let now = Duration::from_micros(now_us);

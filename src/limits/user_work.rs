@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use super::overload::RecentWork;
-use super::rate::{Rate, Used};
+use super::rate::{Bucket, Rate};
 use super::work;
 use crate::id::UserId;
 use crate::util::lock::locked;
@@ -49,7 +49,7 @@ fn limit(message_rate: u32, message_burst: u32, rooms: usize) -> (u32, u32) {
 pub struct AnonymousBudget {
     rate: Rate,
     modest_rate: Rate,
-    used: Arc<Mutex<Used>>,
+    used: Arc<Mutex<Bucket>>,
 }
 
 impl AnonymousBudget {
@@ -85,11 +85,11 @@ pub struct UserBudget(Arc<Mutex<Spent>>);
 
 #[derive(Debug, Default)]
 struct Spent {
-    of_rate: Used,
+    of_rate: Bucket,
     /// Only for an anonymous account; see [`AnonymousBudget`].
-    of_modest_rate: Used,
+    of_modest_rate: Bucket,
     /// What `of_rate` will be when all booked work is done.
-    booked: Used,
+    booked: Bucket,
     recent: RecentWork,
     member_listeners: usize,
 }

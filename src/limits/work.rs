@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use super::rate::{Rate, Used};
+use super::rate::{Bucket, Rate};
 use crate::protocol::{Request, SendKind};
 use crate::store::StreamHistory;
 
@@ -182,7 +182,7 @@ pub struct Work {
     owed: u32,
     /// Work that is not charged to the user yet. It includes `owed`.
     owed_by_user: u32,
-    used: Used,
+    used: Bucket,
 }
 
 impl Work {

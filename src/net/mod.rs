@@ -3,5 +3,5 @@
 #[cfg(feature = "server")]
 pub(crate) mod accept;
 #[cfg(feature = "server")]
-pub(crate) mod strangers;
+pub(crate) mod pre_auth;
 pub(crate) mod tls;

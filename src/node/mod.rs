@@ -42,7 +42,7 @@ use crate::handler::{Handle, Handler, Program, RawHandler};
 use crate::id::{Generation, NodeId};
 use crate::map::{Record, Standing};
 use crate::membership::{Identity, Input, Membership};
-use crate::peer::{self, Command, Driver, Gate};
+use crate::peer::{self, Command, GossipDriver, PeerGate};
 use crate::ring::view::{Disk, DiskState, Member, MemberState, View};
 use crate::ring::{Partitions, Seed};
 use crate::router::{ProgramControls, Router, TICK};
@@ -197,9 +197,9 @@ impl Node {
             router.cluster.found();
         }
         let key_fetchers = KeyFetcher::all(&config, &trust);
-        let gate = Gate::new(&config, trust.peers, Arc::clone(&router), parts.relay.key());
+        let gate = PeerGate::new(&config, trust.peers, Arc::clone(&router), parts.relay.key());
         let (gate, readiness) = (Arc::new(gate), Arc::clone(&parts.readiness));
-        let driver = Driver::new(
+        let driver = GossipDriver::new(
             membership,
             config.seeds.clone(),
             Arc::clone(&gate),
@@ -385,7 +385,7 @@ impl Node {
     }
 
     /// Serves the other nodes, and drives the membership.
-    fn serve_peers(&self, listener: TcpListener, gate: Arc<Gate>, driver: Driver) {
+    fn serve_peers(&self, listener: TcpListener, gate: Arc<PeerGate>, driver: GossipDriver) {
         let server = peer::Server {
             gate,
             commands: self.commands.clone(),
@@ -409,7 +409,7 @@ impl Node {
     }
 
     /// Publishes new views, runs the links to new members, and drives the ticks.
-    fn follow_views(&self, gate: Arc<Gate>, mut views: watch::Receiver<Arc<View>>) {
+    fn follow_views(&self, gate: Arc<PeerGate>, mut views: watch::Receiver<Arc<View>>) {
         let router = Arc::clone(&self.parts.router);
         let (network, tasks) = (self.network.handle.clone(), self.tasks.clone());
         let mut standings = self.map.standings();
@@ -636,7 +636,7 @@ impl Node {
         router.abandon();
         tell(Input::Leave).await;
         // Gives the last packets time to leave on open connections.
-        tokio::time::sleep(peer::LAST_WORDS.min(step_timeout)).await;
+        tokio::time::sleep(peer::FINAL_PACKETS_TIME.min(step_timeout)).await;
         self.tasks.stop.cancel();
         // Ends the sessions that are left.
         self.network.end.cancel();
@@ -678,8 +678,8 @@ async fn log_two_voters(node: NodeId, mut standings: watch::Receiver<Standing>) 
 fn start_map(
     thread: &Threads,
     router: &Arc<Router>,
-    gate: &Arc<Gate>,
-    gossip: &Driver,
+    gate: &Arc<PeerGate>,
+    gossip: &GossipDriver,
     journal: Option<&storage::JournalWriter>,
     tasks: &Tasks,
 ) -> MapHandle {

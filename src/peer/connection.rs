@@ -21,7 +21,7 @@ use tokio_util::either::Either;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tower_service::Service;
 
-use super::Gate;
+use super::PeerGate;
 use super::silence::WatchedSocket;
 use crate::credentials::Admitted;
 use crate::id::NodeId;
@@ -45,7 +45,7 @@ pub(super) type Socket = Either<Transport, Box<TlsStream<Transport>>>;
 /// A connection to or from another node, after the TLS handshake if there is one.
 pub(super) struct PeerStream {
     io: WatchedSocket<Socket>,
-    gate: Arc<Gate>,
+    gate: Arc<PeerGate>,
     pub info: PeerInfo,
     /// Bytes that the listener has already read, the HTTP/2 preface. The next reads return them first.
     pub head: &'static [u8],
@@ -65,7 +65,7 @@ pub(super) struct PeerInfo {
 
 impl PeerStream {
     /// Wraps a socket. Reads and writes fail as soon as the certificate in `info` is no longer accepted, or the peer is silent.
-    pub fn new(io: Socket, gate: Arc<Gate>, info: PeerInfo) -> Self {
+    pub fn new(io: Socket, gate: Arc<PeerGate>, info: PeerInfo) -> Self {
         let admitted = info.admitted.as_ref();
         let withdrawn =
             admitted.map(|admitted| Box::pin(admitted.withdrawn.clone().cancelled_owned()));
@@ -162,7 +162,7 @@ impl AsyncWrite for PeerStream {
 /// Opens the connections to one address.
 #[derive(Clone)]
 pub(super) struct Connector {
-    gate: Arc<Gate>,
+    gate: Arc<PeerGate>,
     /// Node at the other end of a link, which the certificate must name. `None` for gossip, which accepts any node.
     wanted: Option<NodeId>,
     /// The certificate of the last peer that answered.
@@ -181,7 +181,7 @@ enum TransportSource {
 
 /// Connects to `host:port`, unless it is outside `--peer-networks`. `limit` is the time for the TCP handshake.
 pub(super) async fn connect_tcp(
-    gate: &Gate,
+    gate: &PeerGate,
     address: &str,
     limit: Duration,
 ) -> io::Result<TcpStream> {
@@ -203,7 +203,7 @@ pub(super) async fn connect_tcp(
 
 impl Connector {
     /// Creates a connector for a link to the node `wanted`, or with `None` for gossip.
-    pub fn new(gate: &Arc<Gate>, wanted: Option<NodeId>) -> Self {
+    pub fn new(gate: &Arc<PeerGate>, wanted: Option<NodeId>) -> Self {
         Self {
             gate: Arc::clone(gate),
             wanted,

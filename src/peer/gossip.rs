@@ -19,7 +19,7 @@ use tonic::{Code, Status};
 use super::channel::Channel;
 use super::connection::Connector;
 use super::seed_addresses::{SeedAddress, SeedAddresses};
-use super::{Gate, MESSAGE_BYTES_MAX, endpoint};
+use super::{MESSAGE_BYTES_MAX, PeerGate, endpoint};
 use crate::error::RunError;
 use crate::id::NodeId;
 use crate::membership::seeds::Failure;
@@ -36,7 +36,7 @@ use crate::wire::proto::{GossipPacket, MemberList};
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time that a node gets to send its last packets before it ends.
-pub(crate) const LAST_WORDS: Duration = Duration::from_millis(100);
+pub(crate) const FINAL_PACKETS_TIME: Duration = Duration::from_millis(100);
 /// The status of an exchange that is refused because the nodes' clocks differ.
 pub(super) const CLOCKS_DIFFER: Code = Code::OutOfRange;
 /// Most packets that wait to be sent to one peer. More are dropped, and the failure detector treats them as lost.
@@ -49,7 +49,7 @@ const IDLE_MAX: Duration = Duration::from_secs(60);
 /// Uneven zones are logged only after this time, because they are uneven for a moment while a cluster starts.
 const UNEVEN_LOG_DELAY: Duration = Duration::from_secs(3);
 
-/// A message to the [`Driver`].
+/// A message to the [`GossipDriver`].
 pub(crate) enum Command {
     /// An input that is passed to the membership unchanged.
     Input(Input),
@@ -61,7 +61,7 @@ pub(crate) enum Command {
 }
 
 /// The task that owns the membership.
-pub(crate) struct Driver {
+pub(crate) struct GossipDriver {
     membership: Membership<GossipCodec>,
     pool: Arc<GossipPool>,
     /// The queue of this driver, for 1,024 commands. When it is full, packets are dropped and other commands wait.
@@ -76,12 +76,12 @@ pub(crate) struct Driver {
     zone_log: ZoneLog,
 }
 
-impl Driver {
+impl GossipDriver {
     /// `seeds` are the configured ones, as `host:port`. Nothing happens before [`Self::run`].
     pub fn new(
         membership: Membership<GossipCodec>,
         seeds: Vec<String>,
-        gate: Arc<Gate>,
+        gate: Arc<PeerGate>,
         readiness: Arc<Readiness>,
     ) -> Self {
         // Packets are dropped at this limit.
@@ -210,7 +210,7 @@ impl Driver {
                     let ended = self.ended.clone();
                     tokio::spawn(async move {
                         // Wait, so that the other process still gets our answer and learns that this node existed.
-                        tokio::time::sleep(LAST_WORDS).await;
+                        tokio::time::sleep(FINAL_PACKETS_TIME).await;
                         ended.send_replace(Some(replaced));
                     });
                 }
@@ -266,7 +266,7 @@ impl Driver {
 }
 
 /// Decodes the member list of a peer. Skips and counts members with invalid values.
-fn decode(gate: &Gate, list: MemberList) -> Result<Exchange, Status> {
+fn decode(gate: &PeerGate, list: MemberList) -> Result<Exchange, Status> {
     let count = list.members.len();
     let exchange = Exchange::try_from(list);
     let exchange = exchange.map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -384,7 +384,7 @@ async fn resolve(seed: &str) -> Result<Vec<SocketAddr>, ResolveError> {
 
 /// The connections for gossip, one for each address.
 struct GossipPool {
-    gate: Arc<Gate>,
+    gate: Arc<PeerGate>,
     readiness: Arc<Readiness>,
     /// The configured seeds, as `host:port`.
     seeds: Vec<String>,

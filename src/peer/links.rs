@@ -23,10 +23,10 @@ use super::metadata::{self, LINK_ID, SESSION_KEY, TICKET_KEY};
 use super::path::{Path, Paths, in_time};
 use super::route::{Route, RoutePolicy};
 use super::subtasks::Spawner;
-use super::{Gate, REASON_CHARS_MAX};
+use super::{PeerGate, REASON_CHARS_MAX};
 use crate::auth::login::TicketKey;
 use crate::error::Outcome;
-use crate::id::{NodeId, Shown};
+use crate::id::{NodeId, Quoted};
 use crate::link::conversations::StepAnswer;
 use crate::link::{Answer, PeerId, Reply};
 use crate::router::{PeerLink, ReplyQueue, Topology};
@@ -62,7 +62,7 @@ fn closed() -> Status {
 // ---- the calling node ---------------------------------------------------------------------------
 
 /// Runs the links that are new in the topology `now`, on the present runtime.
-pub(crate) fn spawn_links(gate: &Arc<Gate>, before: &Topology, now: &Topology, tasks: &Tasks) {
+pub(crate) fn spawn_links(gate: &Arc<PeerGate>, before: &Topology, now: &Topology, tasks: &Tasks) {
     let is_new = |link: &&Arc<PeerLink>| !before.links().any(|known| Arc::ptr_eq(known, link));
     for link in now.links().filter(is_new) {
         let (gate, link) = (Arc::clone(gate), Arc::clone(link));
@@ -74,7 +74,7 @@ pub(crate) fn spawn_links(gate: &Arc<Gate>, before: &Topology, now: &Topology, t
 
 /// The calling node's end of a link.
 struct OutgoingLink {
-    gate: Arc<Gate>,
+    gate: Arc<PeerGate>,
     link: Arc<PeerLink>,
 }
 
@@ -127,7 +127,7 @@ impl OutgoingLink {
             self.link.set_reachable(false);
             if route == Route::Direct && super::is_refusal(&error) {
                 if refused.allow().is_some() {
-                    let reason = Shown::up_to(REASON_CHARS_MAX, error.message());
+                    let reason = Quoted::up_to(REASON_CHARS_MAX, error.message());
                     tracing::warn!(%reason, "a peer refuses this node");
                 }
                 // The peer would refuse this node on any other route too.
@@ -167,7 +167,7 @@ impl OutgoingLink {
         } else {
             ended.message()
         };
-        let reason = Shown::up_to(REASON_CHARS_MAX, reason);
+        let reason = Quoted::up_to(REASON_CHARS_MAX, reason);
         tracing::info!(%reason, "link is down");
     }
 
@@ -327,7 +327,7 @@ pub(super) type ReplyStream = BoxStream<'static, Result<ReplyBatch, Status>>;
 
 /// Accepts the link of `peer`. A subtask handles its requests, until they end or the peer opens a newer link.
 pub(super) fn answer(
-    gate: &Arc<Gate>,
+    gate: &Arc<PeerGate>,
     peer: PeerId,
     call: Request<Streaming<RequestBatch>>,
     spawner: &Spawner,
@@ -367,7 +367,7 @@ pub(super) fn answer(
 
 /// The called node's end of a link.
 struct IncomingLink {
-    gate: Arc<Gate>,
+    gate: Arc<PeerGate>,
     peer: PeerId,
     /// The peer's entry in [`NewestCalls`].
     newest: Arc<Mutex<NewestCall>>,

@@ -12,7 +12,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::connection::{PeerInfo, PeerStream, Socket, Transport};
 use super::server::Server;
-use crate::limits::admission::customer;
+use crate::limits::admission::address_key;
 use crate::net::accept::accept_all;
 use crate::util::networks::permits;
 
@@ -127,7 +127,7 @@ fn begin_handshake(handshakes: &mut Handshakes, ip: IpAddr) -> Option<HandshakeG
     // A count of 1 means that only this list still holds the guard, so the handshake has ended.
     handshakes.retain(|(_, guard)| Arc::strong_count(guard) > 1);
     // An IPv6 host has a whole /64 network.
-    let ip = customer(ip);
+    let ip = address_key(ip);
     let of_address = handshakes.iter().filter(|(other, _)| *other == ip).count();
     if handshakes.len() >= HANDSHAKES_MAX || of_address >= HANDSHAKES_PER_ADDRESS_MAX {
         return None;

@@ -16,7 +16,7 @@ use super::channel::Channel;
 use super::connection::Connector;
 use super::path::{Paths, in_time};
 use super::subtasks::Subtasks;
-use super::{Gate, endpoint, metadata, tunnel};
+use super::{PeerGate, endpoint, metadata, tunnel};
 use crate::id::{Generation, NodeId};
 use crate::ring::view::Member;
 use crate::util::lock::locked;
@@ -32,7 +32,7 @@ const IDLE_MAX: Duration = Duration::from_secs(20);
 /// Answers the calls of other nodes about the map.
 #[tonic::async_trait]
 pub(crate) trait MapService: Send + Sync {
-    /// `caller` has passed the [`Gate`].
+    /// `caller` has passed the [`PeerGate`].
     async fn answer(
         &self,
         caller: &NodeId,
@@ -42,7 +42,7 @@ pub(crate) trait MapService: Send + Sync {
 
 /// Calls other nodes about the map.
 pub(crate) struct MapCalls {
-    gate: Arc<Gate>,
+    gate: Arc<PeerGate>,
     slots: Mutex<HashMap<NodeId, ConnectionSlot>>,
 }
 
@@ -68,7 +68,7 @@ struct Connection {
 }
 
 impl MapCalls {
-    pub fn new(gate: Arc<Gate>) -> Self {
+    pub fn new(gate: Arc<PeerGate>) -> Self {
         let slots = Mutex::default();
         Self { gate, slots }
     }

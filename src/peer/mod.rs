@@ -2,7 +2,7 @@
 //!
 //! Each node keeps two connections to every other one: [`gossip`] finds out who is alive, and [`links`] carry
 //! requests. They run on separate threads, so that a full link never makes a healthy node look dead. The
-//! [`listener`] accepts both kinds, the [`server`] answers their calls, and the [`Gate`] checks every caller. The
+//! [`listener`] accepts both kinds, the [`server`] answers their calls, and the [`PeerGate`] checks every caller. The
 //! [`map_calls`] use a third connection, mostly between the coordinator of the partition map and each other node.
 //!
 //! If the direct [`route`] of a link is broken, the link runs through a [`tunnel`] at a third node. Gossip needs
@@ -34,7 +34,7 @@ use tonic::Status;
 use tonic::transport::Endpoint;
 
 use self::connection::PeerInfo;
-pub(crate) use self::gossip::{Command, Driver, LAST_WORDS};
+pub(crate) use self::gossip::{Command, FINAL_PACKETS_TIME, GossipDriver};
 use self::links::NewestCalls;
 pub(crate) use self::links::spawn_links;
 pub(crate) use self::listener::serve;
@@ -43,7 +43,7 @@ pub(crate) use self::seed_addresses::SeedAddresses;
 pub(crate) use self::server::Server;
 use crate::config::Config;
 use crate::credentials::PeerTls;
-use crate::id::{Generation, NodeId, Shown};
+use crate::id::{Generation, NodeId, Quoted};
 use crate::link::PeerId;
 use crate::ring::Partitions;
 use crate::router::Router;
@@ -71,7 +71,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Decides which peers this node talks to.
-pub(crate) struct Gate {
+pub(crate) struct PeerGate {
     cluster: String,
     tls: Option<Arc<PeerTls>>,
     networks: Vec<IpNet>,
@@ -87,7 +87,7 @@ pub(crate) struct Gate {
     invalid_records: Mutex<LogThrottle>,
 }
 
-impl Gate {
+impl PeerGate {
     /// Creates the gate. Without `tls`, peers are not authenticated.
     pub fn new(
         config: &Config,
@@ -129,7 +129,7 @@ impl Gate {
         author: Option<&NodeId>,
     ) -> Result<PeerId, Status> {
         let caller = caller.ok_or_else(|| Status::invalid_argument("no caller"))?;
-        let node = Shown::new(&caller.node);
+        let node = Quoted::new(&caller.node);
         let names = info.admitted.as_ref().map(|admitted| &admitted.names);
         let partitions = u32::from(Partitions::DEFAULT.count());
         let refused = if !names.map_or(self.tls.is_none(), |names| names.has(&caller.node)) {
@@ -137,7 +137,7 @@ impl Gate {
             let reason = format!("it says it is node {node}, and its certificate is for {names}");
             Status::permission_denied(reason)
         } else if caller.cluster != self.cluster {
-            let (theirs, ours) = (Shown::new(&caller.cluster), &self.cluster);
+            let (theirs, ours) = (Quoted::new(&caller.cluster), &self.cluster);
             let reason = format!("node {node} is of cluster {theirs}, this is cluster {ours:?}");
             Status::failed_precondition(reason)
         } else if caller.protocol_version != PROTOCOL_VERSION {
@@ -228,7 +228,7 @@ fn reason(status: &Status, is_plain: bool) -> String {
 
 /// Returns a peer's error for the log, cut to [`REASON_CHARS_MAX`].
 fn short(status: &Status) -> String {
-    let message = Shown::up_to(REASON_CHARS_MAX, status.message());
+    let message = Quoted::up_to(REASON_CHARS_MAX, status.message());
     format!("{:?}: {message}", status.code())
 }
 

@@ -12,7 +12,7 @@ use super::channel::Channel;
 use super::connection::Connector;
 use super::route::{Route, rank_relays};
 use super::subtasks::Subtasks;
-use super::{Gate, MESSAGE_BYTES_MAX, endpoint, metadata, tunnel};
+use super::{MESSAGE_BYTES_MAX, PeerGate, endpoint, metadata, tunnel};
 use crate::id::NodeId;
 use crate::router::PeerLink;
 use crate::wire::proto::RawBytes;
@@ -38,7 +38,7 @@ pub(super) struct Path {
 
 /// Makes the connections for the link to one peer.
 pub(super) struct Paths<'a> {
-    pub gate: &'a Arc<Gate>,
+    pub gate: &'a Arc<PeerGate>,
     pub link: &'a PeerLink,
 }
 

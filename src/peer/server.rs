@@ -21,8 +21,8 @@ use super::connection::{PeerInfo, PeerStream};
 use super::map_calls::{MAP_BYTES_MAX, MapService};
 use super::subtasks::{Spawner, Subtasks};
 use super::{
-    CONNECTION_WINDOW, Command, FRAME_BYTES_MAX, Gate, HEADERS_BYTES_MAX, KEEPALIVE_INTERVAL,
-    KEEPALIVE_TIMEOUT, MESSAGE_BYTES_MAX, STREAM_WINDOW, links, metadata, path, tunnel,
+    CONNECTION_WINDOW, Command, FRAME_BYTES_MAX, HEADERS_BYTES_MAX, KEEPALIVE_INTERVAL,
+    KEEPALIVE_TIMEOUT, MESSAGE_BYTES_MAX, PeerGate, STREAM_WINDOW, links, metadata, path, tunnel,
 };
 use crate::link::PeerId;
 use crate::membership::Input;
@@ -40,7 +40,7 @@ const RESETS_MAX: usize = 32;
 
 /// Everything that the calls of other nodes need.
 pub(crate) struct Server {
-    pub gate: Arc<Gate>,
+    pub gate: Arc<PeerGate>,
     /// The queue of the gossip's driver.
     pub commands: mpsc::Sender<Command>,
     /// The runtime for links.
@@ -104,7 +104,7 @@ impl Server {
 
 /// The services of one connection.
 struct Connection {
-    gate: Arc<Gate>,
+    gate: Arc<PeerGate>,
     commands: mpsc::Sender<Command>,
     map: Arc<dyn MapService>,
     info: PeerInfo,

@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::channel::Channel;
 use super::connection::{Connector, connect_tcp};
 use super::subtasks::Spawner;
-use super::{Gate, endpoint, metadata};
+use super::{PeerGate, endpoint, metadata};
 use crate::id::NodeId;
 use crate::link::PeerId;
 use crate::router::PeerLink;
@@ -41,7 +41,7 @@ pub(super) type ChunkStream = BoxStream<'static, Result<RawBytes, Status>>;
 /// Opens a tunnel to `target` at the other end of the link `relay`. The returned stream ends when the tunnel does, and
 /// works only while the subtasks of `spawner` run.
 pub(super) async fn open(
-    gate: &Arc<Gate>,
+    gate: &Arc<PeerGate>,
     relay: &PeerLink,
     target: &NodeId,
     spawner: &Spawner,
@@ -67,7 +67,7 @@ pub(super) async fn open(
 
 /// Answers the call of `caller` for a tunnel: connects to the target, and copies bytes until either side ends.
 pub(super) async fn answer(
-    gate: &Arc<Gate>,
+    gate: &Arc<PeerGate>,
     caller: &PeerId,
     call: Request<Streaming<RawBytes>>,
     spawner: &Spawner,
@@ -97,7 +97,11 @@ pub(super) async fn answer(
 }
 
 /// Returns this node's link to the target that a call names, if the caller may have a tunnel to it.
-fn target_of(gate: &Gate, caller: &PeerId, call: &MetadataMap) -> Result<Arc<PeerLink>, Status> {
+fn target_of(
+    gate: &PeerGate,
+    caller: &PeerId,
+    call: &MetadataMap,
+) -> Result<Arc<PeerLink>, Status> {
     let topology = gate.router.topology();
     // These refusals are not counted: they are usual while a node joins or dies.
     if topology

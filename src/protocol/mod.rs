@@ -46,7 +46,7 @@ pub use self::request::{
     Request, RequestLimits, SendKind, SendMeta, SendRequest, is_request_id,
 };
 pub(crate) use self::request::{
-    check_promise, checked_method, checked_room, checked_target, checked_user,
+    check_qos, checked_method, checked_room, checked_target, checked_user,
 };
 pub use self::shared::Shared;
 pub use self::tags::{TAGS_BYTES_MAX, Tags};

@@ -433,7 +433,7 @@ pub fn is_request_id(id: &str) -> bool {
 }
 
 /// Checks that the options of a message go together. An error says why they do not.
-pub(crate) fn check_promise(to: &Recipient, qos: Qos, notify: bool) -> Result<(), &'static str> {
+pub(crate) fn check_qos(to: &Recipient, qos: Qos, notify: bool) -> Result<(), &'static str> {
     let user = matches!(to, Recipient::Stream(StreamKey::Inbox(_)));
     match (to, qos) {
         (Recipient::Everyone, Qos::AtLeastOnce) => Err("a message to everyone needs qos 0"),

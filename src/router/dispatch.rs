@@ -42,7 +42,7 @@ use crate::delivery::rooms::NewConversation;
 use crate::delivery::{CatchUpBudget, CatchUpQueue, MemberListeners, pages};
 use crate::error::{ErrorCode, Outcome, Refusal};
 use crate::events::Payload;
-use crate::id::{Generation, NodeId, RoomName, Shown, StreamKey, UserId};
+use crate::id::{Generation, NodeId, Quoted, RoomName, StreamKey, UserId};
 use crate::inspect::{ActivityKind, Observation};
 use crate::limits::work;
 use crate::link::{
@@ -1837,7 +1837,7 @@ impl Router {
                     if let Some(count) = locked(&self.gap_warnings).allow() {
                         let _span = span::partition(self.me(), ctx.view.partition(room.as_str()).0)
                             .entered();
-                        tracing::warn!(room = %Shown::new(room.as_str()), count, "listeners of a room may have missed messages");
+                        tracing::warn!(room = %Quoted::new(room.as_str()), count, "listeners of a room may have missed messages");
                     }
                 }
                 Output::GivenUp(consumer, stream, count) => {

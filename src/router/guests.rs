@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use super::session::Session;
-use crate::limits::rate::{Rate, Used};
+use crate::limits::rate::{Bucket, Rate};
 use crate::util::lock::locked;
 
 /// Minimum time that a guest stays where it is. Until then some nodes may not know the user's current owner yet.
@@ -17,7 +17,7 @@ pub struct GuestQueue {
     /// Guests, and when each is told to move, in this order. Ticks empty it at `rate`, and skip ended sessions.
     waiting: Mutex<VecDeque<(Instant, Weak<Session>)>>,
     rate: Rate,
-    moves: Mutex<Used>,
+    moves: Mutex<Bucket>,
 }
 
 impl GuestQueue {

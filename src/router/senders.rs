@@ -8,7 +8,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use super::observer::Observer;
 use super::session::Session;
 use crate::error::{ErrorCode, Outcome, Refusal};
-use crate::id::{NodeId, Shown, StreamKey};
+use crate::id::{NodeId, Quoted, StreamKey};
 use crate::inspect::Observation;
 use crate::limits::overload::InBacklog;
 use crate::metrics::counters::Counters;
@@ -202,7 +202,7 @@ impl ReceiptSender {
         if outcome == Outcome::OverNodeShare
             && let Some(refused) = locked(&self.share_warnings).allow()
         {
-            tracing::warn!(node = %self.me, user = %Shown::new(first.message.from()), refused,
+            tracing::warn!(node = %self.me, user = %Quoted::new(first.message.from()), refused,
                 "a user's messages have filled its share of a node's memory; more are refused");
         }
         let session = match &first.sender.who {

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::context::{Backend, QUESTIONS_OF_USER_MAX};
 use super::state::ClientSession;
 use crate::auth::access::{
-    Access, Action, Basis, Change, Decision, Lease, Question, Subject, Verdict,
+    Access, AccessVerdict, Action, Basis, Change, Decision, Lease, Question, Subject,
 };
 use crate::error::{ErrorCode, Refusal};
 use crate::limits::work;
@@ -111,7 +111,7 @@ impl ClientSession<'_> {
                 // A subscription that rests on the membership must not pass for one of a user who is no member.
                 let is_joined = |room| self.session.has_joined_as_member(room);
                 action.room().is_some_and(is_joined)
-                    || (decision.verdict == Verdict::Refused && differs(Rights::ReadWrite))
+                    || (decision.verdict == AccessVerdict::Refused && differs(Rights::ReadWrite))
             }
             MemberStatus::NoMember | MemberStatus::Member(_) => false,
         };
@@ -121,13 +121,13 @@ impl ClientSession<'_> {
             || status == MemberStatus::NoMember && !has_read_index && differs(Rights::ReadWrite);
         match decision.verdict {
             _ if is_undecided => Err(Denial::Refused(membership_unknown())),
-            Verdict::Allowed => Ok(allowed(&access, &decision, status)),
-            Verdict::Refused if may_be_member() => Err(Denial::Refused(membership_unknown())),
-            Verdict::Refused => {
+            AccessVerdict::Allowed => Ok(allowed(&access, &decision, status)),
+            AccessVerdict::Refused if may_be_member() => Err(Denial::Refused(membership_unknown())),
+            AccessVerdict::Refused => {
                 let refusal = Refusal::new(ErrorCode::NotAllowed, decision.to_string());
                 Err(Denial::Refused(refusal))
             }
-            Verdict::AskBackend => Err(Denial::Ask {
+            AccessVerdict::AskBackend => Err(Denial::Ask {
                 question: self.session.question(&known, &decision.action),
                 may_be_member: may_be_member(),
             }),

@@ -18,7 +18,7 @@ use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::limits::work;
 use crate::presence::Query;
-use crate::protocol::check_promise;
+use crate::protocol::check_qos;
 use crate::protocol::conversation::RoomsQuery;
 use crate::protocol::{
     Call, Input, Join, JoinRoom, Page, RawMessage, Receipt, Recipient, Reply, Request, SendKind,
@@ -583,7 +583,7 @@ impl ClientSession<'_> {
         if let Err(reason) = send.meta.kind.check(&send) {
             return (self.session).fail_send(&send, Refusal::new(ErrorCode::BadRequest, reason));
         }
-        send.notify &= check_promise(&send.to, send.qos, true).is_ok();
+        send.notify &= check_qos(&send.to, send.qos, true).is_ok();
         self.router().send(self.session, &send);
     }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, oneshot};
 
-use crate::auth::access::{Basis, Change, Lease, Leased, Question, Subject, Verdict};
+use crate::auth::access::{AccessVerdict, Basis, Change, Lease, Leased, Question, Subject};
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, SessionId, StreamKey};
 use crate::limits::work;
@@ -261,10 +261,12 @@ impl Rights {
             cost = work::of_check(access.patterns(&subject));
             let decision = access.decide_on(lease.basis, &subject, leased.action(is_subscriber));
             match decision.verdict {
-                Verdict::Allowed if decision.rests_on_membership() => Ok(lease.of_member(change)),
-                Verdict::Allowed => Ok(lease.allowed()),
-                Verdict::AskBackend => Ok(lease.in_doubt(change, self.router.now())),
-                Verdict::Refused => {
+                AccessVerdict::Allowed if decision.rests_on_membership() => {
+                    Ok(lease.of_member(change))
+                }
+                AccessVerdict::Allowed => Ok(lease.allowed()),
+                AccessVerdict::AskBackend => Ok(lease.in_doubt(change, self.router.now())),
+                AccessVerdict::Refused => {
                     cost = cost.saturating_add(work::ROOM);
                     Err(Refusal::new(ErrorCode::NotAllowed, decision.to_string()))
                 }

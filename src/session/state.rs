@@ -15,8 +15,8 @@ use super::rights::TOKEN_CHECK_MAX;
 use crate::auth::access::{Basis, Lease};
 use crate::config::millis;
 use crate::error::CloseCode;
-use crate::id::Shown;
-use crate::limits::rate::Used;
+use crate::id::Quoted;
+use crate::limits::rate::Bucket;
 use crate::limits::work::{self, Work};
 use crate::protocol::{Event, Join, JoinRoom, RequestId};
 use crate::router::{Batches, Router, Session, Slot};
@@ -97,7 +97,7 @@ pub(super) struct Usage {
     pub opened_at: Option<Duration>,
     pub work: Work,
     /// How much of the message rate is used.
-    pub messages: Used,
+    pub messages: Bucket,
     /// Messages over the rate minus accepted ones, at least 0.
     pub refused: u32,
     /// Malformed messages in a row.
@@ -219,7 +219,7 @@ impl<'a> ClientSession<'a> {
 
     /// Returns a new span for a log line about this session. It is not stored, because an idle session must stay small.
     pub fn span(&self) -> Span {
-        let user = Shown::new(self.session.user().as_str());
+        let user = Quoted::new(self.session.user().as_str());
         span::session(self.router().me(), user, self.session.id())
     }
 

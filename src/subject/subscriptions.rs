@@ -70,7 +70,7 @@ pub struct Subscriptions {
     /// Hashes of the ids of recent messages that the session does not want back.
     muted: VecDeque<u64>,
     /// `None` until a room has to catch up, to save memory.
-    turns: Option<Box<Turns>>,
+    turns: Option<Box<RoundRobin>>,
 }
 
 /// What a session knows of its user's membership in one room.
@@ -102,7 +102,7 @@ struct Conversations {
 
 /// The rooms of the session that wait for their next page.
 #[derive(Debug, Default)]
-struct Turns {
+struct RoundRobin {
     /// The next one first. Only rooms in which the session listens.
     rooms: Set<RoomName>,
     /// When the user has paid the debt that the waiting replay has found.

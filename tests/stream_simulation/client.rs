@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use rand::RngExt as _;
 use rand::rngs::StdRng;
-use ringpost::client::machine::{Kind, Outcome};
+use ringpost::client::machine::{RequestKind, RequestResult};
 use ringpost::client::{self, Error, Event, SendError};
 use ringpost::runtime::clock::Clock as _;
 use serde_json::{Value, json};
@@ -378,7 +378,12 @@ impl World {
                 library.machine.sent_without_echo(&format!("r{room}"), &id);
             }
         }
-        self.request(client, Call::Send(number), Kind::AtLeastOnce, &request);
+        self.request(
+            client,
+            Call::Send(number),
+            RequestKind::AtLeastOnce,
+            &request,
+        );
     }
 
     /// Writes the last message again while its receipt is outstanding. Our library never does that, but the protocol allows it.
@@ -419,7 +424,7 @@ impl World {
         let (id, token) = (self.clients[client].next_id(), self.issue_token(client));
         let request = json!({"type": "auth", "id": id, "token": token});
         // A new connection has a newer token, so this one is not repeated there.
-        self.request(client, Call::RenewToken, Kind::AtMostOnce, &request);
+        self.request(client, Call::RenewToken, RequestKind::AtMostOnce, &request);
     }
 }
 
@@ -431,7 +436,7 @@ impl World {
     }
 
     /// Handles the outcome of a request to the Rust client.
-    pub fn take_outcome(&mut self, client: usize, call: Call, outcome: Outcome) {
+    pub fn take_outcome(&mut self, client: usize, call: Call, outcome: RequestResult) {
         let error = outcome.as_ref().err();
         match (call, error.map(code_of)) {
             (Call::Send(number), _) => self.take_send_outcome(client, number, error),

@@ -20,7 +20,7 @@ pub const CALM: u64 = 19 * SECOND;
 /// Clients stop sending this long before the end of [`CALM`].
 const QUIET: u64 = 8 * SECOND;
 /// Maximum delivery time of a message without faults.
-const LAST_WORDS: u64 = 3 * SECOND;
+const FINAL_PACKETS_TIME: u64 = 3 * SECOND;
 
 /// The result of a run.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -113,10 +113,10 @@ pub fn finish(mut world: World) -> Result<Run, String> {
         (end + CALM, World::list_all),
         (end + CALM + SECOND, World::read_and_send),
         (end + CALM + 2 * SECOND, World::list_all),
-        (end + CALM + LAST_WORDS, |world| {
+        (end + CALM + FINAL_PACKETS_TIME, |world| {
             world.check_last_words();
             world.check_received();
-            world.check_transients(world.now - LAST_WORDS);
+            world.check_transients(world.now - FINAL_PACKETS_TIME);
             world.check_conversations(world.now - SECOND);
             world.check_feed();
             world.check_archive_pages();

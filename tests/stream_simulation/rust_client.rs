@@ -6,7 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand::RngExt as _;
 use rand::seq::SliceRandom as _;
-use ringpost::client::machine::{Attempt, Caller, ConnectionId, Input, Kind, Machine, Outcome};
+use ringpost::client::machine::{
+    Attempt, Caller, ConnectionId, Input, Machine, RequestKind, RequestResult,
+};
 use ringpost::client::{Error, Options, Position, SendError, Target};
 use ringpost::runtime::clock::Clock as _;
 use serde_json::Value;
@@ -23,7 +25,7 @@ pub struct RustClient {
     pub machine: Machine,
     links: Vec<Link>,
     /// The program's requests that have no outcome yet, the oldest first.
-    calls: Vec<(Call, oneshot::Receiver<Outcome>)>,
+    calls: Vec<(Call, oneshot::Receiver<RequestResult>)>,
     permits: Arc<Semaphore>,
     /// The time of the next [`Event::Timer`].
     timer_at: u64,
@@ -44,7 +46,7 @@ impl RustClient {
         self.calls.iter().any(|(open, _)| *open == call)
     }
 
-    fn take_outcomes(&mut self) -> Vec<(Call, Outcome)> {
+    fn take_outcomes(&mut self) -> Vec<(Call, RequestResult)> {
         let mut outcomes = Vec::new();
         self.calls.retain_mut(|(call, reply)| {
             let outcome = reply.try_recv().ok();
@@ -90,7 +92,7 @@ impl World {
     }
 
     /// Gives the machine a request of the program. [`Self::run_rust_client`] writes it.
-    pub fn request(&mut self, client: usize, call: Call, kind: Kind, request: &Value) {
+    pub fn request(&mut self, client: usize, call: Call, kind: RequestKind, request: &Value) {
         let id = request["id"].as_str().expect("a request has an id");
         let text = request.to_string();
         self.call(client, call, |machine, caller| {

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use ringpost::client::SendError;
-use ringpost::client::machine::Kind;
+use ringpost::client::machine::RequestKind;
 use serde_json::{Value, json};
 
 use super::client::{Call, code_of};
@@ -68,7 +68,7 @@ impl World {
         self.request(
             client,
             Call::SendTransient(number),
-            Kind::AtMostOnce,
+            RequestKind::AtMostOnce,
             &request,
         );
     }

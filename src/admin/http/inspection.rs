@@ -17,7 +17,7 @@ use crate::admin::request::{check_content_type, read_body_up_to};
 use crate::admin::response::{Answer, json, respond};
 use crate::credentials::KeyRights;
 use crate::error::ErrorCode;
-use crate::id::{Shown, StreamKey};
+use crate::id::{Quoted, StreamKey};
 use crate::inspect::{Activity, Inspection};
 use crate::metrics::history::Report;
 use crate::protocol::api::route::Flag;
@@ -172,7 +172,7 @@ pub(super) async fn set_log_filter(
     if let Some(only) = query.node {
         nodes.retain(|node| node.as_str() == only);
         if nodes.is_empty() {
-            return Err(bad(format!("{} is no live member", Shown::new(&only))));
+            return Err(bad(format!("{} is no live member", Quoted::new(&only))));
         }
     }
     let survey = (admin

@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 use utoipa::openapi::schema::{ObjectBuilder, Type};
 
 use crate::protocol::api::reply::ErrorBody;
-use crate::protocol::json::objects::Fault;
+use crate::protocol::json::objects::ErrorFields;
 use crate::protocol::json::schemas::Rights;
 
 #[derive(ToSchema)]
@@ -168,7 +168,7 @@ pub(super) struct FailedReceipt {
     id: Option<String>,
     #[schema(inline)]
     status: Failure,
-    error: Fault<'static>,
+    error: ErrorFields<'static>,
 }
 
 #[derive(ToSchema)]

@@ -80,7 +80,7 @@ pub enum Action<'a> {
 
 /// The result of checking an [`Action`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum AccessVerdict {
     Allowed,
     Refused,
     /// The rules leave the decision to the backend. The caller has to send it a [`Question`].
@@ -90,7 +90,7 @@ pub enum Verdict {
 /// A verdict with its reason. The text of a refusal names the rule or the claim that would allow the action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Decision<'a> {
-    pub verdict: Verdict,
+    pub verdict: AccessVerdict,
     /// The action as the backend is asked about it. Reading a history counts as joining, unless the rule has `history`.
     pub action: Action<'a>,
     source: Source,
@@ -191,13 +191,13 @@ impl Access {
         };
         let has_right = source == Source::Token && rights.zip(grant).is_some_and(is_given);
         let verdict = match source {
-            Source::Public => Verdict::Allowed,
-            _ if is_anonymous => Verdict::Refused,
-            Source::Backend => Verdict::AskBackend,
-            Source::Anyone => Verdict::Allowed,
-            Source::Members if action.is_by_subscriber() => Verdict::Allowed,
-            Source::Token if has_right => Verdict::Allowed,
-            Source::Members | Source::Token | Source::Nobody => Verdict::Refused,
+            Source::Public => AccessVerdict::Allowed,
+            _ if is_anonymous => AccessVerdict::Refused,
+            Source::Backend => AccessVerdict::AskBackend,
+            Source::Anyone => AccessVerdict::Allowed,
+            Source::Members if action.is_by_subscriber() => AccessVerdict::Allowed,
+            Source::Token if has_right => AccessVerdict::Allowed,
+            Source::Members | Source::Token | Source::Nobody => AccessVerdict::Refused,
         };
         // Unless the rule has a key `history`, the backend is asked about a join.
         let action = match action {
@@ -243,9 +243,9 @@ impl Access {
             Basis::Program | Basis::Backend => true,
         };
         if decision.is_no_longer_claimed {
-            decision.verdict = Verdict::Refused;
+            decision.verdict = AccessVerdict::Refused;
         } else if is_allowed {
-            decision.verdict = Verdict::Allowed;
+            decision.verdict = AccessVerdict::Allowed;
         }
         // A membership allows reading, and also sending if its rights say so.
         if let Some(rights) = subject.membership
@@ -254,12 +254,12 @@ impl Access {
             && !decision.is_no_longer_claimed
         {
             if !grant.is_write || rights == store::Rights::ReadWrite {
-                if decision.verdict != Verdict::Allowed {
-                    decision.verdict = Verdict::Allowed;
+                if decision.verdict != AccessVerdict::Allowed {
+                    decision.verdict = AccessVerdict::Allowed;
                     decision.membership_effect = MembershipEffect::Allowed;
                 }
             } else if self.refuses_readers(&decision) {
-                decision.verdict = Verdict::Refused;
+                decision.verdict = AccessVerdict::Refused;
                 decision.membership_effect = MembershipEffect::Refused;
             }
         }
@@ -451,9 +451,9 @@ impl fmt::Display for Decision<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let action = &self.action;
         let verdict = match self.verdict {
-            Verdict::Allowed => "allowed",
-            Verdict::Refused => "not allowed",
-            Verdict::AskBackend => "the backend decides whether",
+            AccessVerdict::Allowed => "allowed",
+            AccessVerdict::Refused => "not allowed",
+            AccessVerdict::AskBackend => "the backend decides whether",
         };
         write!(f, "{verdict} to {action}: ")?;
         match self.membership_effect {
@@ -466,10 +466,13 @@ impl fmt::Display for Decision<'_> {
         if self.is_no_longer_claimed {
             return f.write_str("the token no longer names it in \"channels\" or \"subs\"");
         }
-        if let (Some(restriction), Verdict::Refused) = (self.restriction, self.verdict) {
+        if let (Some(restriction), AccessVerdict::Refused) = (self.restriction, self.verdict) {
             write!(f, "{restriction}, so ")?;
         }
-        if self.is_anonymous && self.verdict == Verdict::Refused && self.source != Source::Nobody {
+        if self.is_anonymous
+            && self.verdict == AccessVerdict::Refused
+            && self.source != Source::Nobody
+        {
             return f.write_str(match (self.restriction, action) {
                 (Some(_), _) => "an anonymous client needs a subscription token",
                 (None, Action::SendToEveryone) => "the client is anonymous",
@@ -480,7 +483,9 @@ impl fmt::Display for Decision<'_> {
             return f.write_str("nodes allow it with --clients-may-broadcast");
         };
         match (self.source, self.verdict, self.rule) {
-            (Source::Token, Verdict::Allowed, _) => write!(f, "the token has a match for {grant}"),
+            (Source::Token, AccessVerdict::Allowed, _) => {
+                write!(f, "the token has a match for {grant}")
+            }
             (Source::Token, ..) if self.is_claim_malformed => write!(
                 f,
                 "the token needs {grant}; its claim {:?} is malformed: it must be an object whose values are \"r\", \
@@ -488,7 +493,7 @@ impl fmt::Display for Decision<'_> {
                 grant.claim()
             ),
             (Source::Token, ..) => write!(f, "the token needs {grant}"),
-            (Source::Members, Verdict::Refused, _) => {
+            (Source::Members, AccessVerdict::Refused, _) => {
                 f.write_str("only members of the room may do that: join it first")
             }
             (_, _, Some(MatchedRule { name, key, source })) => {

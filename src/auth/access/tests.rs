@@ -45,7 +45,7 @@ fn user(name: &str) -> UserId {
 }
 
 /// Returns the verdict and the reason for alice with these claims.
-fn decide(access: &Access, claims: &Value, action: Action<'_>) -> (Verdict, String) {
+fn decide(access: &Access, claims: &Value, action: Action<'_>) -> (AccessVerdict, String) {
     let claims = claims.as_object().map(SessionClaims::new);
     let user = user("alice");
     let subject = Subject::new(&user, claims.as_ref());
@@ -54,7 +54,13 @@ fn decide(access: &Access, claims: &Value, action: Action<'_>) -> (Verdict, Stri
 }
 
 #[track_caller]
-fn check(access: &Access, claims: &Value, action: Action<'_>, verdict: Verdict, reason: &str) {
+fn check(
+    access: &Access,
+    claims: &Value,
+    action: Action<'_>,
+    verdict: AccessVerdict,
+    reason: &str,
+) {
     let decided = decide(access, claims, action);
     assert_eq!(decided.0, verdict, "{}", decided.1);
     assert!(decided.1.contains(reason), "{}", decided.1);
@@ -74,55 +80,55 @@ fn without_rules_the_claims_of_the_token_decide() {
     };
     let (support, bob) = (user("support-1"), user("bob"));
     for (action, verdict, reason) in [
-        (Action::Join(&ticket), Verdict::Allowed, "has a match"),
-        (to(&ticket, false), Verdict::Allowed, "has a match"),
+        (Action::Join(&ticket), AccessVerdict::Allowed, "has a match"),
+        (to(&ticket, false), AccessVerdict::Allowed, "has a match"),
         (
             Action::RoomPresence {
                 room: &news,
                 is_subscriber: false,
             },
-            Verdict::Allowed,
+            AccessVerdict::Allowed,
             "has a match",
         ),
         (
             to(&news, true),
-            Verdict::Refused,
+            AccessVerdict::Refused,
             r#""rooms":{"news:1":"w"}"#,
         ),
         (
             Action::Join(&drop),
-            Verdict::Refused,
+            AccessVerdict::Refused,
             r#""rooms":{"drop":"r"}"#,
         ),
-        (to(&drop, false), Verdict::Allowed, "has a match"),
+        (to(&drop, false), AccessVerdict::Allowed, "has a match"),
         (
             Action::Join(&room("odd")),
-            Verdict::Refused,
+            AccessVerdict::Refused,
             r#"{"odd":"r"}"#,
         ),
         (
             Action::Join(&room("older")),
-            Verdict::Refused,
+            AccessVerdict::Refused,
             r#"{"older":"r"}"#,
         ),
         (
             Action::SendToUser(&support),
-            Verdict::Allowed,
+            AccessVerdict::Allowed,
             "has a match",
         ),
         (
             Action::UserPresence(&support),
-            Verdict::Refused,
+            AccessVerdict::Refused,
             r#""users":{"support-1":"r"}"#,
         ),
         (
             Action::SendToUser(&bob),
-            Verdict::Refused,
+            AccessVerdict::Refused,
             r#""users":{"bob":"w"}"#,
         ),
         (
             Action::SendToEveryone,
-            Verdict::Refused,
+            AccessVerdict::Refused,
             "--clients-may-broadcast",
         ),
     ] {
@@ -148,50 +154,55 @@ fn the_first_matching_rule_decides_and_its_refusal_is_final() {
         (
             &json!({}),
             Action::Join(&lobby),
-            Verdict::Allowed,
+            AccessVerdict::Allowed,
             r#"rule "lobby" has join = "anyone""#,
         ),
-        (&all, to(&lobby, false), Verdict::Refused, "join it first"),
+        (
+            &all,
+            to(&lobby, false),
+            AccessVerdict::Refused,
+            "join it first",
+        ),
         (
             &json!({}),
             to(&lobby, true),
-            Verdict::Allowed,
+            AccessVerdict::Allowed,
             r#"send = "members""#,
         ),
         (
             &all,
             Action::Join(&audit),
-            Verdict::Refused,
+            AccessVerdict::Refused,
             r#"rule "audit:*" has join = "nobody""#,
         ),
         (
             &all,
             to(&audit, true),
-            Verdict::AskBackend,
+            AccessVerdict::AskBackend,
             r#"send = "backend""#,
         ),
         (
             &json!({"team": "red"}),
             to(&red, false),
-            Verdict::Allowed,
+            AccessVerdict::Allowed,
             r#"send = "anyone""#,
         ),
         (
             &json!({"team": "red"}),
             to(&blue, false),
-            Verdict::Refused,
+            AccessVerdict::Refused,
             "the token needs",
         ),
         (
             &json!({}),
             Action::SendToUser(&user("support-1")),
-            Verdict::Allowed,
+            AccessVerdict::Allowed,
             "anyone",
         ),
         (
             &json!({}),
             Action::UserPresence(&user("support-1")),
-            Verdict::Refused,
+            AccessVerdict::Refused,
             "the token needs",
         ),
     ] {
@@ -208,7 +219,7 @@ fn a_refusal_does_not_suggest_a_claim_that_would_match_other_names() {
             (Action::SendToUser(&user), r#"needs "users":{…:"w"}"#),
         ] {
             let (verdict, reason) = decide(&Access::default(), &json!({}), action);
-            assert_eq!(verdict, Verdict::Refused);
+            assert_eq!(verdict, AccessVerdict::Refused);
             assert!(reason.contains(claim), "{reason}");
             assert!(!reason.contains(&format!("{{{name:?}:")), "{reason}");
         }
@@ -240,13 +251,19 @@ fn insecure_users_may_do_everything_except_send_to_everyone() {
     };
     let (nobody, audit) = (json!(null), room("audit:1"));
     let join = Action::Join(&audit);
-    check(&access, &nobody, join, Verdict::Allowed, "--insecure-users");
+    check(
+        &access,
+        &nobody,
+        join,
+        AccessVerdict::Allowed,
+        "--insecure-users",
+    );
     let everyone = Action::SendToEveryone;
     check(
         &access,
         &nobody,
         everyone,
-        Verdict::Refused,
+        AccessVerdict::Refused,
         "--clients-may-broadcast",
     );
     access.clients_may_broadcast = true;
@@ -254,7 +271,7 @@ fn insecure_users_may_do_everything_except_send_to_everyone() {
         &access,
         &nobody,
         everyone,
-        Verdict::Allowed,
+        AccessVerdict::Allowed,
         "--clients-may-broadcast",
     );
 }
@@ -275,7 +292,7 @@ fn a_decision_reads_the_token_at_most_once_and_only_if_needed() {
             &access,
             &claims,
             Action::Join(&room),
-            Verdict::Refused,
+            AccessVerdict::Refused,
             "the token needs",
         );
         started.elapsed()
@@ -407,7 +424,7 @@ proptest! {
             Action::SendToRoom { room: &name, is_subscriber: false }
         };
         let access = Access::default();
-        let is_allowed = |claims: &Value| decide(&access, claims, action).0 == Verdict::Allowed;
+        let is_allowed = |claims: &Value| decide(&access, claims, action).0 == AccessVerdict::Allowed;
         let mut by_name = entries;
         by_name.sort();
         by_name.dedup_by(|a, b| a.0 == b.0);
@@ -421,11 +438,11 @@ proptest! {
         let action = if is_room { Action::Join(&room) } else { Action::SendToUser(&user) };
         let access = Access::default();
         let (verdict, reason) = decide(&access, &json!({}), action);
-        prop_assert_eq!(verdict, Verdict::Refused);
+        prop_assert_eq!(verdict, AccessVerdict::Refused);
         let grant = action.grant().unwrap();
         prop_assert!(reason.ends_with(&grant.to_string()));
         let claims = serde_json::from_str(&format!("{{{grant}}}")).unwrap();
-        prop_assert_eq!(decide(&access, &claims, action).0, Verdict::Allowed);
+        prop_assert_eq!(decide(&access, &claims, action).0, AccessVerdict::Allowed);
     }
 
     #[test]
@@ -489,9 +506,9 @@ fn verdicts(access: &Access, subject: &Subject<'_>, name: &str, is_subscriber: b
         },
     ];
     let letters = actions.map(|action| match access.decide(subject, action).verdict {
-        Verdict::Allowed => 'y',
-        Verdict::Refused => 'n',
-        Verdict::AskBackend => 'b',
+        AccessVerdict::Allowed => 'y',
+        AccessVerdict::Refused => 'n',
+        AccessVerdict::AskBackend => 'b',
     });
     letters.iter().collect()
 }
@@ -533,7 +550,7 @@ fn a_rule_for_all_opens_no_private_room_and_a_limited_one_only_to_its_users() {
     }
     let secret = room("$secret");
     let with_token = access.decide_on(Basis::SubscriptionToken, &subject, Action::Join(&secret));
-    assert_eq!(with_token.verdict, Verdict::Allowed);
+    assert_eq!(with_token.verdict, AccessVerdict::Allowed);
 }
 
 #[test]
@@ -553,7 +570,7 @@ fn history_and_presence_follow_join_unless_the_rule_names_them() {
         );
         assert_eq!(
             (decision.verdict, decision.action.kind()),
-            (Verdict::AskBackend, asked)
+            (AccessVerdict::AskBackend, asked)
         );
     }
 }
@@ -587,14 +604,17 @@ fn an_anonymous_client_may_do_only_what_is_public() {
             );
         }
         let on = |basis, action| access.decide_on(basis, &subject, action).verdict;
-        assert_eq!(on(Basis::Request, Action::SendToEveryone), Verdict::Refused);
+        assert_eq!(
+            on(Basis::Request, Action::SendToEveryone),
+            AccessVerdict::Refused
+        );
         assert_eq!(
             on(Basis::ChannelClaim, Action::Join(&private)),
-            Verdict::Refused
+            AccessVerdict::Refused
         );
         assert_eq!(
             on(Basis::SubscriptionToken, Action::Join(&private)),
-            Verdict::Allowed
+            AccessVerdict::Allowed
         );
     }
 }
@@ -634,7 +654,7 @@ fn a_rule_covers_the_private_rooms_of_its_names_and_a_right_in_a_token_does_not(
     );
     assert_eq!(access.rules.options_of("$$chat:1"), None);
     let to_other = decide(&access, &claims, Action::SendToUser(&user("$bob")));
-    assert_eq!(to_other.0, Verdict::Refused);
+    assert_eq!(to_other.0, AccessVerdict::Refused);
 }
 
 #[test]

@@ -63,7 +63,7 @@ impl LoginHeaders {
 
 /// What a client says about itself when it connects, if its protocol has a place for that. Empty fields are absent.
 #[derive(Clone, Copy, Default)]
-pub struct Introduction<'a> {
+pub struct LoginDetails<'a> {
     /// Any JSON value, not checked yet.
     pub data: &'a [u8],
     /// The name of the client's library or application.
@@ -83,7 +83,7 @@ struct QuestionJson<'a> {
     version: &'a str,
 }
 
-impl Introduction<'_> {
+impl LoginDetails<'_> {
     /// Returns the body of the request that asks the backend who the client is. Fails if `data` is not one JSON value.
     pub fn question(&self, headers: &LoginHeaders) -> Result<Bytes, BodyError> {
         let data = std::str::from_utf8(self.data).map_err(|_| BodyError::NotJson)?;
@@ -139,7 +139,7 @@ mod tests {
 
     use super::*;
 
-    fn asked(introduction: Introduction<'_>, headers: &LoginHeaders) -> Value {
+    fn asked(introduction: LoginDetails<'_>, headers: &LoginHeaders) -> Value {
         serde_json::from_slice(&introduction.question(headers).unwrap()).unwrap()
     }
 
@@ -162,14 +162,14 @@ mod tests {
             &sent.map(|(name, value)| (name.into(), value.into())).into(),
         );
         assert_eq!(
-            asked(Introduction::default(), &headers),
+            asked(LoginDetails::default(), &headers),
             json!({"action": "connect", "headers": {"cookie": "a=1; b=2", "x-session": "s"}})
         );
     }
 
     #[test]
     fn the_data_of_a_client_cannot_add_fields_to_the_question() {
-        let with = |data| Introduction {
+        let with = |data| LoginDetails {
             data,
             name: "js",
             version: "",

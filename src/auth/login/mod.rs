@@ -18,7 +18,7 @@ use serde_json::Value;
 use crate::id::UserId;
 use crate::util::json::parse_object;
 
-pub(crate) use backend::{Introduction, LoginAnswer, LoginHeaders};
+pub(crate) use backend::{LoginAnswer, LoginDetails, LoginHeaders};
 pub use key::KeyError;
 pub(crate) use key::{KeySet, MissingKey};
 pub use options::{INFO_BYTES_MAX, OptionError, Overrides, SubscriptionOptions};
@@ -181,7 +181,7 @@ pub struct Principal {
 
 impl Principal {
     /// Returns a principal without a token: an anonymous client, or a user of a node that takes no tokens.
-    pub fn believed(user: UserId) -> Self {
+    pub fn without_token(user: UserId) -> Self {
         Self {
             user,
             expires_at: None,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::key::{KeyError, KeySet};
 use crate::config::address::{self, AddressError};
-use crate::limits::rate::{Rate, Used};
+use crate::limits::rate::{Bucket, Rate};
 use crate::util::json::parse_value;
 
 /// What follows an issuer's URL in that of its discovery document (`OpenID` Connect Discovery 1.0, section 4).
@@ -139,7 +139,7 @@ pub(crate) struct Schedule {
     /// When the next regular fetch starts. Tokens can ask for one before, but cannot postpone this one.
     due_at: Duration,
     /// Limits the fetches that tokens cause.
-    on_demand: Used,
+    on_demand: Bucket,
 }
 
 #[derive(Debug, Clone, Copy, Default)]

@@ -116,14 +116,14 @@ impl Input {
 }
 
 /// The reply to a request, or the reason why it has failed.
-pub type Outcome = Result<Box<Reply>, SendError>;
+pub type RequestResult = Result<Box<Reply>, SendError>;
 
 /// The channel on which the program waits for a result, and the permit that counts its request as outstanding.
-pub type Caller = (oneshot::Sender<Outcome>, OwnedSemaphorePermit);
+pub type Caller = (oneshot::Sender<RequestResult>, OwnedSemaphorePermit);
 
 /// Type of a request, as far as the client's state depends on it.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum RequestKind {
     /// A message with qos 0: it must not be sent again on another connection.
     AtMostOnce,
     /// A stored message: it is sent again after a reconnect, unless the client then has another user id.
@@ -148,7 +148,7 @@ pub enum Kind {
 struct Pending {
     /// After a reconnect or an overload, requests are sent again in the order of their numbers.
     number: u64,
-    kind: Kind,
+    kind: RequestKind,
     text: Bytes,
     /// The connection on which the request was last sent. `None` if it was never sent,
     /// or if its only attempt was refused for overload.
@@ -165,12 +165,12 @@ struct Pending {
 impl Pending {
     /// Returns true if the reply can come on this connection only.
     fn depends_on(&self, connection: ConnectionId) -> bool {
-        self.kind == Kind::AtMostOnce && self.written == Some(connection)
+        self.kind == RequestKind::AtMostOnce && self.written == Some(connection)
     }
 
     /// Returns the request with this id as an append, if it is one.
     fn append<'a>(&'a self, id: &'a str) -> Option<Append<'a>> {
-        let Kind::Append { target, .. } = &self.kind else {
+        let RequestKind::Append { target, .. } = &self.kind else {
             return None;
         };
         let number = self.number;
@@ -178,7 +178,7 @@ impl Pending {
     }
 
     /// Gives the result to the program, and frees the request's permit.
-    fn settle(self, outcome: Outcome) {
+    fn settle(self, outcome: RequestResult) {
         let (reply, _permit) = self.caller;
         // The program may have dropped the receiver.
         let _ = reply.send(outcome);
@@ -341,7 +341,7 @@ impl Machine {
         &mut self,
         id: &str,
         text: impl Into<Bytes>,
-        kind: Kind,
+        kind: RequestKind,
         caller: Caller,
     ) -> Result<(), SendError> {
         let closed = self.close_by.map(|_| Error::ByProgram);
@@ -550,7 +550,10 @@ impl Machine {
             // could be delivered twice, so these requests fail instead.
             let is_in_doubt = |request: &Pending| {
                 request.written.is_some()
-                    && matches!(request.kind, Kind::AtLeastOnce | Kind::Append { .. })
+                    && matches!(
+                        request.kind,
+                        RequestKind::AtLeastOnce | RequestKind::Append { .. }
+                    )
             };
             for (_, request) in self.requests.extract_if(|_, request| is_in_doubt(request)) {
                 request.settle(Err(SendError::Unknown(error.clone())));
@@ -590,7 +593,9 @@ impl Machine {
         self.pace.reset();
         // Send all pending requests again, except those with qos 0 that were already written.
         self.held = (self.requests.iter())
-            .filter(|(_, request)| request.written.is_none() || request.kind != Kind::AtMostOnce)
+            .filter(|(_, request)| {
+                request.written.is_none() || request.kind != RequestKind::AtMostOnce
+            })
             .map(|(id, request)| (request.number, id.clone()))
             .collect();
         self.write_held();
@@ -841,20 +846,20 @@ impl Machine {
     /// Returns whether a request that was refused for overload may be sent again.
     fn may_repeat(&self, request: &Pending) -> bool {
         // The node may have carried out a later request about the same room, and the repeat would undo that.
-        let is_followed_by = |is_opposite: &dyn Fn(&Kind) -> bool| {
+        let is_followed_by = |is_opposite: &dyn Fn(&RequestKind) -> bool| {
             self.requests.values().any(|later| {
                 later.number > request.number && later.written.is_some() && is_opposite(&later.kind)
             })
         };
         match &request.kind {
-            Kind::AtMostOnce => false,
-            Kind::Join { room, .. } => {
-                !is_followed_by(&|kind| matches!(kind, Kind::Leave(left) if left == room))
+            RequestKind::AtMostOnce => false,
+            RequestKind::Join { room, .. } => {
+                !is_followed_by(&|kind| matches!(kind, RequestKind::Leave(left) if left == room))
             }
-            Kind::Leave(left) => {
-                !is_followed_by(&|kind| matches!(kind, Kind::Join { room, .. } if room == left))
-            }
-            Kind::AtLeastOnce | Kind::Append { .. } | Kind::Other => true,
+            RequestKind::Leave(left) => !is_followed_by(
+                &|kind| matches!(kind, RequestKind::Join { room, .. } if room == left),
+            ),
+            RequestKind::AtLeastOnce | RequestKind::Append { .. } | RequestKind::Other => true,
         }
     }
 
@@ -875,7 +880,7 @@ impl Machine {
         };
         let text = match &request.kind {
             // The client's position may have changed since the program's call.
-            Kind::Join { room, rewinds } if !rewinds => {
+            RequestKind::Join { room, rewinds } if !rewinds => {
                 encode_join(id, room, self.position_in(room)).into()
             }
             _ => request.text.clone(),
@@ -916,7 +921,7 @@ impl Machine {
 
     /// Returns the failure for a request, if it is an append that would leave a hole in its text.
     fn hole_before(&self, id: &str, request: &Pending) -> Option<Failure> {
-        let is_last = matches!(request.kind, Kind::Append { is_last: true, .. });
+        let is_last = matches!(request.kind, RequestKind::Append { is_last: true, .. });
         // A failed append that is being repeated ahead of this request is no obstacle: the
         // node sees both, and enforces the order itself.
         let is_pending =
@@ -946,7 +951,7 @@ impl Machine {
             if self.wait_after(&failure).is_some() && self.may_repeat(&request) {
                 return self.hold(reply.id, request, failure);
             }
-            if let (true, Kind::Join { room, .. }) = (failure.retry, &request.kind) {
+            if let (true, RequestKind::Join { room, .. }) = (failure.retry, &request.kind) {
                 self.schedule_rejoin(now, room);
             }
             if let Some(append) = request.append(&reply.id) {
@@ -957,7 +962,7 @@ impl Machine {
         if let Some(append) = request.append(&reply.id) {
             self.holes.accepted(now, append, reply.duplicate);
         }
-        if let (Some(joined), Kind::Join { room, rewinds }) = (&reply.joined, &request.kind)
+        if let (Some(joined), RequestKind::Join { room, rewinds }) = (&reply.joined, &request.kind)
             && !self.leaves_after(request.number, room)
         {
             match joined.recovered {
@@ -1221,7 +1226,7 @@ impl Machine {
     ) -> Result<(), SendError> {
         let text = encode_join(id, room, since);
         let (room, rewinds) = (room.to_owned(), since.is_some());
-        self.request(id, text, Kind::Join { room, rewinds }, caller)
+        self.request(id, text, RequestKind::Join { room, rewinds }, caller)
     }
 
     /// Returns the position from which a join has to continue a room that the program already gets.
@@ -1234,7 +1239,7 @@ impl Machine {
     /// Leaves a room. The program gets none of its messages from here on, unless the user is a member.
     pub fn leave(&mut self, id: &str, room: &str, caller: Caller) -> Result<(), SendError> {
         let text = Request::Leave { id, room }.encode();
-        self.request(id, text, Kind::Leave(room.to_owned()), caller)?;
+        self.request(id, text, RequestKind::Leave(room.to_owned()), caller)?;
         if self.catch_up.is_member(room) {
             self.unsubscribed(room);
         } else {
@@ -1254,7 +1259,7 @@ impl Machine {
             .requests
             .values()
             .filter(|request| request.number > number);
-        later.any(|request| matches!(&request.kind, Kind::Leave(room) if room == left))
+        later.any(|request| matches!(&request.kind, RequestKind::Leave(room) if room == left))
     }
 
     /// Removes a room with its queued messages and changes.

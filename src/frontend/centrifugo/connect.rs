@@ -16,7 +16,7 @@ use super::messages::{
 use super::positions::{POSITIONS_BYTES_MAX, PositionBudget, StaleRooms, recovers_from};
 use super::proto::{Command, ConnectRequest, SubscribeRequest};
 use super::subscriptions::Subscriptions;
-use crate::auth::login::{Introduction, LoginHeaders, OptionError, Principal, TokenError};
+use crate::auth::login::{LoginDetails, LoginHeaders, OptionError, Principal, TokenError};
 use crate::config::Config;
 use crate::error::{CloseCode, ErrorCode};
 use crate::frontend::admitted::Admitted;
@@ -87,7 +87,7 @@ impl Login for Handshake {
             ticket: None,
             token: Some(&*connect.token).filter(|token| !token.is_empty()),
             headers: &headers,
-            introduction: Introduction {
+            introduction: LoginDetails {
                 data: &connect.data,
                 name: &connect.name,
                 version: &connect.version,

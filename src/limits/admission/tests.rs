@@ -30,37 +30,46 @@ fn number(number: u32) -> IpAddr {
 fn a_full_node_answers_only_a_bounded_number_of_further_connections() {
     let mut node = node(2, 100);
     let mut open = |n| node.open(number(n), false, SECOND);
-    assert_eq!([open(1), open(2)], [Verdict::Admitted; 2]);
+    assert_eq!([open(1), open(2)], [AdmissionVerdict::Admitted; 2]);
     for n in 0..u32::try_from(REJECTING_MAX).unwrap() {
-        assert_eq!(open(n), Verdict::Over(Limit::Node));
+        assert_eq!(open(n), AdmissionVerdict::Over(Limit::Node));
     }
-    assert_eq!(open(3), Verdict::Dropped(Limit::Node));
-    node.close(number(3), Verdict::Dropped(Limit::Node), SECOND);
+    assert_eq!(open(3), AdmissionVerdict::Dropped(Limit::Node));
+    node.close(number(3), AdmissionVerdict::Dropped(Limit::Node), SECOND);
     assert_eq!(
         node.open(number(3), false, SECOND),
-        Verdict::Dropped(Limit::Node)
+        AdmissionVerdict::Dropped(Limit::Node)
     );
-    node.close(number(0), Verdict::Over(Limit::Node), SECOND);
+    node.close(number(0), AdmissionVerdict::Over(Limit::Node), SECOND);
     assert_eq!(
         node.open(number(3), false, SECOND),
-        Verdict::Over(Limit::Node)
+        AdmissionVerdict::Over(Limit::Node)
     );
-    node.close(number(1), Verdict::Admitted, SECOND);
-    assert_eq!(node.open(number(3), false, SECOND), Verdict::Admitted);
+    node.close(number(1), AdmissionVerdict::Admitted, SECOND);
+    assert_eq!(
+        node.open(number(3), false, SECOND),
+        AdmissionVerdict::Admitted
+    );
     assert_eq!(node.connections, 2);
 }
 
 #[test]
 fn a_connection_refused_by_a_full_node_does_not_count_for_its_address() {
     let mut node = node(1, 1);
-    assert_eq!(node.open(number(1), false, SECOND), Verdict::Admitted);
+    assert_eq!(
+        node.open(number(1), false, SECOND),
+        AdmissionVerdict::Admitted
+    );
     assert_eq!(
         node.open(number(2), false, SECOND),
-        Verdict::Over(Limit::Node)
+        AdmissionVerdict::Over(Limit::Node)
     );
-    node.close(number(2), Verdict::Over(Limit::Node), SECOND);
-    node.close(number(1), Verdict::Admitted, SECOND);
-    assert_eq!(node.open(number(2), false, SECOND), Verdict::Admitted);
+    node.close(number(2), AdmissionVerdict::Over(Limit::Node), SECOND);
+    node.close(number(1), AdmissionVerdict::Admitted, SECOND);
+    assert_eq!(
+        node.open(number(2), false, SECOND),
+        AdmissionVerdict::Admitted
+    );
 }
 
 #[test]
@@ -75,11 +84,14 @@ fn limits_apply_to_an_ipv4_address_or_an_ipv6_64_unless_exempt() {
         ("192.0.2.7", "192.0.2.7", false),
         ("::ffff:192.0.2.8", "192.0.2.8", false),
     ] {
-        assert_eq!(node.open(address(first), false, SECOND), Verdict::Admitted);
+        assert_eq!(
+            node.open(address(first), false, SECOND),
+            AdmissionVerdict::Admitted
+        );
         let expected = if same {
-            Verdict::Over(Limit::Address)
+            AdmissionVerdict::Over(Limit::Address)
         } else {
-            Verdict::Admitted
+            AdmissionVerdict::Admitted
         };
         assert_eq!(
             node.open(address(second), false, SECOND),
@@ -105,20 +117,26 @@ fn too_frequent_connections_get_an_answer_only_without_tls() {
     node.connects = Rate::new(1, 3);
     for _ in 0..3 {
         let verdict = node.open(number(1), false, SECOND);
-        assert_eq!(verdict, Verdict::Admitted);
+        assert_eq!(verdict, AdmissionVerdict::Admitted);
         node.close(number(1), verdict, SECOND);
     }
     let mut open = |n, tls, now| node.open(number(n), tls, now);
-    assert_eq!(open(1, true, SECOND), Verdict::Dropped(Limit::Rate));
-    assert_eq!(open(1, false, SECOND), Verdict::Over(Limit::Rate));
-    assert_eq!(open(2, true, SECOND), Verdict::Admitted);
-    assert_eq!(open(1, true, SECOND * 2), Verdict::Admitted);
+    assert_eq!(
+        open(1, true, SECOND),
+        AdmissionVerdict::Dropped(Limit::Rate)
+    );
+    assert_eq!(open(1, false, SECOND), AdmissionVerdict::Over(Limit::Rate));
+    assert_eq!(open(2, true, SECOND), AdmissionVerdict::Admitted);
+    assert_eq!(open(1, true, SECOND * 2), AdmissionVerdict::Admitted);
 }
 
 #[test]
 fn unused_addresses_are_removed_when_there_are_many() {
     let mut node = node(1000, 100);
-    assert_eq!(node.open(number(0), false, SECOND), Verdict::Admitted);
+    assert_eq!(
+        node.open(number(0), false, SECOND),
+        AdmissionVerdict::Admitted
+    );
     let most = u32::try_from(SWEEP_MIN).unwrap();
     for n in 1..most {
         node.handshake(number(n), SECOND);
@@ -162,13 +180,13 @@ proptest! {
         for step in steps {
             match step {
                 Operation::Open(n) => {
-                    let mine = |(other, verdict): &&(u32, Verdict)| *other == n && *verdict == Verdict::Admitted;
+                    let mine = |(other, verdict): &&(u32, AdmissionVerdict)| *other == n && *verdict == AdmissionVerdict::Admitted;
                     let of_address = open.iter().filter(mine).count();
-                    let all = open.iter().filter(|(_, verdict)| *verdict == Verdict::Admitted).count();
+                    let all = open.iter().filter(|(_, verdict)| *verdict == AdmissionVerdict::Admitted).count();
                     let expected = match (of_address, all) {
-                        (3, _) => Verdict::Over(Limit::Address),
-                        (_, 8) => Verdict::Over(Limit::Node),
-                        _ => Verdict::Admitted,
+                        (3, _) => AdmissionVerdict::Over(Limit::Address),
+                        (_, 8) => AdmissionVerdict::Over(Limit::Node),
+                        _ => AdmissionVerdict::Admitted,
                     };
                     prop_assert_eq!(node.open(number(n), false, now), expected);
                     open.push((n, expected));
@@ -186,7 +204,7 @@ proptest! {
         }
         let mut per_address = HashMap::new();
         for (n, verdict) in &open {
-            *per_address.entry(*n).or_insert(0) += usize::from(*verdict == Verdict::Admitted);
+            *per_address.entry(*n).or_insert(0) += usize::from(*verdict == AdmissionVerdict::Admitted);
         }
         prop_assert_eq!(node.connections, per_address.values().sum::<usize>());
         for (n, verdict) in open {

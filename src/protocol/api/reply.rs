@@ -42,12 +42,13 @@ pub(crate) fn encoded(object: &impl serde::Serialize) -> Bytes {
 #[derive(Serialize, ToSchema)]
 #[schema(as = Fault)]
 pub(crate) struct ErrorBody<'a> {
-    error: objects::Fault<'a>,
+    error: objects::ErrorFields<'a>,
 }
 
 /// The body of a response to a call that has failed as a whole.
 pub fn error(fault: &Fault) -> Bytes {
-    let error = objects::Fault::new(fault.code, &fault.message).with_retry_after(fault.retry_after);
+    let error =
+        objects::ErrorFields::new(fault.code, &fault.message).with_retry_after(fault.retry_after);
     encoded(&ErrorBody { error })
 }
 

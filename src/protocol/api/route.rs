@@ -6,7 +6,7 @@ use serde::{Deserialize, Deserializer};
 use utoipa::IntoParams;
 
 use super::{Fault, bad, user_id};
-use crate::id::{Shown, UserId};
+use crate::id::{Quoted, UserId};
 
 /// Maximum number of users in one response.
 pub const ROOM_USERS_MAX: u32 = 1000;
@@ -30,7 +30,7 @@ pub fn check_query(
                 [] => "none".to_owned(),
                 names => names.join(", "),
             };
-            let name = Shown::new(name);
+            let name = Quoted::new(name);
             return Err(bad(format!(
                 "unknown parameter {name}; {method} {pattern} takes {takes}"
             )));

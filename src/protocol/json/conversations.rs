@@ -4,7 +4,7 @@ use serde::{Serialize, Serializer};
 use utoipa::ToSchema;
 
 use super::fields::{Fields, Text};
-use super::objects::{MessageObject, Place};
+use super::objects::{MessageObject, PositionFields};
 use super::schemas;
 use crate::error::Refusal;
 use crate::id::{RoomName, StreamKey, UserId};
@@ -45,7 +45,7 @@ struct MemberObject<'a> {
     user: &'a str,
     #[schema(value_type = schemas::Rights)]
     rights: &'static str,
-    read: Place,
+    read: PositionFields,
 }
 
 impl<'a> MemberList<'a> {
@@ -102,13 +102,13 @@ struct UserRoom<'a> {
     rights: &'static str,
     /// Number of messages after `read`, also those that are no longer stored.
     unread: u64,
-    read: Place,
+    read: PositionFields,
     /// The position for which the other fields are true.
-    top: Place,
+    top: PositionFields,
     /// Only for clients.
     #[schema(ignore)]
     #[serde(skip_serializing_if = "Option::is_none")]
-    start: Option<Place>,
+    start: Option<PositionFields>,
     /// Absent if the member may see no message.
     #[serde(skip_serializing_if = "Option::is_none")]
     last: Option<MessageObject<'a>>,

@@ -7,7 +7,8 @@ use serde::Serialize;
 
 use super::conversations::{MemberList, PageReply, RoomList};
 use super::objects::{
-    self, About, CheckedJson, Fault, History, Object, ReceiptObject, Roster, Status, StreamObject,
+    self, CheckedJson, ErrorFields, ErrorSubject, History, Object, ReceiptObject, Roster, Status,
+    StreamObject,
 };
 use crate::error::ErrorCode;
 use crate::protocol::event::{EVENTS_DROPPED, Event, UNSUBSCRIBED};
@@ -37,7 +38,7 @@ pub fn encode(outgoing: &Outgoing) -> Bytes {
         Outgoing::Close(close) => {
             let error = close
                 .error
-                .map(|code| error(Fault::new(code, &close.reason), None));
+                .map(|code| error(ErrorFields::new(code, &close.reason), None));
             [frames(error, 0), close.frame()].concat().into()
         }
     }
@@ -85,7 +86,7 @@ fn reply(reply: &Reply) -> Bytes {
             receipt(id.as_str(), Status::Failed { error })
         }
         Reply::CallFailed { id, refusal } => {
-            let mut error = Fault::from(refusal);
+            let mut error = ErrorFields::from(refusal);
             error.retry &= refusal.code != ErrorCode::Unknown;
             receipt(id, Status::Failed { error })
         }
@@ -191,10 +192,10 @@ fn event(event: &Event) -> Bytes {
         }),
         Event::Unsubscribed { room, user } => {
             let (room, user) = (room.as_str(), user.as_str());
-            let why = Fault::new(ErrorCode::NotAllowed, UNSUBSCRIBED);
+            let why = ErrorFields::new(ErrorCode::NotAllowed, UNSUBSCRIBED);
             let both = [
                 Object::Left { room, user },
-                error(why, Some(About::Room(room))),
+                error(why, Some(ErrorSubject::Room(room))),
             ];
             frames(both, event.size())
         }
@@ -213,21 +214,26 @@ fn event(event: &Event) -> Bytes {
             after_ms: *after_ms,
         }),
         Event::Error(refusal) => object(error(refusal.into(), None)),
-        Event::RoomError { room, refusal } => {
-            object(error(refusal.into(), Some(About::Room(room.as_str()))))
-        }
-        Event::PresenceError { key, refusal } => {
-            object(error(refusal.into(), Some(About::Presence(key.into()))))
-        }
+        Event::RoomError { room, refusal } => object(error(
+            refusal.into(),
+            Some(ErrorSubject::Room(room.as_str())),
+        )),
+        Event::PresenceError { key, refusal } => object(error(
+            refusal.into(),
+            Some(ErrorSubject::Presence(key.into())),
+        )),
         // This protocol has no form for these.
         Event::Clients(_)
         | Event::ExpiryChanged { .. }
         | Event::KeptAsMember(_)
         | Event::Position { .. } => Bytes::new(),
-        Event::EventsDropped => object(error(Fault::new(ErrorCode::Unknown, EVENTS_DROPPED), None)),
+        Event::EventsDropped => object(error(
+            ErrorFields::new(ErrorCode::Unknown, EVENTS_DROPPED),
+            None,
+        )),
     }
 }
 
-fn error<'a>(error: Fault<'a>, about: Option<About<'a>>) -> Object<'a> {
+fn error<'a>(error: ErrorFields<'a>, about: Option<ErrorSubject<'a>>) -> Object<'a> {
     Object::Error { error, about }
 }

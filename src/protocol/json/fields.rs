@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 use smallvec::SmallVec;
 
 use crate::error::Refusal;
-use crate::id::Shown;
+use crate::id::Quoted;
 use crate::protocol::request::bad;
 
 /// A string, borrowed unless it has escapes.
@@ -65,7 +65,7 @@ impl<'a> Fields<'a> {
         let Some(name) = names.find(|name| !known.contains(name)) else {
             return Ok(());
         };
-        let (name, known) = (Shown::new(name), known.join(", "));
+        let (name, known) = (Quoted::new(name), known.join(", "));
         Err(bad(format!("unknown field {name}; the fields are {known}")))
     }
 

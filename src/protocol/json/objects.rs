@@ -73,13 +73,13 @@ pub enum Object<'a> {
         user: &'a str,
         member: bool,
         #[serde(skip_serializing_if = "Option::is_none")]
-        start: Option<Place>,
+        start: Option<PositionFields>,
     },
     Read {
         room: &'a str,
         user: &'a str,
         #[serde(flatten)]
-        position: Place,
+        position: PositionFields,
     },
     Subscribed {
         room: &'a str,
@@ -134,9 +134,9 @@ pub enum Object<'a> {
     },
     Error {
         #[serde(flatten)]
-        error: Fault<'a>,
+        error: ErrorFields<'a>,
         #[serde(flatten)]
-        about: Option<About<'a>>,
+        about: Option<ErrorSubject<'a>>,
     },
     Pong {
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -147,7 +147,7 @@ pub enum Object<'a> {
 /// The subject of an `error`.
 #[derive(Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum About<'a> {
+pub enum ErrorSubject<'a> {
     /// A room that the session has joined.
     Room(&'a str),
     Presence(Address<'a>),
@@ -180,9 +180,9 @@ pub struct MessageObject<'a> {
     /// `inbox` or `room:NAME`.
     #[schema(value_type = String)]
     stream: StreamName<'a>,
-    #[schema(value_type = Place, inline)]
+    #[schema(value_type = PositionFields, inline)]
     #[serde(flatten)]
-    position: Option<Place>,
+    position: Option<PositionFields>,
     id: &'a str,
     from: &'a str,
     #[schema(value_type = schemas::Recipient)]
@@ -215,7 +215,7 @@ impl<'a> From<Message<'a>> for MessageObject<'a> {
         Self {
             r#type: MessageTag::Message,
             stream: StreamName(message.to),
-            position: message.position.map(Place::from),
+            position: message.position.map(PositionFields::from),
             id: message.id,
             from: message.from,
             to: message.to.map_or(Address::Everyone, Address::from),
@@ -242,7 +242,7 @@ pub enum StreamObject<'a> {
 pub struct Changed<'a> {
     stream: StreamName<'a>,
     #[serde(flatten)]
-    position: Option<Place>,
+    position: Option<PositionFields>,
     message: MessageObject<'a>,
 }
 
@@ -252,7 +252,7 @@ pub struct Changed<'a> {
 pub struct Appended<'a> {
     stream: StreamName<'a>,
     #[serde(flatten)]
-    position: Option<Place>,
+    position: Option<PositionFields>,
     from: &'a str,
     target: &'a str,
     text: CheckedJson<'a>,
@@ -263,7 +263,10 @@ impl<'a> From<Message<'a>> for StreamObject<'a> {
         let Some(change) = message.meta.change else {
             return Self::Message(message.into());
         };
-        let (stream, position) = (StreamName(message.to), message.position.map(Place::from));
+        let (stream, position) = (
+            StreamName(message.to),
+            message.position.map(PositionFields::from),
+        );
         if change.kind == ChangeKind::Append {
             return Self::Appended(Appended {
                 stream,
@@ -330,7 +333,7 @@ pub enum Status<'a> {
     },
     Left,
     Failed {
-        error: Fault<'a>,
+        error: ErrorFields<'a>,
     },
 }
 
@@ -344,7 +347,7 @@ impl<'a> From<&'a Receipt> for Status<'a> {
                 ref message,
                 retry_after,
             } => Self::Failed {
-                error: Fault::new(code, message).with_retry_after(retry_after),
+                error: ErrorFields::new(code, message).with_retry_after(retry_after),
             },
         }
     }
@@ -357,7 +360,7 @@ pub struct RoomEntry<'a> {
     #[serde(flatten)]
     start: Option<StartFields>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    error: Option<Fault<'a>>,
+    error: Option<ErrorFields<'a>>,
 }
 
 impl<'a> From<&'a JoinedRoom> for RoomEntry<'a> {
@@ -365,7 +368,7 @@ impl<'a> From<&'a JoinedRoom> for RoomEntry<'a> {
         Self {
             room: room.as_str(),
             start: outcome.as_ref().ok().copied().map(StartFields::from),
-            error: outcome.as_ref().err().map(Fault::from),
+            error: outcome.as_ref().err().map(ErrorFields::from),
         }
     }
 }
@@ -373,7 +376,7 @@ impl<'a> From<&'a JoinedRoom> for RoomEntry<'a> {
 /// The fields of an error.
 #[derive(Serialize, ToSchema)]
 #[schema(as = Error)]
-pub struct Fault<'a> {
+pub struct ErrorFields<'a> {
     #[schema(schema_with = schemas::error_code)]
     code: &'static str,
     message: &'a str,
@@ -385,7 +388,7 @@ pub struct Fault<'a> {
     retry_after_ms: Option<u64>,
 }
 
-impl<'a> Fault<'a> {
+impl<'a> ErrorFields<'a> {
     /// Creates an error whose code decides whether to retry.
     pub fn new(code: ErrorCode, message: &'a str) -> Self {
         Self {
@@ -409,7 +412,7 @@ pub(crate) fn millis_rounded_up(wait: Duration) -> u64 {
     u64::try_from(wait.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
-impl<'a> From<&'a Refusal> for Fault<'a> {
+impl<'a> From<&'a Refusal> for ErrorFields<'a> {
     fn from(refusal: &'a Refusal) -> Self {
         Self::new(refusal.code, &refusal.message).with_retry_after(refusal.retry_after)
     }
@@ -418,13 +421,13 @@ impl<'a> From<&'a Refusal> for Fault<'a> {
 /// The fields of a position.
 #[derive(Serialize, ToSchema)]
 #[schema(as = Position)]
-pub struct Place {
+pub struct PositionFields {
     #[schema(value_type = String)]
     epoch: AsText<EpochId>,
     offset: u64,
 }
 
-impl From<Position> for Place {
+impl From<Position> for PositionFields {
     fn from(Position { epoch, offset }: Position) -> Self {
         Self {
             epoch: AsText(epoch),
@@ -438,7 +441,7 @@ impl From<Position> for Place {
 pub struct StartFields {
     #[schema(inline)]
     #[serde(flatten)]
-    position: Place,
+    position: PositionFields,
     /// Present with `since`. False if messages behind the position are gone.
     #[serde(skip_serializing_if = "Option::is_none")]
     recovered: Option<bool>,
@@ -492,7 +495,7 @@ pub struct History<'a> {
     more: bool,
     /// The messages have all their changes up to this position, and no later ones.
     #[schema(inline)]
-    top: Place,
+    top: PositionFields,
 }
 
 impl<'a> History<'a> {

@@ -16,7 +16,7 @@ use crate::protocol::message::Recipient;
 use crate::protocol::page::{PAGE_MESSAGES_MAX, Page};
 use crate::protocol::request::{
     Call, InvalidRequest, Join, JoinRoom, Qos, REQUEST_ID_BYTES_MAX, Request, RequestLimits,
-    SendKind, SendMeta, SendRequest, bad, check_promise, checked_method, checked_position,
+    SendKind, SendMeta, SendRequest, bad, check_qos, checked_method, checked_position,
     checked_room, checked_target, checked_user, is_request_id,
 };
 use crate::store::Resume;
@@ -205,7 +205,7 @@ fn send_to<'a>(kind: &str, fields: &Fields<'a>, to: Recipient) -> Result<SendReq
     };
     let notify = fields.flag("notify")?.unwrap_or(false);
     let echo = fields.flag("echo")?.unwrap_or(true);
-    check_promise(&to, qos, notify).map_err(bad)?;
+    check_qos(&to, qos, notify).map_err(bad)?;
     let id = match (qos, fields.get("id")?) {
         (Qos::AtMostOnce, None) => Cow::Borrowed(""),
         _ => id(fields)?,

@@ -93,7 +93,7 @@ fn a_follower_is_told_of_the_gap_if_a_room_has_too_many_changes_in_a_tick() {
     found(&router);
     later(&router, &clock, Duration::from_millis(250));
     let follower = router.open(SessionConfig {
-        principal: Principal::believed(user("alice")),
+        principal: Principal::without_token(user("alice")),
         onward: "".into(),
         is_raw: false,
         sees_clients: true,
@@ -134,6 +134,8 @@ fn a_new_token_without_an_info_keeps_the_info_of_the_session() {
     let (router, _) = starting_with(1 << 20);
     let alice = session(&router, &user("alice"));
     alice.set_info("1".into());
-    alice.renew(Principal::believed(user("alice"))).unwrap();
+    alice
+        .renew(Principal::without_token(user("alice")))
+        .unwrap();
     assert_eq!(alice.info().as_deref(), Some("1"));
 }

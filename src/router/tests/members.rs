@@ -573,7 +573,7 @@ impl Chat {
         let node = &self.pair.nodes[1];
         let position = position.map(|at| (self.room.clone(), Resume::After(at)));
         let session = node.open(SessionConfig {
-            principal: Principal::believed(self.user.clone()),
+            principal: Principal::without_token(self.user.clone()),
             onward: "".into(),
             is_raw: false,
             sees_clients: true,

@@ -172,7 +172,7 @@ fn user_of(router: &Router) -> UserId {
 
 pub(crate) fn session(router: &Router, user: &UserId) -> Arc<Session> {
     router.open(SessionConfig {
-        principal: Principal::believed(user.clone()),
+        principal: Principal::without_token(user.clone()),
         onward: "user=u".into(),
         is_raw: false,
         sees_clients: false,

@@ -28,7 +28,7 @@ fn user(name: &str) -> UserId {
 
 fn open(router: &Router, name: &str, resume: Resume) -> Arc<Session> {
     router.open(SessionConfig {
-        principal: Principal::believed(user(name)),
+        principal: Principal::without_token(user(name)),
         onward: "".into(),
         is_raw: false,
         sees_clients: true,

@@ -134,7 +134,7 @@ fn a_session_that_has_waited_with_an_unknown_position_has_to_connect_again() {
         let node = Node::new();
         node.lose_majority();
         let bob = node.router.open(SessionConfig {
-            principal: Principal::believed(user("bob")),
+            principal: Principal::without_token(user("bob")),
             onward: Box::default(),
             is_raw: false,
             sees_clients: false,

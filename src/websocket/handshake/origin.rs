@@ -123,7 +123,7 @@ pub fn allowed<'a>(
 
 /// Returns whether a page of another origin has caused a request that has no `Origin`,
 /// as an image or a frame does. Such a request still carries the visitor's cookies.
-pub fn is_concealed(headers: &HeaderMap) -> bool {
+pub fn is_cross_site_without_origin(headers: &HeaderMap) -> bool {
     let site = headers.get("sec-fetch-site");
     !headers.contains_key(ORIGIN)
         && site.is_some_and(|site| site != "same-origin" && site != "none")

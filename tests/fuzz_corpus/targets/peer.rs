@@ -217,7 +217,7 @@ impl Node {
         };
         if self.sessions.len() < SESSIONS_MAX {
             self.sessions.push_back(self.router.open(SessionConfig {
-                principal: Principal::believed(user),
+                principal: Principal::without_token(user),
                 onward: "hop=1".into(),
                 is_raw: false,
                 sees_clients: false,

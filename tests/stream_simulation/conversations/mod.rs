@@ -24,7 +24,7 @@ mod writer;
 use std::collections::BTreeMap;
 
 use rand::RngExt as _;
-use ringpost::client::machine::Kind;
+use ringpost::client::machine::RequestKind;
 use ringpost::client::{Position, SendError};
 use ringpost::id::StreamKey;
 use serde_json::{Value, json};
@@ -217,7 +217,7 @@ impl World {
         self.request(
             client,
             client::Call::Chat(Ask::History),
-            Kind::Other,
+            RequestKind::Other,
             &request,
         );
     }
@@ -228,7 +228,7 @@ impl World {
         self.request(
             client,
             client::Call::Chat(Ask::Rooms),
-            Kind::Other,
+            RequestKind::Other,
             &request,
         );
     }

@@ -2,7 +2,7 @@
 
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
-use ringpost::client::machine::{Kind, OpenMessage};
+use ringpost::client::machine::{OpenMessage, RequestKind};
 use ringpost::client::{Recipient, SendError};
 use ringpost::store::Position;
 use serde_json::json;
@@ -144,7 +144,7 @@ impl World {
         let message = &self.chat.rooms[write.room].messages[write.message];
         let part = Part::Send;
         let target = Write { part, ..write }.id();
-        let mut kind = Kind::AtLeastOnce;
+        let mut kind = RequestKind::AtLeastOnce;
         let mut request = match write.part {
             Part::Send => {
                 json!({"type": "send", "body": self.first_body(write.message), "open": message.is_open})
@@ -152,7 +152,7 @@ impl World {
             Part::Revision(number) => match message.revisions[number].0 {
                 revision @ (Revision::Append | Revision::Finish) => {
                     let to = Recipient::room(room_name(write.room).as_str());
-                    kind = Kind::Append {
+                    kind = RequestKind::Append {
                         target: Box::new(OpenMessage {
                             to,
                             id: target.clone(),
@@ -318,7 +318,7 @@ impl World {
         self.request(
             client,
             Call::Chat(Ask::Read { room, number }),
-            Kind::Other,
+            RequestKind::Other,
             &request,
         );
     }

@@ -29,7 +29,7 @@ enum Output {
         given: bool,
     },
     Write(ConnectionId, String),
-    Settle(u64, Outcome),
+    Settle(u64, RequestResult),
     Close(ConnectionId),
 }
 
@@ -42,7 +42,7 @@ struct Script {
     queues: BTreeMap<ConnectionId, UnboundedReceiver<Bytes>>,
     permits: Arc<Semaphore>,
     /// Requests without an outcome, by their numbers.
-    waiting: BTreeMap<u64, oneshot::Receiver<Outcome>>,
+    waiting: BTreeMap<u64, oneshot::Receiver<RequestResult>>,
     /// Number of the last request.
     asked: u64,
 }
@@ -234,20 +234,20 @@ impl Script {
 
     fn request(&mut self, id: &str, repeatable: bool) -> u64 {
         let kind = if repeatable {
-            Kind::Other
+            RequestKind::Other
         } else {
-            Kind::AtMostOnce
+            RequestKind::AtMostOnce
         };
         self.try_request(id, kind).unwrap()
     }
 
     /// Makes a request whose text is its id.
-    fn try_request(&mut self, id: &str, kind: Kind) -> Result<u64, SendError> {
+    fn try_request(&mut self, id: &str, kind: RequestKind) -> Result<u64, SendError> {
         self.ask(|machine, caller| machine.request(id, id.to_owned(), kind, caller))
     }
 
     /// Takes the outcomes of requests. Drops other outputs.
-    fn outcomes(&mut self) -> Vec<(u64, Outcome)> {
+    fn outcomes(&mut self) -> Vec<(u64, RequestResult)> {
         let settled = |output| match output {
             Output::Settle(number, outcome) => Some((number, outcome)),
             _ => None,

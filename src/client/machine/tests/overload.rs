@@ -14,7 +14,7 @@ impl Script {
     fn sending(ids: &[&str]) -> (Self, ConnectionId) {
         let (mut script, connection) = Self::welcomed(|_| {});
         for id in ids {
-            script.try_request(id, Kind::AtLeastOnce).unwrap();
+            script.try_request(id, RequestKind::AtLeastOnce).unwrap();
         }
         assert_eq!(script.texts(), ids);
         (script, connection)
@@ -65,7 +65,7 @@ impl Script {
 fn refused_sends_are_repeated_after_the_wait_in_their_order_and_in_a_growing_window() {
     let (mut script, connection) = Script::sending(&["a", "b", "c"]);
     script.overloaded(connection, "a");
-    script.try_request("d", Kind::AtLeastOnce).unwrap();
+    script.try_request("d", RequestKind::AtLeastOnce).unwrap();
     script.overloaded(connection, "b");
     script.overloaded(connection, "c");
     script.pass(NAMED.saturating_sub(INSTANT));

@@ -129,7 +129,7 @@ fn a_message_too_large_for_a_later_node_may_have_been_accepted_before() {
 fn the_id_of_a_pending_request_cannot_be_used_again() {
     let (mut script, first) = Script::welcomed(|_| {});
     script.request("1", true);
-    let again = script.try_request("1", Kind::Other);
+    let again = script.try_request("1", RequestKind::Other);
     assert_eq!(again, Err(SendError::IdInUse));
     script.sent(first, "1");
     script.request("1", true);
@@ -172,7 +172,7 @@ fn the_end_fails_all_requests_and_tells_which_were_never_sent() {
         ]
     );
     assert_eq!(script.events().last(), Some(&Event::Ended(refusal(403))));
-    let after = script.try_request("3", Kind::Other);
+    let after = script.try_request("3", RequestKind::Other);
     assert_eq!(after, Err(SendError::NotSent(refusal(403))));
 }
 
@@ -183,7 +183,7 @@ fn close_waits_for_receipts_and_refuses_new_requests() {
     script.machine.close(script.now);
     script.message(first, "late", Some(1));
     script.outputs();
-    let refused = script.try_request("2", Kind::Other);
+    let refused = script.try_request("2", RequestKind::Other);
     assert_eq!(refused, Err(SendError::NotSent(Error::ByProgram)));
     assert_eq!(script.end(), None);
     script.sent(first, "1");
@@ -239,7 +239,7 @@ fn a_client_repeats_no_message_as_another_user() {
             first,
             &format!(r#"{{"type":"welcome","node":"n","user":"{user}"{position}}}"#),
         );
-        script.try_request("1", Kind::AtLeastOnce).unwrap();
+        script.try_request("1", RequestKind::AtLeastOnce).unwrap();
         script.broken(first);
         let second = script.connects_again();
         script.text(second, r#"{"type":"welcome","node":"n","user":"b"}"#);
@@ -265,7 +265,7 @@ impl Script {
             id: target.to_owned(),
         });
         let is_last = id == "end";
-        self.try_request(id, Kind::Append { target, is_last })
+        self.try_request(id, RequestKind::Append { target, is_last })
             .unwrap()
     }
 

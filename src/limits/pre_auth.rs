@@ -9,7 +9,7 @@ use std::net::IpAddr;
 /// The holders of memory, the oldest first. Evicting a holder drops its `T`. Each
 /// operation scans all holders, so callers must keep them to a few thousand.
 #[derive(Debug)]
-pub struct StrangerBudget<T> {
+pub struct PreAuthBudget<T> {
     total_max: usize,
     per_address_max: usize,
     holders: VecDeque<Holder<T>>,
@@ -25,7 +25,7 @@ struct Holder<T> {
     handle: T,
 }
 
-impl<T> StrangerBudget<T> {
+impl<T> PreAuthBudget<T> {
     /// Creates a budget with these limits for all addresses and for each, in bytes.
     pub fn new(total_max: usize, per_address_max: usize) -> Self {
         Self {
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn an_address_evicts_its_own_oldest_holders_before_those_of_others() {
-        let mut budget = StrangerBudget::new(100, 40);
+        let mut budget = PreAuthBudget::new(100, 40);
         let mut hold = |address: Option<u8>, bytes| {
             let id = budget.add(address.map(|last| IpAddr::from([10, 0, 0, last])), ());
             budget.resize(id, bytes);

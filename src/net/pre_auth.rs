@@ -1,29 +1,29 @@
-//! Reservations of connections that are not authenticated yet, in a [`StrangerBudget`].
+//! Reservations of connections that are not authenticated yet, in a [`PreAuthBudget`].
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::limits::strangers::StrangerBudget;
+use crate::limits::pre_auth::PreAuthBudget;
 use crate::util::lock::locked;
 
 /// The budget of one listening address.
 #[derive(Clone)]
-pub(crate) struct Strangers(Arc<Mutex<StrangerBudget<DropGuard>>>);
+pub(crate) struct SharedPreAuthBudget(Arc<Mutex<PreAuthBudget<DropGuard>>>);
 
 /// One connection's part of the budget, until this value is dropped.
 pub(crate) struct Reservation {
-    strangers: Strangers,
+    strangers: SharedPreAuthBudget,
     id: u64,
     /// Cancelled when the connection is evicted to make room for others. It must then be closed.
     pub evicted: CancellationToken,
 }
 
-impl Strangers {
-    /// See [`StrangerBudget::new`].
+impl SharedPreAuthBudget {
+    /// See [`PreAuthBudget::new`].
     pub fn new(total_max: usize, per_address_max: usize) -> Self {
-        let budget = StrangerBudget::new(total_max, per_address_max);
+        let budget = PreAuthBudget::new(total_max, per_address_max);
         Self(Arc::new(Mutex::new(budget)))
     }
 
