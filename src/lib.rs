@@ -83,7 +83,7 @@ pub mod error;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod events;
+pub mod feed;
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod id;
 #[cfg(feature = "server")]

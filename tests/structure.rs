@@ -22,7 +22,7 @@ const LAYERS: &[&[&str]] = &[
     &["net"],
     &["runtime"],
     // The folders from here on are pure.
-    &["sending", "delivery", "presence", "conversations", "events"],
+    &["sending", "delivery", "presence", "conversations", "feed"],
     &["subject"],
     &["auth"],
     &["limits"],
@@ -57,7 +57,7 @@ const WITHOUT_CIRCLES: &[&str] = &[
     "conversations",
     "subject",
     "limits",
-    "events",
+    "feed",
     "inspect",
     "websocket",
     "partition",

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::http::{Connections, HttpClient, RequestError};
 use crate::credentials::{Reloaded, Trust};
-use crate::events::signature::{HEADER, header as signature};
+use crate::feed::signature::{HEADER, header as signature};
 use crate::runtime::clock::{Clock as _, SystemClock};
 
 /// Sends signed requests to one URL of the backend.

@@ -17,7 +17,7 @@ use super::http::{ANSWER_BYTES_MAX, Connections, RequestError, read_at_most};
 use super::signed::SigningClient;
 use crate::config::{Config, WebhookConfig, WebhookEvent};
 use crate::credentials::Trust;
-use crate::events::{
+use crate::feed::{
     Event, EventQueue, Health, Next, Payload, Pushed, QUEUES, QueueConfig, Response, Settled, body,
     feed_body,
 };

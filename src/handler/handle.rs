@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use super::Body;
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{NodeId, RoomName, StreamKey, UserId};
-use crate::protocol::api::route::ROOM_USERS_MAX;
+use crate::protocol::api::query::ROOM_USERS_MAX;
 use crate::protocol::api::user::{Removal, UserSession};
 use crate::protocol::conversation::{
     Conversations, MemberOptions, MemberPage, MemberUpdate, MembersQuery, RoomsQuery,

@@ -37,7 +37,7 @@ use crate::config::{Config, ConfigError};
 use crate::consensus::{self, Directory, MapHandle};
 use crate::credentials::{self, ApiKeys, Reloaded, ServerTls, Trust};
 use crate::error::RunError;
-use crate::events::QUEUES;
+use crate::feed::QUEUES;
 use crate::handler::{Handle, Handler, Program, RawHandler};
 use crate::id::{Generation, NodeId};
 use crate::map::{Record, Standing};

@@ -38,7 +38,7 @@ use crate::config::RoomConfig;
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::link::{Answer, Contents, Envelope, Extent, MemberReport, PeerId, Request, Standing};
-use crate::protocol::api::route::ROOM_USERS_MAX;
+use crate::protocol::api::query::ROOM_USERS_MAX;
 use crate::protocol::presence::{
     ClientChanges, ClientEntry, Clients, JoinPresence, Profile, ProfileFields,
 };

@@ -11,7 +11,7 @@ use crate::error::{ErrorCode, Refusal};
 use crate::id::{NodeId, RoomName, StreamKey, UserId};
 use crate::limits::work;
 use crate::link::{Answer, Question, Request};
-use crate::protocol::api::route::ROOM_USERS_MAX;
+use crate::protocol::api::query::ROOM_USERS_MAX;
 use crate::protocol::presence::{Clients, SESSION_LIST_BYTES};
 use crate::protocol::room::RosterPage;
 use crate::protocol::{Reply, RequestId};

@@ -16,7 +16,7 @@ use super::takeover::Takeover;
 use super::topology::Topology;
 use crate::config::MinCopies;
 use crate::error::Outcome;
-use crate::events::LostNodes;
+use crate::feed::LostNodes;
 use crate::id::NodeId;
 use crate::link::missed::Missed;
 use crate::link::{HOPS_MAX, Link, PeerId, Request, Routing};

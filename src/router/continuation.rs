@@ -7,7 +7,7 @@ use super::replies::ReplyTo;
 use super::senders::{Path, TransientSender};
 use super::session::Session;
 use crate::delivery::{inboxes, member_sessions, rooms, subscribers, transients};
-use crate::events::InboxWatch;
+use crate::feed::InboxWatch;
 use crate::link::{PeerId, Question};
 use crate::store::Skipped;
 use crate::{conversations, presence, sending};

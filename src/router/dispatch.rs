@@ -41,7 +41,7 @@ use crate::delivery::member_sessions::Hints;
 use crate::delivery::rooms::NewConversation;
 use crate::delivery::{CatchUpBudget, CatchUpQueue, MemberListeners, pages};
 use crate::error::{ErrorCode, Outcome, Refusal};
-use crate::events::Payload;
+use crate::feed::Payload;
 use crate::id::{Generation, NodeId, Quoted, RoomName, StreamKey, UserId};
 use crate::inspect::{ActivityKind, Observation};
 use crate::limits::work;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::continuation::Continuation;
 use super::dispatch::Router;
-use crate::events::reader::{Reader, Shards};
-use crate::events::{Health, QueueConfig, Response, Settled};
+use crate::feed::reader::{Reader, Shards};
+use crate::feed::{Health, QueueConfig, Response, Settled};
 use crate::id::StreamKey;
 use crate::partition::{Context, PartitionSet};
 use crate::store::{Consumer, FeedEvent};

@@ -9,7 +9,7 @@ use super::replies::ReplyTo;
 use super::session::Session;
 use crate::config::WebhookEvent;
 use crate::error::Outcome;
-use crate::events::Payload;
+use crate::feed::Payload;
 use crate::id::{RoomName, UserId};
 use crate::protocol::api::sessions::SessionOrder;
 

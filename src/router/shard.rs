@@ -22,7 +22,7 @@ use crate::delivery::{
     inboxes, pages, subscribers,
 };
 use crate::error::Outcome;
-use crate::events::{InboxWatch, Payload};
+use crate::feed::{InboxWatch, Payload};
 use crate::id::{NodeId, RoomName, StreamKey, UserId};
 use crate::limits::user_work::UserBudgets;
 use crate::link::conversations::{IndexWrite, Step};

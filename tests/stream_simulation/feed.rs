@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use rand::RngExt as _;
 use ringpost::config::WebhookEvent::{Changed, Member, Message, Read, Removed, Unread};
-use ringpost::events::{Health, QueueConfig, Response};
+use ringpost::feed::{Health, QueueConfig, Response};
 use ringpost::id::{StreamKey, UserId};
 use ringpost::partition::FeedConfig;
 use ringpost::router::{FeedReader, Router};

@@ -18,7 +18,7 @@ use crate::inspect::Inspection;
 use crate::map::{PartitionMap, Record, Removal};
 use crate::partition::Availability;
 use crate::protocol::api::Fault;
-use crate::protocol::api::route::Flag;
+use crate::protocol::api::query::Flag;
 use crate::ring::view::{MemberState, View};
 use crate::runtime::tasks::wait_until;
 use crate::util::json::to_vec;

@@ -9,7 +9,7 @@ use utoipa::IntoParams;
 
 use crate::admin::Admin;
 use crate::id::{NodeId, RoomName, UserId};
-use crate::protocol::api::route::{not_utf8, parse_query};
+use crate::protocol::api::query::{not_utf8, parse_query};
 use crate::protocol::api::user::IdempotencyKey;
 use crate::protocol::api::{Fault, bad, room_name, user_id};
 use crate::websocket::handshake::single;

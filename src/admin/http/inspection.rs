@@ -20,7 +20,7 @@ use crate::error::ErrorCode;
 use crate::id::{Quoted, StreamKey};
 use crate::inspect::{Activity, Inspection};
 use crate::metrics::history::Report;
-use crate::protocol::api::route::Flag;
+use crate::protocol::api::query::Flag;
 use crate::protocol::api::{Fault, bad, room_name, user_id};
 use crate::service::Survey;
 use crate::store::OFFSET_END;

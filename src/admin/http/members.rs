@@ -9,7 +9,7 @@ use super::schemas;
 use crate::admin::request::check_content_type;
 use crate::admin::response::{Answer, json};
 use crate::protocol::api::bad;
-use crate::protocol::api::route::{Limit, UserPageQuery};
+use crate::protocol::api::query::{Limit, UserPageQuery};
 use crate::protocol::conversation::{
     ENTRIES_MAX, MemberOptions, MemberUpdate, MembersQuery, NOT_A_CURSOR, RoomCursor, RoomsQuery,
 };

@@ -8,7 +8,7 @@ use super::extract::{AdminState, IdempotencyHeader, Query, RoomPath, UserPath};
 use crate::admin::Admin;
 use crate::admin::response::{Answer, json};
 use crate::id::StreamKey::{self, Inbox, Room};
-use crate::protocol::api::route::Limit;
+use crate::protocol::api::query::Limit;
 use crate::protocol::api::user::{IdempotencyKey, Removal};
 use crate::protocol::api::{Fault, bad};
 use crate::protocol::json::objects::History;
@@ -229,7 +229,7 @@ pub(super) async fn compact(State(admin): AdminState) -> Answer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::api::route::parse_query;
+    use crate::protocol::api::query::parse_query;
 
     #[test]
     fn a_page_of_messages_has_one_position() {

@@ -36,7 +36,7 @@ use super::Admin;
 use super::browsers::refuse_browsers;
 use super::response::{Answer, wrong_method};
 use crate::error::ErrorCode;
-use crate::protocol::api::route::check_query;
+use crate::protocol::api::query::check_query;
 use crate::protocol::api::{Fault, bad};
 
 /// The beginning of the paths of the API. The others, which are the probes and the metrics, ignore a query and a body.

@@ -10,8 +10,8 @@ use super::messages::Removed;
 use crate::admin::response::{Answer, json};
 use crate::id::StreamKey;
 use crate::inspect::{Activity, RoomState, RoomSummary};
+use crate::protocol::api::query::{Flag, Limit, UserPageQuery};
 use crate::protocol::api::room_name;
-use crate::protocol::api::route::{Flag, Limit, UserPageQuery};
 use crate::protocol::json::objects::Roster;
 use crate::service::Survey;
 

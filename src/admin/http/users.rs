@@ -15,7 +15,7 @@ use crate::admin::response::{Answer, json};
 use crate::id::{StreamKey, UserId};
 use crate::inspect::{Activity, SessionDetails};
 use crate::protocol::api::Fault;
-use crate::protocol::api::route::Flag;
+use crate::protocol::api::query::Flag;
 use crate::protocol::api::user::{UserReport, UserSession};
 use crate::protocol::conversation::RoomsQuery;
 use crate::protocol::json::conversations::RoomList;

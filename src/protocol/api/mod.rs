@@ -2,8 +2,8 @@
 
 pub mod backup;
 pub mod order;
+pub mod query;
 pub mod reply;
-pub mod route;
 pub mod sessions;
 pub mod user;
 

@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 use tokio_postgres::Row;
 
 use crate::backend::postgres::connection::DatabaseError;
-use crate::events::event_id;
+use crate::feed::event_id;
 use crate::id::{SessionId, StreamKey, UserId};
 use crate::protocol::is_request_id;
 use crate::store::{

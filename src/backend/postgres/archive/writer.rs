@@ -15,7 +15,7 @@ use super::write_log::{Missing, WriteLog};
 use super::{Archive, NOT_WHOLE};
 use crate::backend::postgres::connection::DatabaseError;
 use crate::backend::postgres::process_name;
-use crate::events::{Health, QueueConfig, Response};
+use crate::feed::{Health, QueueConfig, Response};
 use crate::id::StreamKey;
 use crate::ring::view::MemberState;
 use crate::router::{FeedReader, TICK};

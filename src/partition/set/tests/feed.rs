@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::config::WebhookEvent;
-use crate::events::event_id;
+use crate::feed::event_id;
 use crate::id::RoomName;
 use crate::partition::MarkScope;
 use crate::partition::MemberUpdate;

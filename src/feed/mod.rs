@@ -3,8 +3,8 @@
 //! Events about stored data come from the *feed*, which the partitions replicate. The others (`event`) exist only in memory.
 
 mod event;
-mod feed;
 mod full_inboxes;
+mod json;
 mod lost_nodes;
 mod queue;
 pub(crate) mod reader;
@@ -12,8 +12,8 @@ pub(crate) mod signature;
 mod turns;
 
 pub(crate) use self::event::{Event, Payload, body};
-pub use self::feed::{event_id, feed_body};
 pub(crate) use self::full_inboxes::InboxWatch;
+pub use self::json::{event_id, feed_body};
 pub(crate) use self::lost_nodes::LostNodes;
 pub(crate) use self::queue::{EventQueue, Pushed, QUEUES};
 pub use self::queue::{Health, Next, QueueConfig, Response, Settled};
