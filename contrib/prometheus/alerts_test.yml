@@ -175,4 +175,4 @@ tests:
             exp_annotations:
               summary: "Messages between nodes are slow: 1 in 100 takes over 1s"
               description: Nodes or the network between them are overloaded, or a replica is slow.
-              runbook_url: docs/operations.md#alert-ringpostdeliveryslow
+              runbook_url: docs/alerts.md#alert-ringpostdeliveryslow
