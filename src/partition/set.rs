@@ -57,8 +57,8 @@ const REGISTER_MS: Millis = 4000;
 /// tick, which may be very late while it applies a large change of the map.
 const REPEAT_REGISTER_MS: Millis = 500;
 
-/// How far all other live nodes have registered their readers.
-#[derive(Debug, Clone, Copy)]
+/// How far all other live nodes have registered their readers. The default: not at all.
+#[derive(Debug, Clone, Copy, Default)]
 pub struct Registered {
     /// They have registered with the owners that the map has chosen up to this index.
     pub index: u64,

@@ -438,6 +438,10 @@ impl Cluster {
 
     /// Returns how far all other nodes have registered their readers at the owners of this topology.
     pub(super) fn readers_registered(&self, topology: &Topology) -> Registered {
+        // A starting node has no links yet. That does not mean that no other node has readers.
+        if !self.has_joined() {
+            return Registered::default();
+        }
         (self.reports).registered_at(topology.links().map(|link| link.node()), topology.routing())
     }
 

@@ -229,3 +229,17 @@ fn each_room_of_a_list_tells_of_its_gap_if_it_is_back_right_after_the_receipt() 
     node.regain_majority();
     assert_eq!(fields(&bob, "/code"), ["unknown"; 2]);
 }
+
+/// Otherwise it would take the first reports of its peers for news, and announce clients that have been in their rooms all along.
+#[test]
+fn a_starting_node_does_not_know_its_readers_before_it_has_looked_for_its_cluster() {
+    let (router, clock) = starting_with(1 << 20);
+    router.apply_view(Arc::clone(&router.topology().view));
+    let inbox = StreamKey::from(&UserId::new("ann").unwrap());
+    let knows_readers = || router.with_shard(&inbox, |_, ctx| ctx.may_serve(&inbox));
+    later(&router, &clock, SECOND);
+    assert!(!knows_readers());
+    router.cluster.found();
+    router.tick();
+    assert!(knows_readers());
+}
