@@ -393,7 +393,11 @@ fn begin_request<'s, T>(
 
 impl<T: Transport> ConnectionIo<'_, T> {
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let written = (self.writer).poll_write(cx, self.protocol, self.transport.output());
+        // Another thread may open the outbox at any moment. The protocol must learn the session's conversations before it
+        // encodes the welcome, so nothing is taken until this task has seen that.
+        let may_take = !matches!(self.stage, Stage::Waiting { .. });
+        let written =
+            (self.writer).poll_write(cx, self.protocol, self.transport.output(), may_take);
         if self.writer.take_sign_of_life() {
             self.alive();
         }

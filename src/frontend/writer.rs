@@ -130,12 +130,13 @@ impl<'a> Writer<'a> {
         self.postponed > 0
     }
 
-    /// Writes what the outbox has. Ready only when the end of the session is written, or on an error.
+    /// Writes what it has taken, and with `may_take` what the outbox has. Ready only when the end of the session is written, or on an error.
     pub fn poll_write(
         &mut self,
         cx: &mut Context<'_>,
         protocol: &mut dyn ClientProtocol,
         output: &mut (impl AsyncWrite + Unpin),
+        may_take: bool,
     ) -> Poll<io::Result<()>> {
         let mut has_compressed = false;
         loop {
@@ -147,7 +148,7 @@ impl<'a> Writer<'a> {
                 return Poll::Pending;
             } else if self.is_ending {
                 return Pin::new(output).poll_flush(cx);
-            } else if let Poll::Ready(taken) = self.session.outbox().poll_take(cx) {
+            } else if may_take && let Poll::Ready(taken) = self.session.outbox().poll_take(cx) {
                 has_compressed = self.encode(taken, protocol);
                 if !self.buffers.is_empty() {
                     continue;
@@ -328,7 +329,12 @@ mod tests {
         protocol: &mut dyn ClientProtocol,
         output: &mut (impl AsyncWrite + Unpin),
     ) {
-        let written = writer.poll_write(&mut Context::from_waker(Waker::noop()), protocol, output);
+        let written = writer.poll_write(
+            &mut Context::from_waker(Waker::noop()),
+            protocol,
+            output,
+            true,
+        );
         assert!(written.is_pending());
     }
 
