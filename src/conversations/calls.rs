@@ -78,7 +78,7 @@ pub struct Listed {
 }
 
 /// The steps that a call needs next.
-pub(super) struct NextRound {
+pub(crate) struct NextRound {
     pub steps: Vec<Step>,
     pub deadline: Duration,
     pub stage: Stage,
@@ -86,7 +86,7 @@ pub(super) struct NextRound {
 
 /// A call that waits for the results of a round.
 #[derive(Debug)]
-pub(super) enum Stage {
+pub(crate) enum Stage {
     /// Each added user gets a place among its rooms. The update has the same deadline.
     Reserving(RoomName, MemberUpdate, Duration, Done<u64>),
     Updating {
@@ -110,7 +110,7 @@ pub(super) enum Stage {
 }
 
 #[derive(Debug)]
-pub(super) struct RoomList {
+pub(crate) struct RoomList {
     user: UserId,
     query: RoomsQuery,
     asker: Option<Asker>,
@@ -119,7 +119,7 @@ pub(super) struct RoomList {
 
 impl Call {
     /// Returns the first round, or `None` if the call is refused at once.
-    pub(super) fn begin(self, ctx: &Context<'_>) -> Option<NextRound> {
+    pub(crate) fn begin(self, ctx: &Context<'_>) -> Option<NextRound> {
         let deadline = ctx.deadline();
         let (steps, stage) = match self {
             Self::UpdateMembers(room, update, done) => {

@@ -27,8 +27,9 @@ mod tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+pub(crate) use self::calls::NextRound;
 pub use self::calls::{Asker, Call, Listed};
-use self::calls::{NextRound, SHORT_TIME, Stage, deadline_within};
+use self::calls::{SHORT_TIME, Stage, deadline_within};
 use self::owner::{Changes, Propagation};
 pub(crate) use self::repair::Task;
 use self::repair::{Bookmark, Sweep, Walk, WalkStep};
@@ -107,7 +108,10 @@ pub(crate) enum Effect<C> {
     },
     /// Give these to [`owner::Owner::write_indexes`] in the shard of the partition.
     WriteIndexes(PartitionId, Vec<(IndexWrite, Awaited)>),
-    /// The indexes have these changes of one room, so they are no longer pending there.
+    /// A round of a call has ended with these results. Give them to [`Stage::advance`], and the next round to
+    /// [`Conversations::go_on`]. That may sort thousands of rooms, and needs no state, so no other call has to wait for it.
+    Advance(Stage, Vec<StepResult>),
+    /// The indexes have these changes of one room, so they are no longer pending there. Call [`Conversations::cleared`] afterwards.
     ClearPending(Vec<IndexChange>),
 }
 
@@ -156,10 +160,9 @@ impl<C> Conversations<C> {
         self.effects.pop()
     }
 
-    /// Begins a call. Its caller gets exactly one result, within twice `--request-timeout`.
-    pub fn call(&mut self, ctx: &Context<'_>, call: Call) {
-        let first = call.begin(ctx);
-        self.go_on(ctx, first);
+    /// Begins a round of a call. [`Call::begin`] has the first one.
+    pub fn go_on(&mut self, ctx: &Context<'_>, round: NextRound) {
+        self.begin_round(ctx, round.steps, round.deadline, Purpose::Call(round.stage));
     }
 
     /// Sends the changes that a step has committed at this node, and then answers the step.
@@ -218,10 +221,10 @@ impl<C> Conversations<C> {
     pub fn resume(&mut self, ctx: &Context<'_>, awaited: Awaited, response: Response) {
         match (awaited, response.answer) {
             (Awaited::Clock(part), Answer::Count(owner_ms)) => {
-                self.send_steps(ctx, *part, Some(owner_ms))
+                self.send_steps(ctx, *part, Some(owner_ms));
             }
             (Awaited::Clock(part), _) => {
-                self.fail_steps(ctx, part.round, part.indexes, Outcome::Unreachable)
+                self.fail_steps(ctx, part.round, part.indexes, Outcome::Unreachable);
             }
             (Awaited::Steps { round, indexes, .. }, Answer::Steps(results))
                 if results.len() == indexes.len() =>
@@ -313,6 +316,13 @@ impl<C> Conversations<C> {
         }
     }
 
+    /// Records that these changes are no longer under way.
+    pub fn cleared(&mut self, changes: &[IndexChange]) {
+        for change in changes {
+            self.under_way.swap_remove(change);
+        }
+    }
+
     /// Returns the shard whose turn it is in a sweep, unless enough of its changes are under way.
     pub fn shard_to_sweep(&mut self, task: Task) -> Option<usize> {
         let sweep = self.sweep_of(task);
@@ -392,17 +402,6 @@ impl<C> Conversations<C> {
 
     // ---- rounds ---------------------------------------------------------------------------------
 
-    fn go_on(&mut self, ctx: &Context<'_>, next: Option<NextRound>) {
-        if let Some(NextRound {
-            steps,
-            deadline,
-            stage,
-        }) = next
-        {
-            self.begin_round(ctx, steps, deadline, Purpose::Call(stage));
-        }
-    }
-
     fn send_changes(
         &mut self,
         ctx: &Context<'_>,
@@ -437,20 +436,14 @@ impl<C> Conversations<C> {
     ) {
         for Ended { then, results } in ended {
             match then {
-                Purpose::Call(stage) => {
-                    let next = stage.advance(ctx, results);
-                    self.go_on(ctx, next);
-                }
+                Purpose::Call(stage) => self.effects.push(Effect::Advance(stage, results)),
                 Purpose::Changes(task, changes, cause) => {
                     let (mut done, mut failed) = (Vec::new(), Vec::new());
                     for (change, result) in changes.into_iter().zip(results) {
-                        self.under_way.swap_remove(&change);
-                        if result.is_ok() {
-                            &mut done
-                        } else {
-                            &mut failed
+                        match result {
+                            Ok(_) => done.push(change),
+                            Err(_) => failed.push(change),
                         }
-                        .push(change);
                     }
                     self.changes_sent(ctx, (task, cause), &done, &failed);
                 }
@@ -465,9 +458,13 @@ impl<C> Conversations<C> {
         done: &[IndexChange],
         failed: &[IndexChange],
     ) {
+        self.cleared(failed);
         if task == Task::Index {
+            // These count as under way until their rooms know. Otherwise a sweep could find them in between, and repeat them.
             let by_room = done.chunk_by(|one, next| one.room == next.room);
             (self.effects).extend(by_room.map(|changes| Effect::ClearPending(changes.to_vec())));
+        } else {
+            self.cleared(done);
         }
         match cause {
             Cause::Step {

@@ -159,7 +159,7 @@ impl<C> Owner<C> {
                 streams.confirm(ctx, &stream, wait(Written::Nothing(result)));
             }
             Some(result) => {
-                (self.effects).extend(reply_to.map(|to| Effect::Answer(to, response(result))))
+                (self.effects).extend(reply_to.map(|to| Effect::Answer(to, response(result))));
             }
         }
     }

@@ -22,10 +22,8 @@ impl Addition {
         let users = vec![node.user_at("n1"), node.user_at("n2")];
         let update = MemberUpdate::new(users, Vec::new(), MemberOptions::default()).unwrap();
         let caller = Caller::new(move |result| sender.send(result).unwrap());
-        conversations.call(
-            &node.ctx(),
-            Call::UpdateMembers(node.room_at("n2"), update, caller),
-        );
+        let call = Call::UpdateMembers(node.room_at("n2"), update, caller);
+        conversations.go_on(&node.ctx(), call.begin(&node.ctx()).unwrap());
         Self {
             node,
             conversations,
@@ -37,7 +35,7 @@ impl Addition {
     /// Returns the kinds of the steps.
     fn answer(&mut self, owner: impl Fn(&NodeId, &Step) -> Option<StepResult>) -> Vec<String> {
         let mut kinds = Vec::new();
-        while let Some(Effect::Request(request)) = self.conversations.next_effect() {
+        while let Some(request) = self.next_request() {
             let response = match &request.request {
                 Request::Steps(steps) => {
                     let kind = |step| format!("{step:?}").split(' ').next().unwrap().to_owned();
@@ -54,6 +52,20 @@ impl Addition {
             (self.conversations).resume(&self.node.ctx(), request.then.unwrap(), response);
         }
         kinds
+    }
+
+    /// Returns the next request, and lets the call advance until it has one.
+    fn next_request(&mut self) -> Option<PeerRequest<Awaited>> {
+        loop {
+            match self.conversations.next_effect()? {
+                Effect::Request(request) => return Some(request),
+                Effect::Advance(stage, results) => {
+                    let round = stage.advance(&self.node.ctx(), results)?;
+                    self.conversations.go_on(&self.node.ctx(), round);
+                }
+                other => panic!("a call has no such effect: {other:?}"),
+            }
+        }
     }
 
     fn wait(&mut self, time: Duration) {

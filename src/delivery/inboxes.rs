@@ -10,7 +10,7 @@ use crate::limits::work;
 use crate::link::{Answer, Delivery, Envelope};
 use crate::protocol::presence::Clients;
 use crate::protocol::{Close, Event, Outgoing, Shared, StoredMessage, StoredMessages, Welcome};
-use crate::store::{Position, Resume};
+use crate::store::{Message, Position, Resume};
 use crate::subject::{Context, Effects, PeerRequest, Queued, Recovery, Response, SessionHandle};
 
 /// The sessions of the users of one shard.
@@ -245,10 +245,7 @@ impl<S: SessionHandle> Inboxes<S> {
         });
         let messages: Vec<_> = messages.collect();
         let each = messages.iter().map(|stored| &stored.message);
-        let (count, bytes) = (
-            each.len() as u64,
-            each.clone().map(|message| message.body_len()).sum(),
-        );
+        let (count, bytes) = (each.len() as u64, each.clone().map(Message::body_len).sum());
         let replayed = each
             .filter(|message| message.ts_ms < reader.since_ms)
             .count();

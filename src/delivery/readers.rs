@@ -49,7 +49,6 @@ pub struct Readers<T> {
 
 /// A reader on this node.
 #[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub struct Reader<T> {
     pub id: SessionId,
     pub handle: T,

@@ -91,6 +91,9 @@ pub(crate) enum Effect<S, C> {
     /// the owner: the listeners get their new messages from the same copy.
     Read(Question, Awaited<S>),
     Answer(C, Response),
+    /// A session has a changed membership now. Tell the one who waits for that, but only after the earlier effects are carried
+    /// out: the backend's call returns then, and its next message must find the session subscribed, or without its rights.
+    MembershipApplied(C),
     /// A session has ended its subscription.
     Left(RoomName, SessionId, Standing),
     /// The followers of a room may have missed joins and leaves, because it has a new owner.
@@ -738,7 +741,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             |session, posted| giver.give(&**session, posted),
             |sender| {
                 self.effects
-                    .push(Effect::Answer(*sender, Outcome::Done.into()))
+                    .push(Effect::Answer(*sender, Outcome::Done.into()));
             },
         );
         giver.finish();
@@ -887,7 +890,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
     fn end_waits_for_check(&mut self, name: &RoomName, id: SessionId) {
         let waiters = self.awaiting_check.swap_remove(&(name.clone(), id));
         let waiters = waiters.into_iter().flatten();
-        (self.effects).extend(waiters.map(|(_, to)| Effect::Answer(to, Outcome::Done.into())));
+        (self.effects).extend(waiters.map(|(_, to)| Effect::MembershipApplied(to)));
     }
 
     /// Checks a membership whose announced removal has not come with the messages of its room.

@@ -141,6 +141,11 @@ impl Progress {
         }
     }
 
+    /// Returns true if a delivery has no answer yet.
+    pub fn is_in_flight(&self) -> bool {
+        self.in_flight
+    }
+
     /// Handles the answer to a delivery up to `position`.
     pub fn answered(&mut self, now: Duration, position: Position, outcome: Outcome) {
         self.in_flight = false;

@@ -96,8 +96,16 @@ impl<C> Subscribers<C> {
                         .guest
                         .record(ctx.now.saturating_sub(sent.sent_at));
                 }
+                if outcome == Outcome::Busy && !ctx.links.is_connected(&sent.node) {
+                    // The growing pause after `Busy` is for a reader that is behind. This one only waits for its connection,
+                    // so each tick tries again.
+                    return self.delivered(ctx, &sent, Outcome::Unreachable);
+                }
                 self.delivered(ctx, &sent, outcome);
-                self.deliver(ctx, streams, &sent.key);
+                // The readers of this node all answer within one call. So one search after the last answer is enough.
+                if sent.node != self.me || !self.awaits_own_reader(&sent.key) {
+                    self.deliver(ctx, streams, &sent.key);
+                }
             }
             Awaited::Announcement(inbox, id) => {
                 if outcome != Outcome::Done {
@@ -242,11 +250,10 @@ impl<C> Subscribers<C> {
         };
         ctx.counters.sessions_replaced.add();
         let (node, session) = (oldest.node.clone(), oldest.session);
-        // If its node cannot be told, the session must go on getting messages. The user has one too many until it ends.
+        let request = PeerRequest::new(ctx, &node, Request::Replace(user.clone(), session), None);
+        self.effects.push(Effect::Request(request));
+        // If the request may not be sent, the session must go on getting messages. The user then has one too many until it ends.
         if ctx.links.has_room(&node) {
-            let request =
-                PeerRequest::new(ctx, &node, Request::Replace(user.clone(), session), None);
-            self.effects.push(Effect::Request(request));
             self.remove(inbox, &node, session);
         }
         true
@@ -437,6 +444,15 @@ impl<C> Subscribers<C> {
             }
         }
         self.deliver(ctx, streams, key);
+    }
+
+    /// Returns whether a reader of this node has yet to answer a delivery of a stream.
+    fn awaits_own_reader(&self, key: &StreamKey) -> bool {
+        let mut subscribers = self.by_key.get(key).into_iter().flatten();
+        subscribers.any(|subscriber| {
+            subscriber.node == self.me
+                && (subscriber.progress.as_ref()).is_some_and(Progress::is_in_flight)
+        })
     }
 
     fn delivered(&mut self, ctx: &Context<'_>, sent: &SentDelivery, outcome: Outcome) {

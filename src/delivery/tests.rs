@@ -503,7 +503,7 @@ impl Member {
         let effects: Vec<_> = std::iter::from_fn(|| self.rooms.next_effect(&ctx)).collect();
         effects
             .iter()
-            .any(|effect| matches!(effect, rooms::Effect::Answer('w', _)))
+            .any(|effect| matches!(effect, rooms::Effect::MembershipApplied('w')))
     }
 
     /// Delivers the messages after an offset up to another, and a change of the membership at the offset `changed_at`.

@@ -35,12 +35,12 @@ impl Query {
     /// Returns a client's question who of `users` is online.
     pub fn online<S: SessionHandle>(session: &Arc<S>, id: &str, users: Vec<UserId>) -> Self {
         let (session, id) = (Arc::clone(session), RequestId::new(id));
-        let answer = move |online| match online {
-            Some(online) => session.send_reply(Reply::Presence { id, online }),
-            None => {
+        let answer = move |online| {
+            let Some(online) = online else {
                 let message = "a user's node did not answer";
-                session.fail(&id, Refusal::new(ErrorCode::Unreachable, message));
-            }
+                return session.fail(&id, Refusal::new(ErrorCode::Unreachable, message));
+            };
+            session.send_reply(Reply::Presence { id, online });
         };
         Self::Online(users, Caller::new(answer))
     }

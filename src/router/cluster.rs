@@ -412,7 +412,7 @@ impl Cluster {
             (false, true) => tracing::warn!(node = %self.me, ?voters,
                 "this node has no majority of the voters: it stores nothing until enough of them are back"),
             (true, false) => {
-                tracing::info!(node = %self.me, "this node has a majority of the voters again")
+                tracing::info!(node = %self.me, "this node has a majority of the voters again");
             }
             _ => {}
         }

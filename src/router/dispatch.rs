@@ -36,7 +36,7 @@ use super::stats::Stats;
 use super::topology::Topology;
 use super::user_work::UserWork;
 use crate::config::millis;
-use crate::conversations::{self, Call, Conversations, Task, WALK_STEP};
+use crate::conversations::{self, Call, Conversations, NextRound, Task, WALK_STEP};
 use crate::delivery::member_sessions::Hints;
 use crate::delivery::rooms::NewConversation;
 use crate::delivery::{CatchUpBudget, CatchUpQueue, MemberListeners, pages};
@@ -373,7 +373,7 @@ impl Router {
         match (self.sessions).create(config, self.config.node.limits.outbound_bytes_max, budget) {
             Ok(session) => {
                 self.with_shard(session.inbox(), |shard, ctx| {
-                    shard.inboxes.open(ctx, &session, resume)
+                    shard.inboxes.open(ctx, &session, resume);
                 });
                 session
             }
@@ -440,7 +440,7 @@ impl Router {
     pub fn move_session(&self, session: &Session) -> bool {
         self.sessions.can_move(&self.topology(), session) && {
             self.with_shard(session.inbox(), |shard, ctx| {
-                shard.inboxes.plan_move(ctx, session)
+                shard.inboxes.plan_move(ctx, session);
             });
             self.lock(session.inbox()).inboxes.is_moving(session)
         }
@@ -596,7 +596,7 @@ impl Router {
         self.with_shard(to, |shard, ctx| {
             shard
                 .sending
-                .note_over_rate(ctx, &queue, sender.as_ref(), &message)
+                .note_over_rate(ctx, &queue, sender.as_ref(), &message);
         });
     }
 
@@ -624,7 +624,7 @@ impl Router {
         });
         let partition = topology.view.partition(queue.0.as_str());
         self.with_partition(partition, |shard, ctx| {
-            shard.sending.send(ctx, queue, messages, condition, trace)
+            shard.sending.send(ctx, queue, messages, condition, trace);
         });
     }
 
@@ -691,7 +691,7 @@ impl Router {
             waiting.sender.unwrap_or(Continuation::NOBODY),
         );
         self.with_partition(partition, |shard, ctx| {
-            shard.handle(ctx, &self.me, request, then)
+            shard.handle(ctx, &self.me, request, then);
         });
     }
 
@@ -814,7 +814,7 @@ impl Router {
             return false;
         };
         self.with_room(&join.room.clone(), |shard, ctx| {
-            shard.join(ctx, join, ticket)
+            shard.join(ctx, join, ticket);
         });
         true
     }
@@ -838,7 +838,7 @@ impl Router {
     /// Like [`Self::leave`], for a room that the session's own subscriptions no longer have.
     pub(crate) fn remove_listener(&self, session: &Session, room: &RoomName) {
         self.with_room(room, |shard, ctx| {
-            shard.rooms.leave(ctx, session, room, Standing::Left)
+            shard.rooms.leave(ctx, session, room, Standing::Left);
         });
     }
 
@@ -847,7 +847,7 @@ impl Router {
         let rooms = session.subscriptions(Subscriptions::member_rooms);
         for room in &rooms {
             self.with_room(room, |shard, ctx| {
-                shard.rooms.review_membership(ctx, session, room)
+                shard.rooms.review_membership(ctx, session, room);
             });
         }
         rooms.len()
@@ -1012,7 +1012,7 @@ impl Router {
         for room in &rooms {
             let change = |profile: &mut ProfileFields| profile.session_info = session.info();
             self.with_room(room, |shard, ctx| {
-                shard.presence.change_profile(ctx, session, room, change)
+                shard.presence.change_profile(ctx, session, room, change);
             });
         }
         rooms.len()
@@ -1028,7 +1028,7 @@ impl Router {
         session.change_subscriptions(|all| all.set_room_info(room, info.clone()));
         let change = |profile: &mut ProfileFields| profile.room_info = info;
         self.with_room(room, |shard, ctx| {
-            shard.presence.change_profile(ctx, session, room, change)
+            shard.presence.change_profile(ctx, session, room, change);
         });
     }
 
@@ -1036,19 +1036,26 @@ impl Router {
 
     /// Begins a call about conversations. Its caller gets exactly one result, within twice `--request-timeout`.
     pub fn call_conversations(&self, call: Call) {
-        self.with_conversations(|conversations, ctx| conversations.call(ctx, call));
+        self.advance_call(|ctx| call.begin(ctx));
+    }
+
+    /// Works out the next round of a call without any lock, and begins it.
+    fn advance_call(&self, next: impl FnOnce(&Context<'_>) -> Option<NextRound>) {
+        if let Some(round) = self.with_context(|ctx, _| next(ctx)) {
+            self.with_conversations(|conversations, ctx| conversations.go_on(ctx, round));
+        }
     }
 
     /// Shows the shards to the repair of the users' indexes. Its steps go out only afterwards, which bounds the work of one tick.
     fn repair_indexes(&self) {
-        let count = self.shards.count();
+        let (count, mut effects) = (self.shards.count(), Vec::new());
         if self.shards.each().any(|shard| shard.streams.needs_repair()) {
             for task in [Task::Index, Task::Expel] {
                 let next = || locked(&self.conversations).shard_to_sweep(task);
                 for index in std::iter::from_fn(next).take(count) {
                     let shard = self.shards.lock(index);
-                    self.with_context(|ctx, _| {
-                        locked(&self.conversations).sweep(ctx, &shard.streams, task, count)
+                    self.lock_conversations(&mut effects, |conversations, ctx| {
+                        conversations.sweep(ctx, &shard.streams, task, count);
                     });
                 }
             }
@@ -1058,10 +1065,11 @@ impl Router {
             && let Some(partition) = next()
         {
             let shard = self.shards.lock_partition(partition);
-            seen += self.with_context(|ctx, _| {
-                locked(&self.conversations).walk(ctx, &shard.streams, partition)
+            self.lock_conversations(&mut effects, |conversations, ctx| {
+                seen += conversations.walk(ctx, &shard.streams, partition);
             });
         }
+        self.carry_out_for_conversations(effects);
     }
 
     // ---- requests between nodes -----------------------------------------------------------------
@@ -1224,7 +1232,7 @@ impl Router {
             }
             Request::Registered(routing) => self.cluster.note_readers_of(&from.node, routing),
             Request::UnderReplicated(streams, ring) => {
-                self.cluster.note_shortfall_of(&from.node, streams, ring)
+                self.cluster.note_shortfall_of(&from.node, streams, ring);
             }
             other => return self.handle(from, other, reply_to.into()),
         }
@@ -1236,12 +1244,12 @@ impl Router {
         let result = match request {
             Request::Steps(steps) => {
                 return self.with_conversations(|conversations, ctx| {
-                    conversations.take_steps(ctx, steps, then)
+                    conversations.take_steps(ctx, steps, then);
                 });
             }
             Request::Reindex(partitions) => {
                 self.with_conversations(|conversations, ctx| {
-                    conversations.reindex(ctx, partitions)
+                    conversations.reindex(ctx, partitions);
                 });
                 Ok(Answer::None)
             }
@@ -1280,20 +1288,20 @@ impl Router {
             Waiter::Outside(reply_to) => reply_to.answer(response),
             Waiter::Receipt(sender) => {
                 self.receipts
-                    .transient(&self.timings, sender, response.outcome)
+                    .transient(&self.timings, sender, response.outcome);
             }
             Waiter::Shard(index, awaited) => {
                 self.with_locked(self.woken(index), |shard, ctx| {
-                    shard.resume(ctx, awaited, response)
+                    shard.resume(ctx, awaited, response);
                 });
             }
             Waiter::Conversations(awaited) => {
                 self.with_conversations(|conversations, ctx| {
-                    conversations.resume(ctx, awaited, response)
+                    conversations.resume(ctx, awaited, response);
                 });
             }
             Waiter::Query(awaited) => {
-                self.with_queries(|queries, ctx| queries.resume(ctx, awaited, response.answer))
+                self.with_queries(|queries, ctx| queries.resume(ctx, awaited, response.answer));
             }
             Waiter::MissedOrders(member) => self
                 .cluster
@@ -1511,7 +1519,7 @@ impl Router {
             .add_many(stalled.len() as u64);
         for (from, partition) in stalled {
             self.with_partition(partition, |shard, ctx| {
-                shard.streams.give_up_transfer(ctx, from, partition)
+                shard.streams.give_up_transfer(ctx, from, partition);
             });
         }
         self.request_chunks();
@@ -1807,7 +1815,7 @@ impl Router {
                 Output::Answer(to, response) => jobs.push(Job::Resume(to, response)),
                 Output::Receipts(receipts) => self.receipts.stored(receipts),
                 Output::Failed(messages, outcome) => {
-                    self.receipts.failed_unseen(&messages, outcome)
+                    self.receipts.failed_unseen(&messages, outcome);
                 }
                 Output::Dropped(messages) => {
                     (self.observer).dropped(
@@ -1875,7 +1883,7 @@ impl Router {
                     }
                 },
                 Output::WantsChunk(from, partition, priority) => {
-                    locked(&self.transfers).want(from, partition, priority)
+                    locked(&self.transfers).want(from, partition, priority);
                 }
                 Output::Propose(change) => self.cluster.propose(change),
                 Output::Later(job) => jobs.push(job),
@@ -1900,7 +1908,9 @@ impl Router {
                 self.catch_up_waiting(2);
             }
             Job::Propagate(changes) => {
-                self.with_conversations(|conversations, ctx| conversations.propagate(ctx, *changes))
+                self.with_conversations(|conversations, ctx| {
+                    conversations.propagate(ctx, *changes);
+                });
             }
             Job::Opened(partitions) => self.with_conversations(|conversations, ctx| {
                 for (partition, follows_loss) in partitions {
@@ -1914,12 +1924,26 @@ impl Router {
         &self,
         work: impl FnOnce(&mut Conversations<Continuation>, &Context<'_>),
     ) {
-        use conversations::Effect;
-        let effects: Vec<_> = self.with_context(|ctx, _| {
+        let mut effects = Vec::new();
+        self.lock_conversations(&mut effects, work);
+        self.carry_out_for_conversations(effects);
+    }
+
+    /// Calls `work`, and takes its effects under the same lock. So each thread carries out only what it has caused.
+    fn lock_conversations(
+        &self,
+        effects: &mut Vec<conversations::Effect<Continuation>>,
+        work: impl FnOnce(&mut Conversations<Continuation>, &Context<'_>),
+    ) {
+        self.with_context(|ctx, _| {
             let mut conversations = locked(&self.conversations);
             work(&mut conversations, ctx);
-            std::iter::from_fn(|| conversations.next_effect()).collect()
+            effects.extend(std::iter::from_fn(|| conversations.next_effect()));
         });
+    }
+
+    fn carry_out_for_conversations(&self, effects: Vec<conversations::Effect<Continuation>>) {
+        use conversations::Effect;
         let waiter = |awaited| Continuation(Waiter::Conversations(awaited));
         for effect in effects {
             match effect {
@@ -1931,7 +1955,7 @@ impl Router {
                     then,
                 } => {
                     self.with_shard(&step.stream(), |shard, ctx| {
-                        shard.take_step(ctx, (step, not_after_ms), waiter(then))
+                        shard.take_step(ctx, (step, not_after_ms), waiter(then));
                     });
                 }
                 Effect::WriteIndexes(partition, writes) => {
@@ -1940,13 +1964,17 @@ impl Router {
                         .map(|(write, then)| (write, waiter(then)))
                         .collect();
                     self.with_partition(partition, |shard, ctx| {
-                        shard.write_indexes(ctx, (partition, writes))
+                        shard.write_indexes(ctx, (partition, writes));
                     });
+                }
+                Effect::Advance(stage, results) => {
+                    self.advance_call(|ctx| stage.advance(ctx, results));
                 }
                 Effect::ClearPending(changes) => {
                     self.with_room(&changes[0].room, |shard, ctx| {
-                        shard.streams.clear_pending(ctx, &changes)
+                        shard.streams.clear_pending(ctx, &changes);
                     });
+                    locked(&self.conversations).cleared(&changes);
                 }
             }
         }

@@ -57,7 +57,7 @@ impl StreamRemoval<'_> {
         let waiter = |messages, version| {
             let part = self.whole.another(messages, version);
             ReplyTo::Caller(Caller::new(|committed: Response| {
-                part.settle(committed.outcome)
+                part.settle(committed.outcome);
             }))
             .into()
         };

@@ -35,7 +35,9 @@ use crate::protocol::{JoinRoom, Shared, TransientMessages};
 use crate::ring::PartitionId;
 use crate::sending::{self, Receipts, Sending};
 use crate::store::{Consumer, Coverage, Offset, Process, SentMark};
-use crate::subject::{Context, Effects, PeerRequest, Response, SessionHandle, SubscriptionCount};
+use crate::subject::{
+    Context, Effects, PeerRequest, Response, SessionHandle, SubscriptionCount, Subscriptions,
+};
 use crate::util::span;
 
 /// The state of the users and rooms of some partitions.
@@ -221,7 +223,7 @@ impl Shard {
             }
             Request::Ack(user, position) => streams.ack(ctx, &StreamKey::Inbox(user), position),
             Request::Replace(user, session) => {
-                self.inboxes.replace(&StreamKey::Inbox(user), session)
+                self.inboxes.replace(&StreamKey::Inbox(user), session);
             }
             Request::Announce(announcement) => {
                 return (self.member_sessions).take_announcement(
@@ -248,7 +250,7 @@ impl Shard {
                 response = (self.presence).take_watch(ctx, &self.subscribers, (node, &key), ends);
             }
             Request::Presence { key, count, who } => {
-                self.presence.take_presence(ctx, &key, count, who.as_ref())
+                self.presence.take_presence(ctx, &key, count, who.as_ref());
             }
             Request::Ask(question) => return self.ask(ctx, question, then),
             Request::Evict(eviction) => {
@@ -306,17 +308,17 @@ impl Shard {
         match awaited {
             InShard::Sending(attempt) => self.sending.resume(ctx, &attempt, &response),
             InShard::Subscribers(awaited) => {
-                (self.subscribers).resume(ctx, &mut self.streams, awaited, response.outcome)
+                (self.subscribers).resume(ctx, &mut self.streams, awaited, response.outcome);
             }
             InShard::Inboxes(registration) => self.inboxes.resume(ctx, &registration, &response),
             InShard::Rooms(awaited) => self.rooms.resume(ctx, awaited, response),
             InShard::MemberSessions(awaited) => {
-                (self.member_sessions).resume(ctx, &self.inboxes, awaited, response.answer)
+                (self.member_sessions).resume(ctx, &self.inboxes, awaited, response.answer);
             }
             InShard::Transients(copy) => self.transients.resume(ctx, &copy, response.outcome),
             InShard::Presence(awaited) => self.presence.resume(ctx, awaited, &response),
             InShard::Steps(awaited) => {
-                (self.conversations).resume(ctx, &self.streams, *awaited, &response)
+                (self.conversations).resume(ctx, &self.streams, *awaited, &response);
             }
             InShard::Question(asked) => match (*asked, response.outcome) {
                 ((question, then), Outcome::Done) => self.answer_question(ctx, question, then),
@@ -340,7 +342,7 @@ impl Shard {
     pub(super) fn answer(&mut self, ctx: &Context<'_>, to: Continuation, response: Response) {
         match to.0 {
             Waiter::Shard(index, awaited) if index == self.index => {
-                self.resume(ctx, awaited, response)
+                self.resume(ctx, awaited, response);
             }
             _ => self
                 .outputs
@@ -488,7 +490,7 @@ impl Shard {
             .sessions_of(session.inbox())
             .filter(|other| other.id() != session.id())
         {
-            let SubscriptionCount { rooms, watched } = other.subscriptions(|all| all.count());
+            let SubscriptionCount { rooms, watched } = other.subscriptions(Subscriptions::count);
             sum.rooms += rooms;
             sum.watched += watched;
         }
@@ -661,7 +663,7 @@ impl Shard {
         } else if let Some(effect) = self.subscribers.next_effect() {
             match effect {
                 subscribers::Effect::Request(request) => {
-                    self.request(ctx, request.map(InShard::Subscribers))
+                    self.request(ctx, request.map(InShard::Subscribers));
                 }
                 subscribers::Effect::Answer(to, response) => self.answer(ctx, to, response),
             }
@@ -682,7 +684,7 @@ impl Shard {
         match effect {
             Effect::Request(request) => self.request(ctx, request.map(InShard::Inboxes)),
             Effect::Registered(session) => {
-                (self.member_sessions).registered(ctx, &self.inboxes, session)
+                (self.member_sessions).registered(ctx, &self.inboxes, session);
             }
             Effect::Guest(session) => self.outputs.push(Output::Guest(session)),
             Effect::Redirect(session) => self.outputs.push(Output::Redirect(session)),
@@ -714,8 +716,9 @@ impl Shard {
                 self.answer_question(ctx, question, in_shard(self.index, InShard::Rooms(awaited)));
             }
             Effect::Answer(to, response) => self.answer(ctx, to, response),
+            Effect::MembershipApplied(to) => self.later(Job::Resume(to, Outcome::Done.into())),
             Effect::Left(room, session, standing) => {
-                self.presence.leave(ctx, &room, session, standing)
+                self.presence.leave(ctx, &room, session, standing);
             }
             Effect::NewOwner(room) => self.presence.tell_followers_of_gap(&room),
             Effect::NextTurn(room) => self.outputs.push(Output::NextTurn(room)),
@@ -725,7 +728,7 @@ impl Shard {
             Effect::PageArrived(session) => self.later(Job::PageArrived(session)),
             Effect::Subscribe(conversation) => self.later(Job::Subscribe(conversation)),
             Effect::MembershipEnded(session, room) => {
-                self.later(Job::MembershipEnded(session, room))
+                self.later(Job::MembershipEnded(session, room));
             }
         }
     }
@@ -736,11 +739,11 @@ impl Shard {
             Effect::Request(request) => self.request(ctx, request.map(InShard::Presence)),
             Effect::Announce(node, request) => self.outputs.push(Output::Announce(node, request)),
             Effect::Confirmed(room, Confirmed::One(session)) => {
-                self.rooms.mark_reported(&room, Some(session))
+                self.rooms.mark_reported(&room, Some(session));
             }
             Effect::Confirmed(room, Confirmed::All) => self.rooms.mark_reported(&room, None),
             Effect::UserChanged { room, user, joined } => {
-                self.rooms.tell_of_user(ctx, room, &user, joined)
+                self.rooms.tell_of_user(ctx, room, &user, joined);
             }
             Effect::Notice(notice) => self.later(Job::Route(notice)),
         }
@@ -752,10 +755,10 @@ impl Shard {
             Effect::Request(request) => self.request(ctx, request.map(InShard::Transients)),
             Effect::Answer(to, outcome) => self.answer(ctx, to, outcome.into()),
             Effect::AnswerOfGuests(to, outcome) => {
-                self.answer(ctx, to.via(Path::Guests), outcome.into())
+                self.answer(ctx, to.via(Path::Guests), outcome.into());
             }
             Effect::Failed(messages, outcome) => {
-                self.outputs.push(Output::Failed(messages, outcome))
+                self.outputs.push(Output::Failed(messages, outcome));
             }
         }
     }
@@ -766,7 +769,7 @@ impl Shard {
             Effect::Answer(to, response) => self.answer(ctx, to, response),
             Effect::Propagate(changes) => self.later(Job::Propagate(Box::new(changes))),
             Effect::Announce(announcement, then) => {
-                self.subscribers.announce(ctx, &announcement, then)
+                self.subscribers.announce(ctx, &announcement, then);
             }
         }
     }
@@ -776,7 +779,7 @@ impl Shard {
         let counters = ctx.counters;
         match effect {
             Effect::Send(to, partition, message) => {
-                self.send_to_replica(ctx, to, partition, message)
+                self.send_to_replica(ctx, to, partition, message);
             }
             Effect::Settled {
                 to,
@@ -807,7 +810,7 @@ impl Shard {
                 .push(Output::WantsChunk(from, partition, priority)),
             Effect::Propose(change) => self.outputs.push(Output::Propose(change)),
             Effect::GivenUp(consumer, stream, count) => {
-                self.outputs.push(Output::GivenUp(consumer, stream, count))
+                self.outputs.push(Output::GivenUp(consumer, stream, count));
             }
             Effect::LookUp(lookup) => self
                 .outputs

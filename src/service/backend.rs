@@ -216,7 +216,8 @@ impl BackendService {
             // The caller may have stopped waiting.
             let done = move |clients| _ = sender.send(clients);
             (self.router).query_presence(Query::Clients(key.clone(), bytes_max, Caller::new(done)));
-            if let Ok(Some(clients)) = found.await {
+            let time_left = deadline.saturating_duration_since(self.router.now());
+            if let Ok(Ok(Some(clients))) = tokio::time::timeout(time_left, found).await {
                 return Ok(clients);
             }
             self.pause(deadline, ErrorCode::Unreachable).await?;

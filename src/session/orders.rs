@@ -150,7 +150,7 @@ impl Orders {
                     .count() as u64;
             }
             SessionAction::Expire => {
-                closed = sessions.filter(|session| session.expire()).count() as u64
+                closed = sessions.filter(|session| session.expire()).count() as u64;
             }
         }
         self.router.counters().disconnected.add_many(closed);

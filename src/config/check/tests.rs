@@ -31,7 +31,7 @@ fn address(text: &str) -> SocketAddr {
 fn user_checks_need_either_tokens_or_insecure_users() {
     accepted(|_| {});
     refused("insecure-users", "--jwt-keys", |config| {
-        config.insecure_users = false
+        config.insecure_users = false;
     });
     refused("insecure-users", "keys", |config| {
         config.users.jwt_keys = vec!["keys.json".into()];
@@ -49,7 +49,7 @@ fn user_checks_need_either_tokens_or_insecure_users() {
 fn id_weight_and_threads_are_bounded() {
     refused("cluster", "1 to 64", |config| config.cluster.clear());
     refused("cluster", "control", |config| {
-        config.cluster = "a\nb".into()
+        config.cluster = "a\nb".into();
     });
     refused("weight", "1 to 64", |config| config.weight = 0);
     refused("threads", "1 to 1024", |config| config.threads = Some(0));
@@ -142,7 +142,7 @@ fn the_failure_detector_has_time_for_an_answer() {
 fn min_members_is_bounded() {
     refused("min-members", "1 to 1024", |config| config.min_members = 0);
     refused("min-members", "1 to 1024", |config| {
-        config.min_members = 1025
+        config.min_members = 1025;
     });
     accepted(|config| config.min_members = 3);
 }
@@ -256,7 +256,7 @@ fn a_refused_duration_is_shown_in_the_largest_unit_that_divides_it() {
 #[test]
 fn no_limit_is_zero() {
     refused("rebalance-rate", "at least 1", |config| {
-        config.rebalance_rate = 0
+        config.rebalance_rate = 0;
     });
     refused("max-message-bytes", "at least 1", |config| {
         config.limits.message_bytes_max = 0;
@@ -271,7 +271,7 @@ fn no_limit_is_zero() {
         config.limits.pending_sends_max = 0;
     });
     refused("locate-rate", "at least 1", |config| {
-        config.limits.locate_rate = 0
+        config.limits.locate_rate = 0;
     });
     for (key, field) in [
         (
@@ -356,10 +356,10 @@ fn a_node_and_its_seeds_must_be_in_the_peer_networks() {
 #[test]
 fn options_without_effect_are_refused() {
     refused("tls-key", "--tls-cert", |config| {
-        config.tls_key = Some("key".into())
+        config.tls_key = Some("key".into());
     });
     refused("peer-ca", "--peer-cert", |config| {
-        config.peers.ca = Some("ca".into())
+        config.peers.ca = Some("ca".into());
     });
     refused("webhook-secret-file", "no use", |config| {
         config.webhook.secret_file = Some("secret".into());

@@ -177,11 +177,11 @@ mod tests {
         check("peer address", |node| node.counters.peer_tls_errors.add());
         check("unreachable", |node| node.counters.unreachable.add());
         check("between nodes are slow: 1 in 100 takes over 1 s", |node| {
-            node.timings.hop.record(SLOW)
+            node.timings.hop.record(SLOW);
         });
         check("Replication", |node| node.timings.replication.record(SLOW));
         check("its queue has 1", |node| {
-            node.gauges.webhook_queued.replace(0, 1)
+            node.gauges.webhook_queued.replace(0, 1);
         });
         check("too slowly", |node| node.counters.slow_readers.add());
         check("many tokens", |node| node.counters.unauthorized.add());

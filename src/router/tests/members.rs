@@ -128,7 +128,7 @@ impl Chat {
             version: change.version,
         };
         owner.with_shard(&inbox, |shard, ctx| {
-            shard.subscribers.announce(ctx, &announcement, done.into())
+            shard.subscribers.announce(ctx, &announcement, done.into());
         });
         while !is_done.load(Ordering::Relaxed) {
             self.talk(1);

@@ -163,7 +163,7 @@ fn replays_lists_and_sends_of_members_fail_at_once_while_their_partitions_wait()
     node.router.send(&bob, &send);
     let (done, mut listed) = oneshot::channel();
     let caller = Caller::new(|page: Result<_, Refusal>| {
-        _ = done.send(page.err().map(|refusal| refusal.code))
+        _ = done.send(page.err().map(|refusal| refusal.code));
     });
     (node.router).call_conversations(Call::ListRooms(
         user("bob"),
@@ -234,8 +234,8 @@ fn each_room_of_a_list_tells_of_its_gap_if_it_is_back_right_after_the_receipt() 
 #[test]
 fn a_starting_node_does_not_know_its_readers_before_it_has_looked_for_its_cluster() {
     let (router, clock) = starting_with(1 << 20);
-    router.apply_view(Arc::clone(&router.topology().view));
     let inbox = StreamKey::from(&UserId::new("ann").unwrap());
+    router.with_shard(&inbox, |shard, ctx| shard.streams.update(ctx, true));
     let knows_readers = || router.with_shard(&inbox, |_, ctx| ctx.may_serve(&inbox));
     later(&router, &clock, SECOND);
     assert!(!knows_readers());
