@@ -10,11 +10,11 @@ use ringpost::id::{ANONYMOUS_PREFIX, UserId};
 use ringpost::util::json::parse_object;
 
 use super::args::{AccessAction, AccessArgs};
-use super::outcome::{Outcome, refused};
+use super::outcome::{CommandResult, refused};
 use super::output::print;
 
 /// Prints the decision. Exits with 0 if the action is allowed, else with 1.
-pub fn run(args: &AccessArgs) -> Outcome {
+pub fn run(args: &AccessArgs) -> CommandResult {
     let (is_allowed, reason) = decide(args)?;
     print(&reason);
     Ok(ExitCode::from(u8::from(!is_allowed)))

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::address::explain;
 use super::args::{AdminQuery, HealthArgs, LocateArgs, SendArgs, StatusArgs};
-use super::outcome::{Outcome, refused};
+use super::outcome::{CommandResult, refused};
 use super::output::{complain, print, printable, table};
 
 /// Sends a GET request and returns the body of the answer.
@@ -34,7 +34,7 @@ async fn ask(
 }
 
 /// Asks who owns each user, one after the other. Prints the answers even if some are missing.
-pub async fn locate(args: LocateArgs) -> Outcome {
+pub async fn locate(args: LocateArgs) -> CommandResult {
     let roots = args.server.ca.unwrap_or_default();
     let node = args.server.node.trusting(&roots);
     let token = args.server.token.as_ref().map(Token::authorization);
@@ -65,7 +65,7 @@ pub async fn locate(args: LocateArgs) -> Outcome {
 }
 
 /// `ringpost status`: prints the cluster as one node sees it.
-pub async fn status(args: StatusArgs) -> Outcome {
+pub async fn status(args: StatusArgs) -> CommandResult {
     let node = args.query.server.node().to_string();
     show(&args.query, "/v1/cluster", |cluster| shown(cluster, &node)).await
 }
@@ -75,7 +75,7 @@ pub async fn show(
     query: &AdminQuery,
     path: &str,
     for_people: impl FnOnce(&Value) -> String,
-) -> Outcome {
+) -> CommandResult {
     let answer = ask_admin(query, path).await?;
     if query.json {
         print(&answer);
@@ -92,7 +92,7 @@ pub async fn ask_admin(query: &AdminQuery, path: &str) -> Result<String, Failure
 }
 
 /// `ringpost health`: prints whether one node lives, or is ready.
-pub async fn health(args: HealthArgs) -> Outcome {
+pub async fn health(args: HealthArgs) -> CommandResult {
     let path = if args.ready { "/readyz" } else { "/healthz" };
     print(&ask(&args.server.node(), path, None, args.timeout).await?);
     Ok(ExitCode::SUCCESS)
@@ -228,7 +228,7 @@ fn shown(cluster: &Value, asked: &str) -> String {
 }
 
 /// `ringpost send`: sends one message, and prints its receipt.
-pub async fn send(args: SendArgs) -> Outcome {
+pub async fn send(args: SendArgs) -> CommandResult {
     if args.everyone && args.qos == Some(1) {
         let reason = "--everyone goes with --qos 0 only: what goes to everyone is not kept";
         return Err(refused(reason));
@@ -249,7 +249,7 @@ pub async fn send(args: SendArgs) -> Outcome {
     })?
 }
 
-async fn deliver(args: SendArgs, body: &RawValue) -> Outcome {
+async fn deliver(args: SendArgs, body: &RawValue) -> CommandResult {
     let mut options = Options::for_user(args.from.as_str());
     options.root_certificates = args.server.ca.clone().unwrap_or_default();
     options.token.clone_from(&args.server.token);

@@ -8,7 +8,7 @@ use clap::{Args, Command};
 use clap_complete::Shell;
 use clap_mangen::Man;
 
-use super::outcome::Outcome;
+use super::outcome::CommandResult;
 use super::output::print;
 
 /// Print the completions of a shell.
@@ -49,7 +49,7 @@ pub fn completions(args: &CompletionsArgs, mut command: Command) -> ExitCode {
 }
 
 /// `ringpost man`: writes a manual page for the command and for each subcommand.
-pub fn pages(args: &ManArgs, command: Command) -> Outcome {
+pub fn pages(args: &ManArgs, command: Command) -> CommandResult {
     let refuse = |error: io::Error| format!("{} cannot be written: {error}", args.out.display());
     std::fs::create_dir_all(&args.out).map_err(refuse)?;
     let mut command = command.disable_help_subcommand(true);

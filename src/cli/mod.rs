@@ -25,7 +25,7 @@ use std::process::ExitCode;
 use clap::CommandFactory as _;
 
 use args::Cli;
-use outcome::{Failure, Outcome};
+use outcome::{CommandResult, Failure};
 use output::{complain, flush_log};
 use settings::Settings;
 
@@ -41,7 +41,7 @@ pub fn main() -> ExitCode {
     code
 }
 
-fn run() -> Outcome {
+fn run() -> CommandResult {
     let (command, settings) =
         Settings::read(std::env::args_os(), ringpost::config::memory::limit())?;
     match command {
@@ -66,7 +66,7 @@ fn run() -> Outcome {
     }
 }
 
-fn on_runtime(command: impl Future<Output = Outcome>) -> Outcome {
+fn on_runtime(command: impl Future<Output = CommandResult>) -> CommandResult {
     let runtime = tokio::runtime::Runtime::new()
         .map_err(|error| format!("the runtime cannot be started: {error}"))?;
     let outcome = runtime.block_on(command);

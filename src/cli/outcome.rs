@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::process::ExitCode;
 
 /// The exit code of a command that has printed its own output, or a failure that is still to be printed.
-pub type Outcome = Result<ExitCode, Failure>;
+pub type CommandResult = Result<ExitCode, Failure>;
 
 /// The exit code of a command that failed, and the reason in one sentence.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

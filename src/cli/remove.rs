@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use super::address::explain;
 use super::args::RemoveArgs;
 use super::ask::{ask_admin, authorization, parsed};
-use super::outcome::{Failure, Outcome, refused};
+use super::outcome::{CommandResult, Failure, refused};
 use super::output::print;
 
 /// Pause between two questions about the members.
@@ -57,7 +57,7 @@ enum Reply {
 }
 
 /// Removes the members, and returns when they are gone.
-pub async fn run(args: RemoveArgs) -> Outcome {
+pub async fn run(args: RemoveArgs) -> CommandResult {
     if args.members.len() > 1 && !args.force {
         return Err(refused("only --force takes several members at once"));
     }

@@ -16,13 +16,13 @@ use super::access;
 use super::args::ServeArgs;
 use super::controls::Controls;
 use super::open_files::raise_open_files;
-use super::outcome::{Outcome, refused};
+use super::outcome::{CommandResult, refused};
 use super::output::{complain_as, flush_log, log_filter, print, print_in_background, start_log};
 use super::settings::{Settings, misspelt};
 use super::signals::{reload_signals, signals};
 
 /// Checks the configuration, and runs the node until it ends unless only the check was asked for.
-pub async fn run(args: ServeArgs, settings: &Settings) -> Outcome {
+pub async fn run(args: ServeArgs, settings: &Settings) -> CommandResult {
     // Before any file is read, so that these signals do not end a node that is starting.
     let reloads = reload_signals();
     let config = args.node;
@@ -79,7 +79,7 @@ async fn run_node(
     config: Config,
     controls: Controls,
     mut reloads: mpsc::Receiver<&'static str>,
-) -> Outcome {
+) -> CommandResult {
     let mut signals = signals();
     let started = tokio::select! {
         started = Node::start(config) => started,
@@ -124,7 +124,7 @@ async fn run_node(
     }
 }
 
-fn outcome(ended: Result<(), RunError>) -> Outcome {
+fn outcome(ended: Result<(), RunError>) -> CommandResult {
     ended.map(|()| ExitCode::SUCCESS).map_err(|error| {
         error!(%error, "the node has ended");
         error.to_string().into()

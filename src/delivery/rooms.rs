@@ -26,7 +26,7 @@ use crate::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::limits::work;
 use crate::link::{
     Answer, Contents, Delivery, Envelope, MemberCheck, MemberEvent, MemberNews, PageReader,
-    Question, Request, Standing, UpdateKind,
+    PresenceState, Question, Request, UpdateKind,
 };
 use crate::protocol::room::Start;
 use crate::protocol::{Event, Outgoing, Shared, StoredMessages, TransientMessages};
@@ -95,7 +95,7 @@ pub(crate) enum Effect<S, C> {
     /// out: the backend's call returns then, and its next message must find the session subscribed, or without its rights.
     MembershipApplied(C),
     /// A session has ended its subscription.
-    Left(RoomName, SessionId, Standing),
+    Left(RoomName, SessionId, PresenceState),
     /// The followers of a room may have missed joins and leaves, because it has a new owner.
     NewOwner(RoomName),
     /// Call [`Rooms::fan_out`] again after others have had their turn.
@@ -217,7 +217,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 |ticket: &J, needs_past| ticket.give_up(ctx.now, is_waiting && needs_past);
             let late = self.by_name.get(&name).map(|room| room.late(give_up));
             for session in late.into_iter().flatten() {
-                self.end_subscription(ctx, &name, session.id(), Standing::Gone);
+                self.end_subscription(ctx, &name, session.id(), PresenceState::Gone);
             }
             // The other listeners of a room that waits go on with the next answer to its registration.
             if !is_waiting {
@@ -355,7 +355,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             && session.member_status(name) == MemberStatus::NoMember
         {
             session.leave(name);
-            self.end_subscription(ctx, name, session.id(), Standing::Left);
+            self.end_subscription(ctx, name, session.id(), PresenceState::Left);
             ticket.refuse(no_member(name));
             return None;
         }
@@ -399,7 +399,13 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
     }
 
     /// Ends the subscription of a session that has left a room or has ended, unless it has joined again by now.
-    pub fn leave(&mut self, ctx: &Context<'_>, session: &S, name: &RoomName, standing: Standing) {
+    pub fn leave(
+        &mut self,
+        ctx: &Context<'_>,
+        session: &S,
+        name: &RoomName,
+        standing: PresenceState,
+    ) {
         if !session.is_in(name) {
             self.end_subscription(ctx, name, session.id(), standing);
         }
@@ -411,7 +417,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         ctx: &Context<'_>,
         name: &RoomName,
         id: SessionId,
-        standing: Standing,
+        standing: PresenceState,
     ) {
         if self
             .by_name
@@ -1078,7 +1084,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         if !(session.has_joined_as_member(name) && session.leave(name)) {
             return;
         }
-        self.end_subscription(ctx, name, session.id(), Standing::Left);
+        self.end_subscription(ctx, name, session.id(), PresenceState::Left);
         let left = Event::Member {
             room: name.clone(),
             user: session.user().clone(),

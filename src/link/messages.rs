@@ -264,7 +264,7 @@ pub enum Extent {
 pub struct MemberReport {
     pub user: UserId,
     /// The standing of the user, over all of its sessions on the node.
-    pub standing: Standing,
+    pub standing: PresenceState,
     pub client: ClientReport,
 }
 
@@ -279,7 +279,7 @@ impl MemberReport {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientReport {
     pub session: SessionId,
-    pub standing: Standing,
+    pub standing: PresenceState,
     /// `None` if it is as in an earlier report.
     pub profile: Option<Profile>,
     /// The profile lacks its infos, which a later report has.
@@ -288,7 +288,7 @@ pub struct ClientReport {
 
 /// Where a user or a session stands in a room. `Came` becomes `There` once an owner has taken the report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Standing {
+pub enum PresenceState {
     #[default]
     Came,
     There,

@@ -28,7 +28,7 @@ pub use self::listeners::{
 };
 pub use self::messages::{
     Answer, Append, ClientReport, Contents, DELAY_MAX, Delivery, Envelope, Extent, HOPS_MAX,
-    MemberReport, PeerId, Question, Registration, Remove, Reply, Request, Routing, Standing,
+    MemberReport, PeerId, PresenceState, Question, Registration, Remove, Reply, Request, Routing,
     Traced,
 };
 use crate::error::Outcome;

@@ -10,7 +10,7 @@ use std::hash::RandomState;
 
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, UserId};
-use crate::link::{ClientReport, Extent, MemberReport, Standing};
+use crate::link::{ClientReport, Extent, MemberReport, PresenceState};
 use crate::protocol::presence::{ClientEntry, Profile, ProfileFields};
 use crate::util::map::{Map, Set};
 
@@ -42,15 +42,15 @@ struct RoomClients<H> {
 struct Client {
     user: UserId,
     profile: Profile,
-    /// [`Standing::There`] once an owner knows the session.
-    standing: Standing,
+    /// [`PresenceState::There`] once an owner knows the session.
+    standing: PresenceState,
 }
 
 #[derive(Debug, Default)]
 struct User {
     sessions: u32,
-    /// [`Standing::There`] once an owner knows the user.
-    standing: Standing,
+    /// [`PresenceState::There`] once an owner knows the user.
+    standing: PresenceState,
 }
 
 /// A report for a holder about the sessions of this node in a room.
@@ -132,7 +132,12 @@ impl<H: Clone> LocalClients<H> {
     }
 
     /// Removes a session from a room. Returns the reports that this needs.
-    pub fn remove(&mut self, room: &RoomName, id: SessionId, standing: Standing) -> Vec<Report> {
+    pub fn remove(
+        &mut self,
+        room: &RoomName,
+        id: SessionId,
+        standing: PresenceState,
+    ) -> Vec<Report> {
         let Some(known) = self.by_room.get_mut(room) else {
             return Vec::new();
         };
@@ -201,7 +206,7 @@ impl<H: Clone> LocalClients<H> {
                 let with_infos = known.clients.iter().filter(|(_, client)| has_infos(client));
                 unsent.extend(with_infos.map(|(id, _)| *id));
                 // A join is announced only with its infos, so these go first.
-                unsent.sort_by_cached_key(|id| known.clients[id].standing == Standing::Came);
+                unsent.sort_by_cached_key(|id| known.clients[id].standing == PresenceState::Came);
                 let part = known.take_part(&mut unsent);
                 let all = known.clients.iter().filter_map(|(id, client)| {
                     known.report_of(*id, has_infos(client) && !part.contains(id))
@@ -306,7 +311,7 @@ impl<H: Clone> RoomClients<H> {
             return before != client.profile;
         }
         self.users.entry(user.clone()).or_default().sessions += 1;
-        let standing = Standing::Came;
+        let standing = PresenceState::Came;
         let client = Client {
             user,
             profile,
@@ -317,7 +322,7 @@ impl<H: Clone> RoomClients<H> {
     }
 
     /// Removes a session, and returns the report of that.
-    fn remove(&mut self, id: SessionId, standing: Standing) -> Option<MemberReport> {
+    fn remove(&mut self, id: SessionId, standing: PresenceState) -> Option<MemberReport> {
         let Client { user, .. } = self.clients.swap_remove(&id)?;
         self.followers.swap_remove(&id);
         let of_user = self.users.get_mut(&user)?;
@@ -340,9 +345,9 @@ impl<H: Clone> RoomClients<H> {
 
     fn confirm(&mut self, who: Confirmed) {
         let confirm = |client: &mut Client| {
-            client.standing = Standing::There;
+            client.standing = PresenceState::There;
             if let Some(user) = self.users.get_mut(&client.user) {
-                user.standing = Standing::There;
+                user.standing = PresenceState::There;
             }
         };
         match who {

@@ -37,7 +37,9 @@ use self::watch::Watches;
 use crate::config::RoomConfig;
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
-use crate::link::{Answer, Contents, Envelope, Extent, MemberReport, PeerId, Request, Standing};
+use crate::link::{
+    Answer, Contents, Envelope, Extent, MemberReport, PeerId, PresenceState, Request,
+};
 use crate::protocol::api::query::ROOM_USERS_MAX;
 use crate::protocol::presence::{
     ClientChanges, ClientEntry, Clients, JoinPresence, Profile, ProfileFields,
@@ -262,7 +264,13 @@ impl<S: SessionHandle> Presence<S> {
     }
 
     /// Removes a session from a room. `standing` says whether its user may come back.
-    pub fn leave(&mut self, ctx: &Context<'_>, room: &RoomName, id: SessionId, standing: Standing) {
+    pub fn leave(
+        &mut self,
+        ctx: &Context<'_>,
+        room: &RoomName,
+        id: SessionId,
+        standing: PresenceState,
+    ) {
         let reports = self.clients.remove(room, id, standing);
         self.send_reports(ctx, reports);
     }

@@ -16,7 +16,7 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use crate::id::{Generation, NodeId, RoomName, SessionId, UserId};
-use crate::link::{Extent, MemberReport, PeerId, Standing};
+use crate::link::{Extent, MemberReport, PeerId, PresenceState};
 use crate::protocol::presence::{ClientEntry, Clients, Profile};
 use crate::protocol::room::RosterPage;
 use crate::util::map::{Map, Set};
@@ -128,14 +128,14 @@ impl Rosters {
         }
         for member in members {
             let standing = member.client.standing;
-            if matches!(standing, Standing::Came | Standing::There) {
+            if matches!(standing, PresenceState::Came | PresenceState::There) {
                 self.add(now, (room, is_served), peer, member, &mut changes);
                 continue;
             }
             let is_same =
                 |client: &Client| client.node == *node && client.session == member.client.session;
             changes.extend(self.remove(now, room, &member.user, is_same));
-            if standing == Standing::Left {
+            if standing == PresenceState::Left {
                 changes.extend(self.forget_if_gone(room, &member.user));
             }
         }
@@ -156,7 +156,7 @@ impl Rosters {
         let roster = self.by_room.entry(room.clone()).or_default();
         if !roster.users.contains_key(user) {
             roster.users.insert(user.clone(), Box::default());
-            if is_served || member.standing == Standing::Came {
+            if is_served || member.standing == PresenceState::Came {
                 changes.push(Change::new(room, Who::User(user.clone()), true));
             }
         }
@@ -172,7 +172,7 @@ impl Rosters {
                     session,
                     profile: Profile::default(),
                     leaves_at: None,
-                    is_join_due: is_served || report.standing == Standing::Came,
+                    is_join_due: is_served || report.standing == PresenceState::Came,
                 });
                 clients.len() - 1
             });

@@ -70,9 +70,9 @@ fn a_user_joins_with_its_first_session_and_leaves_with_its_last() {
     assert_eq!(join(2), ["report to n2", "confirmed"]);
     assert_eq!(presence.user_count(&room), 1);
 
-    presence.leave(&node.ctx(), &room, SessionId(1), Standing::Left);
+    presence.leave(&node.ctx(), &room, SessionId(1), PresenceState::Left);
     assert!(!carry_out(&node, &mut presence).contains(&"alice false".to_owned()));
-    presence.leave(&node.ctx(), &room, SessionId(2), Standing::Left);
+    presence.leave(&node.ctx(), &room, SessionId(2), PresenceState::Left);
     assert_eq!(
         carry_out(&node, &mut presence),
         ["report to n2", "alice false", "announce to n2"]

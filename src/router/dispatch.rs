@@ -46,8 +46,8 @@ use crate::id::{Generation, NodeId, Quoted, RoomName, StreamKey, UserId};
 use crate::inspect::{ActivityKind, Observation};
 use crate::limits::work;
 use crate::link::{
-    Answer, Contents, Envelope, MemberGrant, PageReader, PeerId, Question, Reply, Request,
-    Standing, Traced,
+    Answer, Contents, Envelope, MemberGrant, PageReader, PeerId, PresenceState, Question, Reply,
+    Request, Traced,
 };
 use crate::map;
 use crate::metrics::counters::Counters;
@@ -406,7 +406,7 @@ impl Router {
         session.leave(room);
         self.with_room(room, |shard, ctx| {
             shard.rooms.remove_member(ctx, session, room);
-            shard.rooms.leave(ctx, session, room, Standing::Gone);
+            shard.rooms.leave(ctx, session, room, PresenceState::Gone);
         });
     }
 
@@ -838,7 +838,7 @@ impl Router {
     /// Like [`Self::leave`], for a room that the session's own subscriptions no longer have.
     pub(crate) fn remove_listener(&self, session: &Session, room: &RoomName) {
         self.with_room(room, |shard, ctx| {
-            shard.rooms.leave(ctx, session, room, Standing::Left);
+            shard.rooms.leave(ctx, session, room, PresenceState::Left);
         });
     }
 

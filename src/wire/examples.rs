@@ -13,8 +13,8 @@ use crate::link::{
     UpdateKind,
 };
 use crate::link::{
-    Answer, Append, ClientReport, Delivery, Envelope, Extent, MemberReport, Question, Registration,
-    Remove, Reply, Request, Routing, Standing, Traced,
+    Answer, Append, ClientReport, Delivery, Envelope, Extent, MemberReport, PresenceState,
+    Question, Registration, Remove, Reply, Request, Routing, Traced,
 };
 use crate::partition::{
     Follow, IfBehind, Order, ReplicaMessage, Report, SnapshotChunk, TransferStart,
@@ -478,10 +478,10 @@ fn client_entries() -> Vec<ClientEntry> {
 fn requests_of_clients() -> Vec<(&'static str, Request)> {
     let member = |profile| MemberReport {
         user: user("bob"),
-        standing: Standing::There,
+        standing: PresenceState::There,
         client: ClientReport {
             session: SESSION,
-            standing: Standing::Came,
+            standing: PresenceState::Came,
             profile,
             infos_follow: false,
         },
@@ -676,10 +676,10 @@ fn requests_of_rooms() -> Vec<(&'static str, Request)> {
                 room: lobby(),
                 extent: Extent::Whole,
                 members: [
-                    (bob(), Standing::Came),
-                    (user("carol"), Standing::There),
-                    (user("dave"), Standing::Gone),
-                    (user("eve"), Standing::Left),
+                    (bob(), PresenceState::Came),
+                    (user("carol"), PresenceState::There),
+                    (user("dave"), PresenceState::Gone),
+                    (user("eve"), PresenceState::Left),
                 ]
                 .map(|(user, standing)| MemberReport {
                     user,

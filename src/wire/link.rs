@@ -12,8 +12,8 @@ use crate::id::StreamKey;
 use crate::id::{NodeId, RoomName, SessionId, UserId};
 use crate::link::Contents;
 use crate::link::{
-    Answer, Append, ClientReport, Delivery, Envelope, Extent, MemberReport, Question, Registration,
-    Remove, Reply, Request, Routing, Standing, Traced,
+    Answer, Append, ClientReport, Delivery, Envelope, Extent, MemberReport, PresenceState,
+    Question, Registration, Remove, Reply, Request, Routing, Traced,
 };
 use crate::protocol::api::user::{InboxReport, UserReport, UserSession};
 use crate::protocol::is_request_id;
@@ -603,7 +603,7 @@ impl Wire for MemberReport {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(Self {
             user: UserId::from_proto(proto.user)?,
-            standing: Standing::from_proto(proto.standing)?,
+            standing: PresenceState::from_proto(proto.standing)?,
             client: required(proto.client)?,
         })
     }
@@ -625,13 +625,13 @@ impl Wire for ClientReport {
         Ok(Self {
             infos_follow: proto.infos_follow,
             session: SessionId(proto.session),
-            standing: Standing::from_proto(proto.standing)?,
+            standing: PresenceState::from_proto(proto.standing)?,
             profile: optional(proto.profile)?,
         })
     }
 }
 
-impl Wire for Standing {
+impl Wire for PresenceState {
     type Proto = i32;
 
     fn into_proto(self) -> Self::Proto {

@@ -11,7 +11,7 @@ use super::error::ApiError;
 use super::requests::{
     self, Command, OfChannel, Publish, StreamPosition, Subscribe, Target, given,
 };
-use super::results::{self, Empty, Outcome, Published, Response, encoded};
+use super::results::{self, Empty, MethodResult, Published, Response, encoded};
 use crate::admin::Admin;
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{BACKEND_USER, StreamKey, UserId};
@@ -61,7 +61,7 @@ impl<'a> Call<'a> {
     }
 
     /// Carries out a command. It has taken effect on return.
-    pub async fn execute(&self, command: Command<'_>) -> Outcome {
+    pub async fn execute(&self, command: Command<'_>) -> MethodResult {
         // Commands that this node answers alone never wait, and a batch of them must not hold up its other tasks.
         tokio::task::coop::consume_budget().await;
         if command.is_query() {
@@ -78,7 +78,7 @@ impl<'a> Call<'a> {
     }
 
     /// The future is boxed, so that the waiting commands of a batch stay small.
-    fn result_of<'c>(&'c self, command: Command<'c>) -> BoxFuture<'c, Outcome> {
+    fn result_of<'c>(&'c self, command: Command<'c>) -> BoxFuture<'c, MethodResult> {
         let now_ms = self.admin.router.unix_ms();
         async move {
             match command {
@@ -133,14 +133,14 @@ impl<'a> Call<'a> {
             .inspect_err(|_| self.is_shed.store(true, Ordering::Relaxed))
     }
 
-    async fn publish(&self, params: &Publish<'_>) -> Outcome {
+    async fn publish(&self, params: &Publish<'_>) -> MethodResult {
         let stream = self.stream(params.channel.as_deref())?;
         let message = params.message(self.admin.message_bytes_max)?;
         self.admit(&message, std::slice::from_ref(&stream))?;
         Ok(encoded(&self.send(stream, &message).await?))
     }
 
-    async fn broadcast(&self, params: &Publish<'_>) -> Outcome {
+    async fn broadcast(&self, params: &Publish<'_>) -> MethodResult {
         let channels = params.channels.as_deref().unwrap_or_default();
         if channels.is_empty() {
             return Err(ApiError::BAD_REQUEST);
@@ -187,7 +187,12 @@ impl<'a> Call<'a> {
         }
     }
 
-    async fn subscribe(&self, target: &Target, params: &Subscribe<'_>, now_ms: u64) -> Outcome {
+    async fn subscribe(
+        &self,
+        target: &Target,
+        params: &Subscribe<'_>,
+        now_ms: u64,
+    ) -> MethodResult {
         let sessions = target.selection()?;
         let room = match self.stream(params.channel.as_deref())? {
             StreamKey::Room(room) => room,
@@ -202,7 +207,7 @@ impl<'a> Call<'a> {
             .await
     }
 
-    async fn unsubscribe(&self, target: &Target, params: &OfChannel) -> Outcome {
+    async fn unsubscribe(&self, target: &Target, params: &OfChannel) -> MethodResult {
         let stream = given(params.channel.as_deref()).map(|name| self.stream(Some(name)));
         let room = match stream.transpose()? {
             None => None,
@@ -218,7 +223,7 @@ impl<'a> Call<'a> {
     }
 
     /// Gives an order to sessions. That there are none is no error.
-    async fn order(&self, sessions: Option<Selection>, action: SessionAction) -> Outcome {
+    async fn order(&self, sessions: Option<Selection>, action: SessionAction) -> MethodResult {
         if let Some(sessions) = sessions {
             match self.service.order(&SessionOrder { sessions, action }).await {
                 Ok(_) => {}
@@ -232,7 +237,7 @@ impl<'a> Call<'a> {
         Ok(encoded(&Empty {}))
     }
 
-    async fn presence(&self, params: &OfChannel) -> Outcome {
+    async fn presence(&self, params: &OfChannel) -> MethodResult {
         let stream = self.stream(params.channel.as_deref())?;
         let found = self
             .service
@@ -249,7 +254,7 @@ impl<'a> Call<'a> {
         self.counted(&results::Presence { presence })
     }
 
-    async fn presence_stats(&self, params: &OfChannel) -> Outcome {
+    async fn presence_stats(&self, params: &OfChannel) -> MethodResult {
         let stream = self.stream(params.channel.as_deref())?;
         let found = self
             .service
@@ -263,7 +268,7 @@ impl<'a> Call<'a> {
     }
 
     /// Reads page after page, until the limit or the end of the stream.
-    async fn history(&self, params: &requests::History) -> Outcome {
+    async fn history(&self, params: &requests::History) -> MethodResult {
         let stream = self.stream(params.channel.as_deref())?;
         let since = params.since.as_ref().map(StreamPosition::given);
         let limit = u32::try_from(params.limit.unwrap_or_default()).unwrap_or(u32::MAX);
@@ -290,7 +295,7 @@ impl<'a> Call<'a> {
         }))
     }
 
-    async fn channels(&self, pattern: Option<&str>) -> Outcome {
+    async fn channels(&self, pattern: Option<&str>) -> MethodResult {
         let pattern = pattern.map(NamePattern::new).transpose();
         let pattern = pattern.map_err(|error| ApiError::BAD_REQUEST.because(error))?;
         let rooms = self
@@ -329,7 +334,7 @@ impl<'a> Call<'a> {
     }
 
     /// Encodes and counts the result of a query.
-    fn counted(&self, result: &impl Serialize) -> Outcome {
+    fn counted(&self, result: &impl Serialize) -> MethodResult {
         let result = encoded(result);
         self.count_result(result.get().len()).map(|()| result)
     }

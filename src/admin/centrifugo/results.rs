@@ -15,7 +15,7 @@ use crate::protocol::presence::ClientEntry;
 use crate::store::Position;
 
 /// The encoded result of a command, or its error.
-pub(super) type Outcome = Result<Box<RawValue>, ApiError>;
+pub(super) type MethodResult = Result<Box<RawValue>, ApiError>;
 
 /// The answer to one command, or for one channel of a broadcast.
 #[derive(Serialize)]
@@ -51,7 +51,7 @@ pub(super) struct BatchReplies {
 /// The answer to one command of a batch. Its result stands under the name of the method.
 pub(super) struct BatchReply {
     pub method: &'static str,
-    pub outcome: Outcome,
+    pub outcome: MethodResult,
 }
 
 impl Serialize for BatchReply {

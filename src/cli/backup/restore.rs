@@ -11,14 +11,14 @@ use super::file::{FileError, Reader, Totals};
 use super::node::{CallError, Node};
 use super::progress::{Progress, summary};
 use crate::cli::args::RestoreArgs;
-use crate::cli::outcome::{Failure, Outcome};
+use crate::cli::outcome::{CommandResult, Failure};
 use crate::cli::output::{complain, complain_as, print};
 
 /// Maximum number of marks about senders in one block. They take up to 1 MiB.
 const MARKS_MAX: usize = 2048;
 
 /// `ringpost restore`. After any failure the same command goes on where this one has ended.
-pub async fn restore(args: RestoreArgs) -> Outcome {
+pub async fn restore(args: RestoreArgs) -> CommandResult {
     let (mut node, from) = (Node::new(&args.node)?, args.from.display());
     let unusable = |error: FileError| format!("{from} cannot be used: {error}");
     let unchanged = |error| format!("{}; nothing was restored", unusable(error));

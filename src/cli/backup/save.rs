@@ -10,7 +10,7 @@ use super::file::{FileError, Reader, Writer};
 use super::node::Node;
 use super::progress::{Progress, summary};
 use crate::cli::args::BackupArgs;
-use crate::cli::outcome::{Failure, Outcome, refused};
+use crate::cli::outcome::{CommandResult, Failure, refused};
 use crate::cli::output::{complain, print};
 use crate::cli::signals::signals;
 
@@ -19,7 +19,7 @@ const LINKS_MAX: usize = 40;
 
 /// `ringpost backup`. Leaves an earlier backup at `--to` as it is, unless the new one is whole. An empty backup does not
 /// replace one with messages.
-pub async fn backup(args: BackupArgs) -> Outcome {
+pub async fn backup(args: BackupArgs) -> CommandResult {
     let mut signals = signals();
     tokio::select! {
         outcome = save(&args) => outcome,
@@ -27,7 +27,7 @@ pub async fn backup(args: BackupArgs) -> Outcome {
     }
 }
 
-async fn save(args: &BackupArgs) -> Outcome {
+async fn save(args: &BackupArgs) -> CommandResult {
     let (mut node, to) = (Node::new(&args.node)?, args.to.display());
     let id = rand::random();
     let draft =

@@ -17,7 +17,7 @@ use super::progress::Progress;
 use super::report::{
     Codes, LATENCIES, Latencies, latency, line, listed, micros, per_second, show, sum,
 };
-use crate::cli::outcome::Outcome;
+use crate::cli::outcome::CommandResult;
 
 #[derive(Default)]
 struct Counts {
@@ -33,7 +33,7 @@ struct Counts {
 }
 
 /// Runs the mode `idle` or `storm`, and prints its report.
-pub async fn run(args: &BenchArgs, progress: &mut Progress) -> Outcome {
+pub async fn run(args: &BenchArgs, progress: &mut Progress) -> CommandResult {
     let started = Instant::now();
     let counts = &RefCell::new(Counts::default());
     let is_idle = args.mode == Mode::Idle;

@@ -21,7 +21,7 @@ use super::clients::{code, explain, stats};
 use super::ledger::{Arrivals, NumberSet, Pairing, compare};
 use super::progress::Progress;
 use super::report::{Counts, Figure, micros, per_second, sum};
-use crate::cli::outcome::Outcome;
+use crate::cli::outcome::CommandResult;
 
 /// Time for which a failed message keeps its place in the window, so that its sender does not spin. A guess.
 const FAILURE_PAUSE: Duration = Duration::from_millis(10);
@@ -53,7 +53,7 @@ struct Test {
 }
 
 /// Runs the mode `closed` or `open`, and prints its report.
-pub async fn run(args: BenchArgs, progress: &mut Progress) -> Outcome {
+pub async fn run(args: BenchArgs, progress: &mut Progress) -> CommandResult {
     let (senders, receivers) = (args.senders.get(), args.receivers.get());
     let to_room = |room| Recipient::Room(args.name("room", room));
     let to_user = |user| Recipient::User(args.name("r", user));

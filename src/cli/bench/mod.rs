@@ -15,11 +15,11 @@ use args::Mode;
 use progress::Progress;
 
 use super::open_files::raise_open_files;
-use super::outcome::Outcome;
+use super::outcome::CommandResult;
 use super::output::complain;
 
 /// Checks the flags, runs the load test, and prints its report.
-pub async fn run(args: BenchArgs) -> Outcome {
+pub async fn run(args: BenchArgs) -> CommandResult {
     args.check()?;
     if let Some(sentence) = raise_open_files(args.connections_max()) {
         complain(&sentence);

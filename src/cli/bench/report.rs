@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::args::{BenchArgs, Mode};
 use super::ledger::Findings;
-use crate::cli::outcome::Outcome;
+use crate::cli::outcome::CommandResult;
 use crate::cli::output::print;
 
 /// Number of failures by their codes.
@@ -79,7 +79,7 @@ impl Counts {
     }
 
     /// Prints the report. An error says which promise the cluster has not kept.
-    pub fn report(&self, args: &BenchArgs, interrupted: bool, measured: Duration) -> Outcome {
+    pub fn report(&self, args: &BenchArgs, interrupted: bool, measured: Duration) -> CommandResult {
         let (sent, accepted, delivered) = (&self.sent, &self.accepted, &self.delivered);
         let findings = &self.findings;
         let (lost, repeated) = (findings.lost, findings.repeated);

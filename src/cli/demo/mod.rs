@@ -17,7 +17,7 @@ use tokio::net::TcpListener;
 use tracing_subscriber::filter::LevelFilter;
 
 use crate::cli::args::DemoArgs;
-use crate::cli::outcome::Outcome;
+use crate::cli::outcome::CommandResult;
 use crate::cli::output::{LogFormat, print_in_background, start_log};
 use crate::cli::signals::signals;
 use api::Api;
@@ -25,7 +25,7 @@ use cluster::Cluster;
 use page::Page;
 
 /// Starts the nodes and serves the page, until a signal comes.
-pub async fn run(args: DemoArgs) -> Outcome {
+pub async fn run(args: DemoArgs) -> CommandResult {
     start_log(LevelFilter::WARN, LogFormat::Text)?;
     let mut signals = signals();
     let at = args.listen;

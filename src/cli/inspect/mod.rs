@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use super::address::explain;
 use super::args::{ConfigArgs, RoomArgs, RoomsArgs, TailArgs, UserArgs};
 use super::ask::{ask_admin, authorization, parsed, show};
-use super::outcome::Outcome;
+use super::outcome::CommandResult;
 use super::output::complain;
 
 /// Number of a room's users, and of its members, that are shown to people.
@@ -25,13 +25,13 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 const LINE_BYTES_MAX: usize = 1024 * 1024;
 
 /// `ringpost user`.
-pub async fn user(args: UserArgs) -> Outcome {
+pub async fn user(args: UserArgs) -> CommandResult {
     let path = format!("/v1/users/{}", encoded(args.user.as_str()));
     show(&args.query, &path, views::user).await
 }
 
 /// `ringpost room`.
-pub async fn room(RoomArgs { query, room }: RoomArgs) -> Outcome {
+pub async fn room(RoomArgs { query, room }: RoomArgs) -> CommandResult {
     let room = format!("/v1/rooms/{}", encoded(room.as_str()));
     let (mut path, mut members) = (format!("{room}?details=true"), Value::Null);
     if !query.json {
@@ -43,19 +43,19 @@ pub async fn room(RoomArgs { query, room }: RoomArgs) -> Outcome {
 }
 
 /// `ringpost rooms`.
-pub async fn rooms(args: RoomsArgs) -> Outcome {
+pub async fn rooms(args: RoomsArgs) -> CommandResult {
     let prefix = args.prefix.unwrap_or_default();
     let path = format!("/v1/rooms?prefix={}&limit={}", encoded(&prefix), args.limit);
     show(&args.query, &path, views::rooms).await
 }
 
 /// `ringpost config`.
-pub async fn config(args: ConfigArgs) -> Outcome {
+pub async fn config(args: ConfigArgs) -> CommandResult {
     show(&args.query, "/v1/config", views::config).await
 }
 
 /// `ringpost tail`: prints a line for each event, until the node or the output goes away.
-pub async fn tail(args: TailArgs) -> Outcome {
+pub async fn tail(args: TailArgs) -> CommandResult {
     let (query, node) = (&args.query, args.query.server.node());
     let (kind, name) = match (&args.user, &args.room) {
         (Some(user), _) => ("user", user.as_str()),

@@ -47,7 +47,7 @@ fn only_the_owner_confirms_a_session() {
     for (number, confirmed) in [(1, Confirmed::All), (2, Confirmed::One(SessionId(2)))] {
         let reports = join(&mut clients, number, "a", Profile::default());
         let [to_owner, to_replica] = reports.try_into().unwrap();
-        assert_eq!(to_owner.members[0].client.standing, Standing::Came);
+        assert_eq!(to_owner.members[0].client.standing, PresenceState::Came);
         assert_eq!(clients.answered(to_replica.id, Outcome::NotOwner).0, None);
         assert_eq!(
             clients.answered(to_owner.id, Outcome::Done).0,
@@ -101,9 +101,12 @@ fn after_a_change_of_holders_new_ones_get_reports_and_old_ones_empty_reports() {
 
     // The report about the last user may get lost.
     let lost = clients
-        .remove(&lobby(), SessionId(1), Standing::Left)
+        .remove(&lobby(), SessionId(1), PresenceState::Left)
         .remove(0);
-    assert_eq!(clients.remove(&lobby(), SessionId(1), Standing::Left), []);
+    assert_eq!(
+        clients.remove(&lobby(), SessionId(1), PresenceState::Left),
+        []
+    );
     clients.answered(lost.id, Outcome::Unknown);
     assert_eq!(answer_full_reports(&mut clients), ["n2:"]);
 }
@@ -146,7 +149,7 @@ fn a_full_report_has_all_sessions_and_large_infos_follow_it_in_bounded_parts() {
     assert!(all.contains(&1) && all.len() * 2048 <= REPORT_INFO_BYTES);
 
     // This session leaves before its info is sent.
-    clients.remove(&lobby(), SessionId(0), Standing::Left);
+    clients.remove(&lobby(), SessionId(0), PresenceState::Left);
     let (confirmed, mut next) = clients.answered(first.id, Outcome::Done);
     assert_eq!(confirmed, Some(Confirmed::All), "a join waits for no infos");
     while let Some(part) = next {

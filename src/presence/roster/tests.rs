@@ -23,7 +23,7 @@ fn lobby() -> RoomName {
 
 const NOW: Duration = Duration::from_secs(100);
 
-fn report(rosters: &mut Rosters, by: &str, users: &[(&str, Standing)]) -> Vec<(String, bool)> {
+fn report(rosters: &mut Rosters, by: &str, users: &[(&str, PresenceState)]) -> Vec<(String, bool)> {
     report_at(NOW, rosters, by, false, users)
 }
 
@@ -32,7 +32,7 @@ fn report_at(
     rosters: &mut Rosters,
     by: &str,
     whole: bool,
-    users: &[(&str, Standing)],
+    users: &[(&str, PresenceState)],
 ) -> Vec<(String, bool)> {
     // Each user has one session on a node.
     let users = users.iter().map(|(name, standing)| MemberReport {
@@ -79,14 +79,20 @@ fn left(name: &str) -> (String, bool) {
 fn a_user_reported_by_several_nodes_joins_once() {
     let mut rosters = Rosters::default();
     assert_eq!(
-        report(&mut rosters, "n1", &[("a", Standing::Came)]),
+        report(&mut rosters, "n1", &[("a", PresenceState::Came)]),
         [joined("a")]
     );
-    assert_eq!(report(&mut rosters, "n2", &[("a", Standing::Came)]), []);
-    assert_eq!(report(&mut rosters, "n1", &[("a", Standing::Left)]), []);
+    assert_eq!(
+        report(&mut rosters, "n2", &[("a", PresenceState::Came)]),
+        []
+    );
+    assert_eq!(
+        report(&mut rosters, "n1", &[("a", PresenceState::Left)]),
+        []
+    );
     assert_eq!(there(&rosters), ["a"]);
     assert_eq!(
-        report(&mut rosters, "n2", &[("a", Standing::Left)]),
+        report(&mut rosters, "n2", &[("a", PresenceState::Left)]),
         [left("a")]
     );
     assert!(there(&rosters).is_empty() && rosters.all().next().is_none());
@@ -95,10 +101,13 @@ fn a_user_reported_by_several_nodes_joins_once() {
 #[test]
 fn users_who_were_in_the_room_before_are_not_announced() {
     let mut rosters = Rosters::default();
-    assert_eq!(report(&mut rosters, "n1", &[("a", Standing::There)]), []);
+    assert_eq!(
+        report(&mut rosters, "n1", &[("a", PresenceState::There)]),
+        []
+    );
     assert_eq!(there(&rosters), ["a"]);
     assert_eq!(
-        report(&mut rosters, "n1", &[("a", Standing::Left)]),
+        report(&mut rosters, "n1", &[("a", PresenceState::Left)]),
         [left("a")]
     );
 }
@@ -106,16 +115,28 @@ fn users_who_were_in_the_room_before_are_not_announced() {
 #[test]
 fn a_user_who_returns_in_time_has_not_left() {
     let mut rosters = Rosters::default();
-    report(&mut rosters, "n1", &[("a", Standing::Came)]);
-    assert_eq!(report(&mut rosters, "n1", &[("a", Standing::Gone)]), []);
+    report(&mut rosters, "n1", &[("a", PresenceState::Came)]);
+    assert_eq!(
+        report(&mut rosters, "n1", &[("a", PresenceState::Gone)]),
+        []
+    );
     assert!(there(&rosters).is_empty(), "the user is gone");
     let soon = NOW + LEAVE_AFTER / 2;
     assert!(rosters.expire(soon).is_empty());
-    assert_eq!(report(&mut rosters, "n2", &[("a", Standing::Came)]), []);
+    assert_eq!(
+        report(&mut rosters, "n2", &[("a", PresenceState::Came)]),
+        []
+    );
     assert!(rosters.expire(NOW + LEAVE_AFTER).is_empty());
     assert_eq!(there(&rosters), ["a"]);
     // The user leaves again, which restarts the time.
-    report_at(soon, &mut rosters, "n2", false, &[("a", Standing::Gone)]);
+    report_at(
+        soon,
+        &mut rosters,
+        "n2",
+        false,
+        &[("a", PresenceState::Gone)],
+    );
     assert!(rosters.expire(NOW + LEAVE_AFTER).is_empty());
     assert_eq!(names(rosters.expire(soon + LEAVE_AFTER)), [left("a")]);
     assert!(rosters.all().next().is_none());
@@ -127,14 +148,14 @@ fn users_missing_in_a_full_report_are_gone() {
     report(
         &mut rosters,
         "n1",
-        &[("a", Standing::Came), ("b", Standing::Came)],
+        &[("a", PresenceState::Came), ("b", PresenceState::Came)],
     );
     report(
         &mut rosters,
         "n2",
-        &[("b", Standing::Came), ("c", Standing::Came)],
+        &[("b", PresenceState::Came), ("c", PresenceState::Came)],
     );
-    let whole = [("d", Standing::Came)];
+    let whole = [("d", PresenceState::Came)];
     assert_eq!(
         report_at(NOW, &mut rosters, "n1", true, &whole),
         [joined("d")]
@@ -149,9 +170,9 @@ fn the_users_of_a_dead_node_are_gone() {
     report(
         &mut rosters,
         "n1",
-        &[("a", Standing::Came), ("b", Standing::Came)],
+        &[("a", PresenceState::Came), ("b", PresenceState::Came)],
     );
-    report(&mut rosters, "n2", &[("b", Standing::Came)]);
+    report(&mut rosters, "n2", &[("b", PresenceState::Came)]);
     rosters.retain_nodes(NOW, |name, _| *name != node("n1"));
     assert_eq!(there(&rosters), ["b"]);
     assert_eq!(names(rosters.expire(NOW + LEAVE_AFTER)), [left("a")]);
@@ -160,9 +181,9 @@ fn the_users_of_a_dead_node_are_gone() {
 #[test]
 fn the_users_of_a_room_are_returned_in_pages() {
     let mut rosters = Rosters::default();
-    let users = ["c", "a", "b", "e", "d"].map(|name| (name, Standing::Came));
+    let users = ["c", "a", "b", "e", "d"].map(|name| (name, PresenceState::Came));
     report(&mut rosters, "n1", &users);
-    report(&mut rosters, "n1", &[("b", Standing::Gone)]);
+    report(&mut rosters, "n1", &[("b", PresenceState::Gone)]);
     let page = |after: Option<&str>, max| {
         let page = rosters.page(&lobby(), after.map(user).as_ref(), max);
         let users = page.users.iter().map(|user| user.as_str().to_owned());
@@ -189,14 +210,18 @@ fn every_report_and_every_dead_node_marks_the_count_as_changed() {
         assert!(rosters.recounted.is_empty());
         first
     };
-    let all = [Standing::Came, Standing::There, Standing::Gone];
+    let all = [
+        PresenceState::Came,
+        PresenceState::There,
+        PresenceState::Gone,
+    ];
     for standing in all {
         assert!(is_recounted(
             &mut |rosters| _ = report(rosters, "n1", &[("a", standing)])
         ));
     }
     assert!(is_recounted(
-        &mut |rosters| _ = report(rosters, "n1", &[("a", Standing::Came)])
+        &mut |rosters| _ = report(rosters, "n1", &[("a", PresenceState::Came)])
     ));
     assert!(is_recounted(
         &mut |rosters| _ = rosters.retain_nodes(NOW, |_, _| false)
@@ -207,10 +232,10 @@ fn every_report_and_every_dead_node_marks_the_count_as_changed() {
 }
 
 /// Returns the report about a session of the user `a`.
-fn client(session: u64, standing: Standing, profile: Option<ProfileFields>) -> MemberReport {
+fn client(session: u64, standing: PresenceState, profile: Option<ProfileFields>) -> MemberReport {
     MemberReport {
         user: user("a"),
-        standing: Standing::Came,
+        standing: PresenceState::Came,
         client: ClientReport {
             session: SessionId(session),
             standing,
@@ -232,7 +257,12 @@ fn shown(changes: &[Change]) -> String {
     shown.collect::<Vec<_>>().join(" ")
 }
 
-fn take(rosters: &mut Rosters, by: &str, extent: Extent, members: &[(u64, Standing)]) -> String {
+fn take(
+    rosters: &mut Rosters,
+    by: &str,
+    extent: Extent,
+    members: &[(u64, PresenceState)],
+) -> String {
     let members = members
         .iter()
         .map(|(id, standing)| client(*id, *standing, None));
@@ -244,16 +274,20 @@ fn take(rosters: &mut Rosters, by: &str, extent: Extent, members: &[(u64, Standi
 fn each_client_joins_and_leaves_at_once_and_its_user_with_the_first_and_after_the_last() {
     let mut rosters = Rosters::default();
     let mut change = |by, id, standing| take(&mut rosters, by, Extent::Changes, &[(id, standing)]);
-    assert_eq!(change("n1", 1, Standing::Came), "+a +1");
-    assert_eq!(change("n1", 2, Standing::Came), "+2");
-    assert_eq!(change("n1", 2, Standing::Came), "", "a repeated report");
+    assert_eq!(change("n1", 1, PresenceState::Came), "+a +1");
+    assert_eq!(change("n1", 2, PresenceState::Came), "+2");
     assert_eq!(
-        change("n2", 3, Standing::There),
+        change("n1", 2, PresenceState::Came),
+        "",
+        "a repeated report"
+    );
+    assert_eq!(
+        change("n2", 3, PresenceState::There),
         "",
         "known to an earlier owner"
     );
-    assert_eq!(change("n1", 1, Standing::Left), "-1");
-    assert_eq!(change("n1", 2, Standing::Gone), "-2");
+    assert_eq!(change("n1", 1, PresenceState::Left), "-1");
+    assert_eq!(change("n1", 2, PresenceState::Gone), "-2");
     assert_eq!(
         shown(&rosters.retain_nodes(NOW, |_, _| false).changes),
         "-3"
@@ -264,9 +298,14 @@ fn each_client_joins_and_leaves_at_once_and_its_user_with_the_first_and_after_th
 #[test]
 fn after_a_new_connection_only_clients_that_are_not_reported_again_leave() {
     let mut rosters = Rosters::default();
-    let came = [1, 2].map(|id| (id, Standing::Came));
+    let came = [1, 2].map(|id| (id, PresenceState::Came));
     take(&mut rosters, "n1", Extent::Changes, &came);
-    take(&mut rosters, "n2", Extent::Changes, &[(3, Standing::Came)]);
+    take(
+        &mut rosters,
+        "n2",
+        Extent::Changes,
+        &[(3, PresenceState::Came)],
+    );
     for name in ["n1", "n2"] {
         rosters.doubt(NOW, &node(name));
     }
@@ -282,7 +321,12 @@ fn after_a_new_connection_only_clients_that_are_not_reported_again_leave() {
 #[test]
 fn a_former_holder_drops_clients_without_a_change() {
     let mut rosters = Rosters::default();
-    take(&mut rosters, "n1", Extent::Changes, &[(1, Standing::Came)]);
+    take(
+        &mut rosters,
+        "n1",
+        Extent::Changes,
+        &[(1, PresenceState::Came)],
+    );
     assert_eq!(take(&mut rosters, "n1", Extent::Released, &[]), "");
     assert_eq!(rosters.clients(&lobby(), 0), Clients::default());
 }
@@ -299,7 +343,7 @@ fn lists_are_bounded_and_leave_out_hidden_clients_and_followers_are_counted_by_n
     let members = [Some(follower(false)), Some(follower(true)), None];
     let members = (1..)
         .zip(members)
-        .map(|(id, profile)| client(id, Standing::Came, profile));
+        .map(|(id, profile)| client(id, PresenceState::Came, profile));
     let members = members.collect::<Vec<_>>();
     rosters.update(
         NOW,
@@ -312,7 +356,7 @@ fn lists_are_bounded_and_leave_out_hidden_clients_and_followers_are_counted_by_n
         &mut rosters,
         "n1",
         Extent::Whole,
-        &[1, 2, 3].map(|id| (id, Standing::There)),
+        &[1, 2, 3].map(|id| (id, PresenceState::There)),
     );
     assert_eq!(rosters.followers(&lobby()), [(node("n1"), 2)]);
     let all = rosters.clients(&lobby(), LIST_BYTES_MAX);
@@ -320,17 +364,27 @@ fn lists_are_bounded_and_leave_out_hidden_clients_and_followers_are_counted_by_n
     assert_eq!(*all.entries[0].profile, follower(false));
     let some = rosters.clients(&lobby(), u32::try_from(all.size() - 1).unwrap());
     assert_eq!((some.clients, &some.entries[..]), (2, &all.entries[..1]));
-    take(&mut rosters, "n1", Extent::Whole, &[(3, Standing::There)]);
+    take(
+        &mut rosters,
+        "n1",
+        Extent::Whole,
+        &[(3, PresenceState::There)],
+    );
     assert_eq!(rosters.followers(&lobby()), []);
 }
 
 #[test]
 fn a_node_that_has_started_again_loses_only_the_clients_of_its_earlier_generation() {
     let mut rosters = Rosters::default();
-    take(&mut rosters, "n1", Extent::Changes, &[(1, Standing::Came)]);
+    take(
+        &mut rosters,
+        "n1",
+        Extent::Changes,
+        &[(1, PresenceState::Came)],
+    );
     let mut again = peer("n1");
     again.generation = Generation(2);
-    let members = [client(2, Standing::Came, None)];
+    let members = [client(2, PresenceState::Came, None)];
     rosters.update(NOW, (&lobby(), false), &again, (Extent::Changes, &members));
     let lost = rosters.retain_nodes(NOW, |_, generation| generation == again.generation);
     assert_eq!(shown(&lost.changes), "-1");
@@ -341,8 +395,8 @@ fn a_node_that_has_started_again_loses_only_the_clients_of_its_earlier_generatio
 fn the_clients_of_a_node_that_was_taken_for_dead_join_again_in_a_room_that_is_served() {
     let mut rosters = Rosters::default();
     let members = [MemberReport {
-        standing: Standing::There,
-        ..client(1, Standing::There, None)
+        standing: PresenceState::There,
+        ..client(1, PresenceState::There, None)
     }];
     let report = |rosters: &mut Rosters, is_served| {
         let report = (Extent::Whole, &members[..]);
@@ -369,7 +423,7 @@ fn a_client_whose_infos_follow_counts_at_once_keeps_known_infos_and_is_announced
             follows: true,
             ..ProfileFields::default()
         };
-        let mut member = client(id, Standing::Came, Some(profile));
+        let mut member = client(id, PresenceState::Came, Some(profile));
         member.client.infos_follow = info.is_none();
         let report = (Extent::Whole, &[member][..]);
         shown(&rosters.update(NOW, (&lobby(), false), &peer("n1"), report))
@@ -394,7 +448,7 @@ fn a_list_visits_only_users_with_a_client_that_is_not_hidden() {
         };
         let report = (
             Extent::Changes,
-            &[client(1, Standing::Came, Some(profile))][..],
+            &[client(1, PresenceState::Came, Some(profile))][..],
         );
         rosters.update(NOW, (&lobby(), false), &peer("n1"), report);
         assert_eq!(rosters.by_room[&lobby()].listed.is_empty(), is_hidden);

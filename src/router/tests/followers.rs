@@ -7,7 +7,7 @@ use super::counting::link;
 use super::{ask_as, doubtful_with, found, later, session, starting_with};
 use crate::auth::login::Principal;
 use crate::id::{RoomName, SessionId, StreamKey, UserId};
-use crate::link::{ClientReport, Extent, MemberReport, Request, Standing};
+use crate::link::{ClientReport, Extent, MemberReport, PresenceState, Request};
 use crate::protocol::presence::ProfileFields;
 use crate::protocol::{Event, Join, JoinRoom, Outgoing};
 use crate::router::{Recovery, Router, SessionConfig};
@@ -28,10 +28,10 @@ fn crowd_comes(router: &Router, room: &RoomName, has_follower: bool) {
         };
         MemberReport {
             user: user(&format!("u{number}")),
-            standing: Standing::Came,
+            standing: PresenceState::Came,
             client: ClientReport {
                 session: SessionId(number),
-                standing: Standing::Came,
+                standing: PresenceState::Came,
                 profile: Some(profile.into()),
                 infos_follow: false,
             },

@@ -99,7 +99,9 @@ fn a_batch_has_a_receipt_for_each_user_of_a_message() {
         let messages = vec![to_users(&["ann", "", "bob"]), request("bob", "m", "1")];
         let sent = client.send_batch(SendBatchRequest { messages }).await;
         let receipts = sent.expect("receipts").into_inner().receipts;
-        let outcomes = receipts.iter().map(|it| (it.status(), it.duplicate));
+        let outcomes = receipts
+            .iter()
+            .map(|receipt| (receipt.status(), receipt.duplicate));
         let (accepted, failed) = (api::Status::Accepted, api::Status::Failed);
         let expected = [
             (accepted, false),

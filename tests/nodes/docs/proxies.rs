@@ -231,7 +231,7 @@ impl Scene {
         );
         let mut running = self.sandbox.start(&command);
         let has_ended = within(3 * PATIENCE, || running.status().is_some());
-        let works = has_ended.is_some() && running.status().is_some_and(|it| it.success());
+        let works = has_ended.is_some() && running.status().is_some_and(|status| status.success());
         assert!(
             works,
             "the last of these paths fails:\n{}",
