@@ -159,10 +159,14 @@ fn availability(cluster: &Value, asked: &str) -> Vec<String> {
     for (node, count) in counts("copying") {
         lines.push(format!("copying   {count} partitions to {node}"));
     }
-    let absent_voters = voters.iter().filter(|voter| absent.contains(voter)).count();
+    // A node that has just been removed is no member, but stays a voter until the others have committed that.
+    let members = || cluster["members"].as_array().into_iter().flatten();
+    let is_gone =
+        |voter: &&String| absent.contains(voter) || members().all(|member| member["id"] != **voter);
+    let absent_voters = voters.iter().filter(is_gone).count();
     let advice =
         "help      start the absent nodes; only if they are gone for good: ringpost remove";
-    if absent_voters > 0 && 2 * absent_voters >= voters.len() {
+    if !absent.is_empty() && absent_voters > 0 && 2 * absent_voters >= voters.len() {
         lines.push(format!(
             "{advice} --force {} --node {asked}",
             absent.join(" ")
@@ -329,6 +333,24 @@ mod tests {
                 "note      a cluster of two stops storing when one node dies, until that is back or removed",
                 "warning   the zones are uneven"
             ]
+        );
+    }
+
+    #[test]
+    fn a_removed_node_that_is_still_a_voter_counts_against_the_majority() {
+        let cluster = serde_json::json!({
+            "members": [{"id": "n1"}, {"id": "n2"}],
+            "voters": ["n1", "n2", "n3"],
+            "absent": ["n2"],
+            "partitions": {"waiting_for": {"n2": 5}},
+        });
+        let lines = availability(&cluster, "a:1");
+        assert!(
+            lines
+                .last()
+                .unwrap()
+                .ends_with("remove --force n2 --node a:1"),
+            "{lines:?}"
         );
     }
 
