@@ -83,7 +83,7 @@ pub struct Config {
 
     /// How many live nodes, itself included, a node must have seen before it is ready. Default: 1
     ///
-    /// It founds no partition map before that either. With 2, a rolling restart stops if a restarted node finds no other one.
+    /// A new cluster does not form before that either. With 2, a rolling restart stops if a restarted node finds no other one.
     #[arg(value_name = "N", value_parser = number::<u16>, default_value_t = 1)]
     pub min_members: u16,
 
