@@ -11,7 +11,7 @@ use crate::protocol::conversation::{MemberPage, MembersQuery, RoomsQuery};
 use crate::protocol::room::PAGE_BYTES;
 use crate::protocol::{Receipt, Reply};
 use crate::store::Position;
-use crate::subject::{Caller, PageRequest, SessionHandle, Subscriptions};
+use crate::subject::{Caller, OpenRequest, SessionHandle, Subscriptions};
 
 /// Books the work of [`rooms`], which asks the owners of all the user's rooms. Returns the time until its turn. A session books
 /// nothing else meanwhile, so the number of the user's sessions bounds that time.
@@ -23,7 +23,7 @@ pub fn book_rooms(session: &impl SessionHandle) -> Duration {
 pub fn rooms<S: SessionHandle>(session: &Arc<S>, id: &str, query: RoomsQuery) -> Call {
     let estimate = work_of_all_rooms(&**session)
         .saturating_add(work::of_stored(query.limit as usize, PAGE_BYTES));
-    let request = PageRequest::begin(session, id, estimate);
+    let request = OpenRequest::begin(session, id, estimate);
     let answer = move |listed: Result<Listed, Refusal>| {
         let Listed { mut page, asked } = match listed {
             Ok(listed) => listed,
@@ -52,7 +52,7 @@ pub fn members<S: SessionHandle>(
     room: RoomName,
     query: MembersQuery,
 ) -> Call {
-    let request = PageRequest::begin(session, id, work::of_stored(query.limit as usize, 0));
+    let request = OpenRequest::begin(session, id, work::of_stored(query.limit as usize, 0));
     let asked = room.clone();
     let answer = move |page: Result<MemberPage, Refusal>| match page {
         Ok(page) => {
@@ -75,7 +75,7 @@ pub fn mark_read<S: SessionHandle>(
     position: Option<Position>,
 ) -> Call {
     let (request, stream) = (
-        PageRequest::begin(session, id, 0),
+        OpenRequest::begin(session, id, 0),
         StreamKey::Room(room.clone()),
     );
     let answer = move |copies: Result<u8, Refusal>| match copies {

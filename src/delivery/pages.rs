@@ -11,7 +11,7 @@ use crate::partition::PartitionSet;
 use crate::protocol::room::PAGE_BYTES;
 use crate::protocol::{Messages, PAGE_MESSAGES_MAX, Page, Reply};
 use crate::store::{ArchivePage, Coverage, PageQuery, Position, Resume, Version};
-use crate::subject::{Caller, Context, PageRequest, Response, SessionHandle};
+use crate::subject::{Caller, Context, OpenRequest, Response, SessionHandle};
 
 /// Maximum number of rooms in a page of a user's index.
 const INDEX_PAGE_ROOMS: usize = 500;
@@ -33,7 +33,7 @@ pub fn request_of<S: SessionHandle>(
     if page.is_latest && has_archive {
         estimate = estimate.max(work::ARCHIVE);
     }
-    let request = PageRequest::begin(session, id, estimate);
+    let request = OpenRequest::begin(session, id, estimate);
     Caller::new(move |Response { outcome, answer }| {
         let Some(page) = answer.page(page) else {
             return match (answer, key) {

@@ -26,6 +26,8 @@ pub struct Steps {
 }
 
 /// Work for the owner of a room or of a user.
+///
+/// A step whose outcome is unknown is sent again. So each kind must have the same effect if it is carried out twice.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     /// Changes the members of a room, and then their indexes. The answer is the [number](StepAnswer::Count) of members.

@@ -16,7 +16,7 @@ use crate::protocol::presence::{Clients, SESSION_LIST_BYTES};
 use crate::protocol::room::RosterPage;
 use crate::protocol::{Reply, RequestId};
 use crate::subject::{
-    Caller, Context, Effects, GatherId, Gathers, PageRequest, PeerRequest, SessionHandle,
+    Caller, Context, Effects, GatherId, Gathers, OpenRequest, PeerRequest, SessionHandle,
 };
 use crate::util::map::Set;
 
@@ -52,7 +52,7 @@ impl Query {
         room: RoomName,
         after: Option<UserId>,
     ) -> Self {
-        let request = PageRequest::begin(session, id, work::of_roster(ROOM_USERS_MAX as usize));
+        let request = OpenRequest::begin(session, id, work::of_roster(ROOM_USERS_MAX as usize));
         let asked = room.clone();
         let answer = move |page: Option<RosterPage>| {
             let Some(page) = page else {
@@ -78,7 +78,7 @@ impl Query {
         } else {
             (0, 0)
         };
-        let request = PageRequest::begin(session, id, estimate);
+        let request = OpenRequest::begin(session, id, estimate);
         let answer = move |clients: Option<Clients>| {
             let Some(clients) = clients else {
                 return request.unanswered("a node with clients of the channel did not answer");

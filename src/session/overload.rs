@@ -34,7 +34,18 @@ fn slot_use(request: &Request<'_>) -> Option<SlotUse> {
         | Request::Members { .. }
         | Request::RoomPresence { .. }
         | Request::Clients { .. } => Some(SlotUse::Page),
-        _ => None,
+        Request::Send(_)
+        | Request::Join(_)
+        | Request::JoinClaimed(_)
+        | Request::JoinWithToken { .. }
+        | Request::RenewRoomToken { .. }
+        | Request::Leave { .. }
+        | Request::Ack { .. }
+        | Request::Presence { .. }
+        | Request::Read { .. }
+        | Request::Call(_)
+        | Request::Auth { .. }
+        | Request::Ping { .. } => None,
     }
 }
 

@@ -16,6 +16,8 @@ use super::version::Version;
 use crate::id::{RoomName, StreamKey, UserId};
 
 /// Names an entry within its stream.
+///
+/// Entries are sorted in the order of these variants, and searches for a range rely on it: `Message` has to stay the last one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Key {
     /// As a mark, it removes the messages of the stream up to its version.

@@ -29,7 +29,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 
 pub(crate) use self::gather::{GatherId, Gathers};
-pub(crate) use self::session::PageRequest;
+pub(crate) use self::session::OpenRequest;
 pub use self::session::{ProtocolNeeds, Queued, Recovery, SessionHandle};
 pub use self::subscriptions::{MemberStatus, SubscriptionCount, Subscriptions};
 use crate::auth::access::Access;

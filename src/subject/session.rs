@@ -210,15 +210,15 @@ pub trait SessionHandle: Debug + Send + Sync + 'static {
     }
 }
 
-/// A client's request for a page or a list, until it is answered. The number of such requests of a session is bounded.
+/// A client's request that other nodes have to answer, such as one for a page or a list. The number of such requests of a session is bounded.
 #[derive(Debug)]
-pub(crate) struct PageRequest<S> {
+pub(crate) struct OpenRequest<S> {
     pub session: Arc<S>,
     pub id: RequestId,
     charged: u32,
 }
 
-impl<S: SessionHandle> PageRequest<S> {
+impl<S: SessionHandle> OpenRequest<S> {
     /// Charges the user an `estimate` of the work.
     pub fn begin(session: &Arc<S>, id: &str, estimate: u32) -> Self {
         Self {

@@ -939,7 +939,7 @@ const OUTCOMES: [(&str, Outcome); 17] = [
 
 pub const VERSION: Version = Version(1_732_350_000_123_004);
 
-/// Returns every kind of key and of value.
+/// Returns the marks of removal and a named entry. The entries of conversations are in other examples.
 fn keyed() -> Vec<KeyedEntry> {
     let name = || Key::Named("name".into());
     let all = [
