@@ -47,7 +47,7 @@ fn the_lines_of_a_link_name_the_peer() {
 
 #[test]
 fn the_lines_of_a_partition_name_it() {
-    let cluster = text_and_json("ringpost::router=debug");
+    let cluster = text_and_json("ringpost::subject=debug");
     let headers = [(
         "traceparent",
         "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
