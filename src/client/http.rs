@@ -2,6 +2,7 @@
 //!
 //! Redirects are not followed, and failures are not retried.
 
+use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,12 +15,15 @@ use hyper::http::request::Builder;
 use hyper::http::response::Parts as Head;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use rustls::pki_types::ServerName;
 use serde_json::Value;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::address::Target;
 use super::error::Error;
-use crate::net::tls::{Advice, Socket, dial};
+use crate::net::tls::{self, Advice, RootCertificates, Socket};
 use crate::util::json::parse_value;
 use crate::websocket::upgrade::{SUBPROTOCOL_JSON, accept};
 
@@ -202,7 +206,7 @@ async fn connect(target: &Target) -> Result<Socket, Error> {
     let connected = dial(target.host(), target.port(), roots, &ADVICE).await;
     connected.map_err(|error| {
         let advice = match error.kind() {
-            std::io::ErrorKind::ConnectionRefused => "; no program listens there",
+            io::ErrorKind::ConnectionRefused => "; no program listens there",
             _ => "",
         };
         Error::Connect {
@@ -224,6 +228,29 @@ async fn read(target: &Target, body: Incoming, bytes_max: usize) -> Result<Bytes
 
 fn not_http(target: &Target, error: &dyn std::fmt::Display) -> Error {
     Error::strange(target, format!("did not answer as an HTTP server: {error}"))
+}
+
+/// Connects to a server, with TLS if there are `roots` to verify its certificate. The text of a TLS error includes advice.
+async fn dial(
+    host: &str,
+    port: u16,
+    roots: Option<&RootCertificates>,
+    advice: &Advice,
+) -> io::Result<Socket> {
+    let stream = TcpStream::connect((host, port)).await?;
+    // Small requests and frames must not wait for an acknowledgement.
+    let _ = stream.set_nodelay(true);
+    let Some(roots) = roots.cloned() else {
+        return Ok(Socket::Left(stream));
+    };
+    let name = ServerName::try_from(host.to_owned())
+        .map_err(|_| io::Error::other("its name cannot be that of a certificate"))?;
+    // The first call reads the system's certificates from the disk, which blocks.
+    let config = tokio::task::spawn_blocking(move || roots.config()).await?;
+    let config = config.map_err(io::Error::other)?;
+    let connected = TlsConnector::from(config).connect(name, stream).await;
+    let stream = connected.map_err(|error| io::Error::other(tls::reason(&error, advice)))?;
+    Ok(Socket::Right(Box::new(stream.into())))
 }
 
 #[cfg(test)]

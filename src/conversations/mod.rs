@@ -1,15 +1,15 @@
 //! Conversations: the members of rooms, their read positions, and the index of a user's rooms. The rules are in
 //! `docs/stored-data.md`, section "Members".
 //!
-//! The node that is asked turns a [`Call`] into [steps](Step) for the owners of rooms and users. The steps that go out together are
+//! The node that is asked turns a [`Call`] into *steps* for the owners of rooms and users. The steps that go out together are
 //! a *round*, and the results of one round decide the next. An owner that has changed members begins a round, too, which brings
 //! the change to the indexes of the users.
 //!
 //! | file | subject |
 //! | --- | --- |
-//! | this one | [`Conversations`], once for each node: runs the rounds |
+//! | this one | `Conversations`, once for each node: runs the rounds |
 //! | `calls`, `requests`, `lists` | the rounds of each call; the calls of clients; the page of a user's rooms |
-//! | `owner` | [`Owner`](owner::Owner), once for each shard: carries out steps |
+//! | `owner` | `Owner`, once for each shard: carries out steps |
 //! | `rounds` | repeats steps until each has a result |
 //! | `repair` | finds the changes that no index has got |
 //! | `reservations` | keeps `--max-rooms-per-user` between concurrent calls |

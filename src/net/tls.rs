@@ -8,11 +8,11 @@ use std::task::{Context, Poll};
 
 use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{CertificateError, ClientConfig, OtherError, RootCertStore};
 use tokio::io::AsyncWrite;
 use tokio::net::TcpStream;
-use tokio_rustls::{TlsConnector, TlsStream};
+use tokio_rustls::TlsStream;
 use tokio_util::either::Either;
 
 /// A connection: plain TCP (`Left`), or TLS over TCP (`Right`).
@@ -90,29 +90,6 @@ pub(crate) fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, &
 /// Returns the first private key in a PEM file. Errors quote nothing of the file.
 pub(crate) fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, &'static str> {
     PrivateKeyDer::from_pem_slice(pem).map_err(|_| "it has no private key in PEM format")
-}
-
-/// Connects to a server, with TLS if there are `roots` to verify its certificate. The text of a TLS error includes advice.
-pub(crate) async fn dial(
-    host: &str,
-    port: u16,
-    roots: Option<&RootCertificates>,
-    advice: &Advice,
-) -> io::Result<Socket> {
-    let stream = TcpStream::connect((host, port)).await?;
-    // Small requests and frames must not wait for an acknowledgement.
-    let _ = stream.set_nodelay(true);
-    let Some(roots) = roots.cloned() else {
-        return Ok(Socket::Left(stream));
-    };
-    let name = ServerName::try_from(host.to_owned())
-        .map_err(|_| io::Error::other("its name cannot be that of a certificate"))?;
-    // The first call reads the system's certificates from the disk, which blocks.
-    let config = tokio::task::spawn_blocking(move || roots.config()).await?;
-    let config = config.map_err(io::Error::other)?;
-    let connected = TlsConnector::from(config).connect(name, stream).await;
-    let stream = connected.map_err(|error| io::Error::other(reason(&error, advice)))?;
-    Ok(Socket::Right(Box::new(stream.into())))
 }
 
 /// Why the system's root certificates cannot be used.
@@ -254,7 +231,7 @@ mod tests {
             (CertificateError::Other(ca).into(), "CA:FALSE"),
             (
                 CertificateError::NotValidForNameContext {
-                    expected: ServerName::try_from("hooks.example").unwrap(),
+                    expected: rustls::pki_types::ServerName::try_from("hooks.example").unwrap(),
                     presented: vec![
                         "DnsName(\"a.example\")".to_owned(),
                         "IpAddress(10.0.0.1)".to_owned(),

@@ -88,7 +88,7 @@ const DOWN_NODE_TICKS: u32 = 40;
 
 /// Connects the sessions of this node with streams, rooms and the other nodes. All threads of a node share it.
 ///
-/// The caller of a method holds none of the router's locks, unless the method takes a [`Shard`].
+/// The caller of a method holds none of the router's locks.
 #[derive(Debug)]
 pub struct Router {
     me: PeerId,

@@ -1,14 +1,14 @@
-//! What the subjects have in common. A *subject* is one part of the router's work with its own state: [`sending`](crate::sending),
-//! [`delivery`](crate::delivery), [`presence`](crate::presence), [`conversations`](crate::conversations) and
-//! [`feed`](crate::feed). No subject knows the router or another subject.
+//! What the subjects have in common. A *subject* is one part of the router's work with its own state: `sending`,
+//! `delivery`, `presence`, `conversations` and
+//! `feed`. No subject knows the router or another subject.
 //!
 //! All of them are driven in the same way:
 //!
 //! | word | meaning |
 //! | --- | --- |
-//! | [`Context`] | the time, the cluster and the settings during one call |
+//! | `Context` | the time, the cluster and the settings during one call |
 //! | `Effect`, `next_effect` | what the subject wants from another subject or node. The router takes all effects after each call |
-//! | [`PeerRequest`] | the effect that asks a node, which may be this one. So "local" is no special case |
+//! | `PeerRequest` | the effect that asks a node, which may be this one. So "local" is no special case |
 //! | `Awaited`, `resume` | a subject puts an `Awaited` into its request, and gets it back with the [`Response`] |
 //! | `C` | stands for someone who waits for the subject's answer. The subject only keeps it, and returns it in an effect |
 //! | `tick` | repeats what has failed, and ends what is late |

@@ -114,7 +114,7 @@ pub trait SessionHandle: Debug + Send + Sync + 'static {
     fn budget(&self) -> &UserBudget;
     /// Charges work. Returns the time until the user is within its limit again.
     fn charge(&self, cost: u32) -> Duration;
-    /// Books large work; see [`UserBudget::book`].
+    /// Books large work; see `UserBudget::book`.
     fn book(&self, cost: u32, wait_max: Duration) -> Option<Duration>;
     /// Counts a requested page until [`Self::end_page`]. Its size is not known yet, so the user is charged an estimate.
     /// Otherwise a user could request hundreds of pages before the first one counts. Returns the part that was charged.
