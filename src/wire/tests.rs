@@ -15,7 +15,7 @@ use crate::error::Outcome;
 use crate::id::{Generation, NodeId, SessionId, StreamKey};
 use crate::link::Contents;
 use crate::link::{
-    Answer, Append, ClientReport, Delivery, Envelope, Registration, Reply, Request, Standing,
+    Answer, Append, ClientReport, Delivery, Envelope, PresenceState, Registration, Reply, Request,
 };
 use crate::membership::{Exchange, Identity, Opinion, Record};
 use crate::partition::{Follow, ReplicaMessage};
@@ -147,7 +147,7 @@ fn only_a_gap_is_a_change_without_clients() {
 fn a_report_says_whether_infos_follow() {
     let report = ClientReport {
         session: SessionId(7),
-        standing: Standing::There,
+        standing: PresenceState::There,
         profile: Some(Profile::default()),
         infos_follow: true,
     };
