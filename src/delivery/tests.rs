@@ -302,7 +302,7 @@ fn only_the_subscribers_of_a_dead_node_are_removed() {
 }
 
 #[test]
-fn the_oldest_session_stays_a_subscriber_unless_its_node_is_told_that_it_is_replaced() {
+fn a_replaced_session_stays_a_subscriber_if_the_request_may_not_reach_its_node() {
     for is_connected in [true, false] {
         let (mut owner, bob) = (Owner::new(), inbox("bob"));
         owner.node.is_connected = is_connected;
@@ -310,11 +310,11 @@ fn the_oldest_session_stays_a_subscriber_unless_its_node_is_told_that_it_is_repl
         owner.node.settings.limits.at_session_limit = AtSessionLimit::ReplaceOldest;
         owner.register(&bob, ("n2", 1), 1);
         let effects = owner.register(&bob, ("n1", 2), 2);
-        let is_told = matches!(&effects[0], subscribers::Effect::Request(request) if matches!(request.request, Request::Replace(..)));
-        assert_eq!(
-            (is_told, owner.subscribers.guest_count()),
-            (is_connected, usize::from(!is_connected))
-        );
+        let subscribers::Effect::Request(first) = &effects[0] else {
+            panic!("the session's node must be asked in either case");
+        };
+        assert!(matches!(first.request, Request::Replace(..)));
+        assert_eq!(owner.subscribers.guest_count(), usize::from(!is_connected));
     }
 }
 
