@@ -1,4 +1,4 @@
-//! How things end: error codes and close codes for clients, outcomes of requests between nodes, and the end of a node.
+//! How things end: error codes and close codes for clients, the states of messages, outcomes of requests between nodes, and the end of a node.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -93,6 +93,43 @@ impl fmt::Display for ErrorCode {
     }
 }
 
+/// The state of a message that changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MessageState {
+    /// Its body is a string or a list of parts, and takes appends.
+    Open,
+    /// It was open, and was stopped before its end.
+    Cancelled,
+    /// Its sender has replaced the body.
+    Edited,
+    /// Its sender has deleted it. The body is `null`.
+    Deleted,
+    /// It was open, and got no append within its timeout.
+    TimedOut,
+}
+
+impl MessageState {
+    /// All states, in the order of their declaration.
+    pub const ALL: [Self; 5] = [
+        Self::Open,
+        Self::Cancelled,
+        Self::Edited,
+        Self::Deleted,
+        Self::TimedOut,
+    ];
+
+    /// Returns the name that clients and backends see.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Open => "open",
+            Self::Cancelled => "cancelled",
+            Self::Edited => "edited",
+            Self::Deleted => "deleted",
+            Self::TimedOut => "timed_out",
+        }
+    }
+}
+
 /// The refusal of a request, for its client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
@@ -102,6 +139,8 @@ pub struct Refusal {
     pub message: Cow<'static, str>,
     /// The node is overloaded and has done nothing. The client should repeat the request after this time.
     pub retry_after: Option<Duration>,
+    /// With [`ErrorCode::Closed`]: the state of the message, unless it is complete.
+    pub state: Option<MessageState>,
 }
 
 impl Refusal {
@@ -111,6 +150,7 @@ impl Refusal {
             code,
             message: message.into(),
             retry_after: None,
+            state: None,
         }
     }
 
@@ -167,8 +207,10 @@ pub enum Outcome {
     Repeated,
     /// The target of a change is not stored, or is deleted.
     NotFound,
-    /// The target of an append or a cancel is not open.
-    Closed,
+    /// The target of an append or a cancel is not open. It has this state, or is complete.
+    Closed(Option<MessageState>),
+    /// An append has parts for a string, or text for a list whose last part has none.
+    WrongForm,
     /// A change would make its target larger than a message may be.
     TooLarge,
     /// A change of the sender's membership has ended its right to send.
@@ -180,7 +222,7 @@ impl Outcome {
     pub fn is_lasting_refusal(self) -> bool {
         matches!(
             self,
-            Self::NotFound | Self::Closed | Self::TooLarge | Self::NotAllowed
+            Self::NotFound | Self::Closed(_) | Self::WrongForm | Self::TooLarge | Self::NotAllowed
         )
     }
 }

@@ -26,10 +26,12 @@ export interface Message {
   epoch?: string;
   offset?: number;
   /**
-   * `open`: the text still grows. `cancelled`: it was stopped. `deleted`: the body is `null`. Missing for a message that
+   * `open`: the text still grows. `cancelled`: it was stopped. `timed_out`: its appends have ceased. `deleted`: the body is `null`. Missing for a message that
    * is complete and was not changed.
    */
-  state?: "open" | "cancelled" | "edited" | "deleted";
+  state?: "open" | "cancelled" | "timed_out" | "edited" | "deleted";
+  /** Only for the `last` of a conversation: the body is very long, and this is its first 4 KiB. */
+  truncated?: boolean;
 }
 
 /** A message that is stored, and so has a position. */
@@ -43,7 +45,7 @@ export interface Changed extends Position {
 }
 
 /**
- * The text of an open message has grown. A node may send one `changed` in place of any run of these, and always does so for
+ * An open message has grown. A node may send one `changed` in place of any run of these, and always does so for
  * the last one.
  */
 export interface Appended extends Position {
@@ -51,8 +53,14 @@ export interface Appended extends Position {
   /** The sender and the id of the message. */
   from: string;
   target: string;
-  text: string;
+  /** Added to a body that is a list. */
+  parts?: Part[];
+  /** Extends a body that is a string, or else the `text` of its last part. */
+  text?: string;
 }
+
+/** An item of a body that grows as a list, such as a tool call. Only its `text` means something to Ringpost. */
+export type Part = Record<string, any>;
 
 /** What a member may do: read, or read and write. */
 export type Rights = "r" | "rw";
@@ -61,7 +69,7 @@ export type Rights = "r" | "rw";
 export interface Conversation {
   room: string;
   rights: Rights;
-  /** Number of messages after the read position. */
+  /** Number of others' messages after the read position. One that grows counts from its end. */
   unread: number;
   read: Position;
   /** Missing if the user may see no message. */
@@ -169,8 +177,10 @@ export interface SendOptions {
   notify?: boolean;
   /** `false`: do not send the message back to this client if it is in the room. */
   echo?: boolean;
-  /** The body is a string that will grow by `append`. */
+  /** The body is a string or a list of parts, and will grow by `append`. */
   open?: boolean;
+  /** With `open`: the seconds for which the message may be without an append, 1 to 3,600. Default: 60. */
+  timeoutS?: number;
 }
 
 export interface ChangeOptions {
@@ -317,10 +327,10 @@ export interface Client extends AsyncIterable<Message> {
   /** Deletes the body of the user's own message. */
   delete(to: Recipient, target: string, options?: ChangeOptions): Promise<Receipt>;
   /**
-   * Adds text to the user's own open message; `done` completes it. Fails with `closed` if it is not open. After a failure
+   * Adds `parts` and then text, which may be empty, to the user's own open message; `done` completes it. Fails with `closed` if it is not open. After a failure
    * the pending appends to that message fail, too: repeat them all, in their order and with their ids.
    */
-  append(to: Recipient, target: string, text: string, options?: ChangeOptions & { done?: boolean }): Promise<Receipt>;
+  append(to: Recipient, target: string, text: string, options?: ChangeOptions & { parts?: Part[]; done?: boolean }): Promise<Receipt>;
   /** Stops an open message of `author`, by default the user's own. */
   cancel(to: Recipient, target: string, options?: ChangeOptions & { author?: string }): Promise<Receipt>;
   /** Returns a page of the rooms of which the user is a member. */
@@ -369,7 +379,7 @@ export interface Client extends AsyncIterable<Message> {
  * `disconnected`, `replaced`, `not_understood`.
  */
 export declare class RingpostError extends Error {
-  constructor(code: string, message: string, more?: { retry?: boolean; definite?: boolean; closeCode?: number; retryAfterMs?: number });
+  constructor(code: string, message: string, more?: { retry?: boolean; definite?: boolean; closeCode?: number; retryAfterMs?: number; state?: Message["state"] });
   name: string;
   code: string;
   /** Whether the same request may succeed later. */
@@ -383,6 +393,8 @@ export declare class RingpostError extends Error {
    * the request by itself, unless it is a call or a message with qos 0, or the client is closed meanwhile.
    */
   retryAfterMs?: number;
+  /** If an append or a cancel fails with `closed`: the state of its message. Missing if that is complete. */
+  state?: Message["state"];
 }
 
 /**

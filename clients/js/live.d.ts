@@ -62,7 +62,8 @@ export interface Chat extends Store<ChatSnapshot> {
   loadOlder: () => void;
   /**
    * Moves the user's read position to a message. Without one, everything that the chat has loaded is read, and so are the
-   * messages that are no longer stored. It is cheap to call for each snapshot.
+   * messages that are no longer stored. An answer that has grown is read only by a later position than its own, or without
+   * one. It is cheap to call for each snapshot.
    */
   markRead: (upTo?: Position) => void;
   /** Stops following the conversation. */

@@ -172,7 +172,7 @@ fn checked(message: &SendRequest) -> Result<Item<'_>, Fault> {
         SendKind::Append { done: true, .. } if body.is_empty() => "\"\"",
         _ => check_body(body).map_err(|error| bad(error.to_string()))?,
     };
-    let send = protocol::SendRequest {
+    let mut send = protocol::SendRequest {
         id: message.id.as_str().into(),
         to,
         body: body.into(),
@@ -184,16 +184,25 @@ fn checked(message: &SendRequest) -> Result<Item<'_>, Fault> {
             ..SendMeta::default()
         },
     };
-    send.meta.kind.check(&send).map_err(bad)?;
+    send.prepare().map_err(bad)?;
     Ok(Item { from, send })
 }
 
 /// Returns whether a request makes a message or changes one.
 fn kind_of(message: &SendRequest) -> Result<SendKind, Fault> {
     use api::change::Type;
+    if message.timeout_s.is_some() && !message.open {
+        return Err(bad("`timeout_s` needs `open`"));
+    }
+    let timeout = message
+        .timeout_s
+        .map(|seconds| protocol::checked_timeout(seconds.into()));
+    let timeout = timeout
+        .transpose()
+        .map_err(|refusal| bad(refusal.message.into_owned()))?;
     let Some(change) = &message.change else {
         return Ok(if message.open {
-            SendKind::Open
+            SendKind::Open(timeout.unwrap_or_default())
         } else {
             SendKind::Message
         });
@@ -236,12 +245,16 @@ fn receipt_to_wire((id, receipt): IdAndReceipt) -> api::Receipt {
             code,
             message,
             retry_after,
+            state,
         } => api::Receipt {
             error: Some(api::Error {
                 code: code.as_str().to_owned(),
                 message: message.into(),
                 retry: code.retry(),
                 retry_after_ms: retry_after.map(millis_rounded_up),
+                state: state
+                    .map_or("", crate::error::MessageState::as_str)
+                    .to_owned(),
             }),
             ..receipt_of(api::Status::Failed)
         },

@@ -60,6 +60,7 @@ impl Admin {
                         code: fault.code,
                         message: fault.message.into(),
                         retry_after: fault.retry_after,
+                        state: None,
                     };
                     (id, receipt)
                 }

@@ -27,7 +27,7 @@ pub struct Conversation {
     pub room: String,
     /// What the member may do.
     pub rights: Rights,
-    /// Number of messages after `read`.
+    /// Number of others' messages after `read`. One that grows counts from its end.
     pub unread: u64,
     /// The member's read position.
     pub read: Position,

@@ -133,6 +133,8 @@ pub struct Failure {
     /// none for this many milliseconds. The program sees such a failure only if the client could not
     /// repeat the request; see [`Options::wait_out_overload`](super::Options::wait_out_overload).
     pub retry_after_ms: Option<u64>,
+    /// With `closed`: the state of the message, which tells a cancel from a timeout. `None` if it is complete.
+    pub state: Option<super::MessageState>,
     /// True if certainly nothing was delivered, on any connection. Always false for the code `unknown`.
     #[serde(skip)]
     pub definite: bool,

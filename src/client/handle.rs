@@ -109,10 +109,11 @@ impl Client {
             notify: options.notify.then_some(true),
             echo: (!options.echo).then_some(false),
             open: options.open.then_some(true),
+            timeout_s: options.timeout_s,
         };
         let text = request.encode();
         let send = |machine: &mut Machine, caller| {
-            machine.request(&id, text, kind, caller)?;
+            machine.request(now(), &id, text, kind, caller)?;
             if let (Recipient::Room(room), false) = (to, options.echo) {
                 machine.sent_without_echo(room, &id);
             }
@@ -145,7 +146,7 @@ impl Client {
     }
 
     /// Extends the user's own message `target`, which was sent with [`SendOptions::open`]. `done` closes it. The cluster
-    /// cancels an open message after 60 s without an append.
+    /// closes an open message after [`SendOptions::timeout_s`] without an append.
     ///
     /// # Errors
     /// See [`Client::change`].
@@ -173,7 +174,8 @@ impl Client {
     }
 
     /// Changes the stored message with the id `target`, and waits for the receipt. A change is ordered with the client's
-    /// messages, and is repeated after a reconnect as they are. The advice of [`Client::send`] holds here, too.
+    /// messages, and is repeated after a reconnect as they are, but only within the nodes' `--dedupe-window`. After that it fails
+    /// with `unknown`. The time in which the machine is suspended may not count. The advice of [`Client::send`] holds here, too.
     ///
     /// # Errors
     /// [`SendError`]. The code is `not_found` if there is no such message, and `closed` if it had to be open and is not.
@@ -210,18 +212,22 @@ impl Client {
         };
         let text = Request::change(head, change).encode();
         let kind = match change {
-            Change::Append { text, done } => RequestKind::Append {
+            Change::Append { .. } | Change::AppendParts { .. } => RequestKind::Append {
                 target: Box::new(OpenMessage {
                     to: to.clone(),
                     id: target.to_owned(),
                 }),
-                is_last: done && text.is_empty(),
+                is_last: matches!(
+                    change,
+                    Change::Append {
+                        text: "",
+                        done: true
+                    }
+                ),
             },
-            Change::Edit { .. } | Change::Delete | Change::Cancel { .. } => {
-                RequestKind::AtLeastOnce
-            }
+            Change::Edit { .. } | Change::Delete | Change::Cancel { .. } => RequestKind::Change,
         };
-        let send = |machine: &mut Machine, caller| machine.request(&id, text, kind, caller);
+        let send = |machine: &mut Machine, caller| machine.request(now(), &id, text, kind, caller);
         let reply = self.request(send).await?;
         Ok(PendingReceipt { id, reply })
     }
@@ -404,8 +410,9 @@ impl Client {
         kind: RequestKind,
         encode: impl FnOnce(&str) -> Vec<u8>,
     ) -> RequestResult {
-        let ask =
-            |machine: &mut Machine, id: &str, caller| machine.request(id, encode(id), kind, caller);
+        let ask = |machine: &mut Machine, id: &str, caller| {
+            machine.request(now(), id, encode(id), kind, caller)
+        };
         self.ask(ask).await
     }
 

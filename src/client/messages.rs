@@ -128,17 +128,22 @@ pub struct Message {
     pub position: Option<Position>,
     /// `None` for an ordinary message: one that was never changed, or an open message that was completed.
     pub state: Option<MessageState>,
+    /// Only for the last message in a list of conversations: the body is very long, and this is its beginning.
+    #[serde(default)]
+    pub truncated: bool,
 }
 
 /// The state of a message that is open or was changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum MessageState {
     /// Its text still grows.
     Open,
     /// It was stopped while it grew.
     Cancelled,
+    /// It was open, and got no append within its timeout.
+    TimedOut,
     /// Its sender has replaced the body.
     Edited,
     /// Its sender has deleted it. The body is `null`.
@@ -158,6 +163,8 @@ pub enum Change<'a> {
     Delete,
     /// Extends the text of an open message. `done` closes the message.
     Append { text: &'a str, done: bool },
+    /// Adds a list of JSON objects to an open message whose body is a list. Text then extends the last one.
+    AppendParts { parts: &'a RawValue },
     /// Closes an open message of `author`, who may be another user.
     Cancel { author: &'a str },
 }
@@ -175,7 +182,7 @@ pub struct Changed {
     pub message: Message,
 }
 
-/// More text for an open message. Each append comes once and in order, unless an [`Event::Changed`] replaces it.
+/// More text or parts for an open message. Each append comes once and in order, unless an [`Event::Changed`] replaces it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Appended {
@@ -187,7 +194,9 @@ pub struct Appended {
     pub from: String,
     /// The id of the message.
     pub target: String,
-    /// The text itself, not JSON. It continues [`Message::text`]. A character that the sender has cut in two (a UTF-16
+    /// Parts to add to a body that is a list, as JSON text. They come before `text`.
+    pub parts: Option<String>,
+    /// The text itself, not JSON. It continues [`Message::text`], or the field `text` of the last part. A character that the sender has cut in two (a UTF-16
     /// surrogate pair) comes with the append that completes it. A half without its other half is U+FFFD.
     pub text: String,
 }
@@ -200,6 +209,9 @@ struct RawAppended {
     position: Position,
     from: String,
     target: String,
+    #[serde(default, deserialize_with = "unchanged")]
+    parts: Option<String>,
+    #[serde(default)]
     text: TextPiece,
 }
 
@@ -210,6 +222,7 @@ impl From<RawAppended> for Entry {
             position: raw.position,
             from: raw.from,
             target: raw.target,
+            parts: raw.parts,
             text: raw.text.text,
         };
         Self::Appended(appended, raw.text.ends)
@@ -484,6 +497,7 @@ pub struct Welcome {
     pub recovered: Option<bool>,
     pub heartbeat_ms: Option<u64>,
     pub max_message_bytes: Option<usize>,
+    pub dedupe_window_ms: Option<u64>,
 }
 
 /// Tells the client to continue at another node.

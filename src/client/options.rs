@@ -170,8 +170,10 @@ pub struct SendOptions {
     pub notify: bool,
     /// Receive the message as well, if it is sent to a room that the client is in.
     pub echo: bool,
-    /// The body is a string that [`Client::append`](super::Client::append) will extend. Needs qos 1.
+    /// The body is a string or a list of parts, which [`Client::append`](super::Client::append) will extend. Needs qos 1.
     pub open: bool,
+    /// With `open`: the seconds for which the message may be without an append, 1 to 3,600. `None`: 60.
+    pub timeout_s: Option<u16>,
     /// Message id of 1 to 64 bytes, unique for ever. `None`: 128 random bits.
     pub id: Option<String>,
 }
@@ -183,6 +185,7 @@ impl Default for SendOptions {
             notify: false,
             echo: true,
             open: false,
+            timeout_s: None,
             id: None,
         }
     }

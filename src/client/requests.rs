@@ -30,6 +30,8 @@ pub(super) enum Request<'a> {
         echo: Option<bool>,
         #[serde(skip_serializing_if = "Option::is_none")]
         open: Option<bool>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        timeout_s: Option<u16>,
     },
     Edit {
         #[serde(flatten)]
@@ -42,6 +44,12 @@ pub(super) enum Request<'a> {
         head: ChangeHead<'a>,
         text: &'a str,
         done: bool,
+    },
+    #[serde(rename = "append")]
+    AppendParts {
+        #[serde(flatten)]
+        head: ChangeHead<'a>,
+        parts: &'a RawValue,
     },
     Cancel {
         #[serde(flatten)]
@@ -143,6 +151,7 @@ impl<'a> Request<'a> {
             Change::Edit { body } => Self::Edit { head, body },
             Change::Delete => Self::Delete(head),
             Change::Append { text, done } => Self::Append { head, text, done },
+            Change::AppendParts { parts } => Self::AppendParts { head, parts },
             Change::Cancel { author } => Self::Cancel { head, author },
         }
     }
@@ -174,6 +183,11 @@ mod tests {
         for (change, kind, rest) in [
             (Change::Edit { body }, "edit", r#","body":1e400"#),
             (Change::Delete, "delete", ""),
+            (
+                Change::AppendParts { parts: body },
+                "append",
+                r#","parts":1e400"#,
+            ),
             (
                 Change::Append { text, done },
                 "append",

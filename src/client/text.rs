@@ -6,14 +6,14 @@ use std::fmt;
 use serde::de::{Deserialize, Deserializer, Visitor};
 
 /// A part of a text. Lone surrogates at its two ends are kept in `ends`; those in the middle have become U+FFFD.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct TextPiece {
     pub text: String,
     pub ends: LoneSurrogates,
 }
 
 /// The lone surrogates at the ends of a [`TextPiece`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LoneSurrogates {
     /// The second half of a character, before the text.
     pub low: Option<u16>,

@@ -65,6 +65,13 @@ impl Config {
                 bytes_max,
             ),
             ("max-room-dedupe-ids", room.dedupe_ids_max, 1, ids_max),
+            // Escapes can make a body six times as long, and it must still fit into a block of a backup.
+            (
+                "max-open-message-bytes",
+                limits.open_bytes_max,
+                1,
+                4 * 1024 * 1024,
+            ),
         ] {
             bounded(key, value, least..=most, format!("{least} to {most}"))?;
         }

@@ -509,9 +509,9 @@ pub struct InboxConfig {
     #[arg(id = "inbox_age", value_name = "TIME", value_parser = parse_duration, default_value = "24h")]
     pub age_max: Duration,
 
-    /// How long a repeat of a message is recognised by its id. At most 30d. Default: 10m
+    /// How long a repeat of a message or a change is recognised by its id. At most 30d. Default: 10m
     ///
-    /// At least twice `--request-timeout`, so that it is longer than clients repeat a message.
+    /// A message is also recognised for as long as it is in memory. At least twice `--request-timeout`, so that it is longer than clients repeat a message.
     #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "10m")]
     pub dedupe_window: Duration,
 
@@ -731,6 +731,12 @@ pub struct Limits {
     /// A larger message closes the connection with 1009.
     #[arg(id = "max_message_bytes", value_name = "BYTES", value_parser = number::<usize>, default_value_t = 64 * 1024)]
     pub message_bytes_max: usize,
+
+    /// Bytes to which appends may make a message grow, at most 4194304. Default: 524288
+    ///
+    /// Text counts as UTF-8, however it was escaped. Clients must accept frames of this size, and more for the escapes that JSON requires.
+    #[arg(id = "max_open_message_bytes", value_name = "BYTES", value_parser = number::<usize>, default_value_t = 512 * 1024)]
+    pub open_bytes_max: usize,
 
     /// Bytes queued for a client that does not read; then it is closed with 4413. Default: 1048576
     #[arg(id = "max_outbound_bytes", value_name = "BYTES", value_parser = number::<usize>,

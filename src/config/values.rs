@@ -56,7 +56,7 @@ pub enum WebhookEvent {
     Unread,
     /// A message was accepted.
     Message,
-    /// A message was edited, deleted, completed or cancelled.
+    /// A message was edited, deleted, completed, cancelled or has timed out.
     Changed,
     /// A membership has begun, changed or ended.
     Member,

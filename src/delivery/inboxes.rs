@@ -208,6 +208,7 @@ impl<S: SessionHandle> Inboxes<S> {
                     start,
                     heartbeat_ms: millis(limits.heartbeat_interval),
                     message_bytes_max: limits.message_bytes_max,
+                    dedupe_window_ms: millis(ctx.settings.inbox.dedupe_window),
                     expires_at: session.renews_at(),
                 }));
                 welcome = Some(event.into());

@@ -75,6 +75,8 @@ struct MessageJson<'a> {
     body: Verbatim<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
     state: Option<&'static str>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    truncated: bool,
 }
 
 impl<'a> From<&'a MessageRecord> for MessageJson<'a> {
@@ -86,6 +88,7 @@ impl<'a> From<&'a MessageRecord> for MessageJson<'a> {
             message_id: record.message.id(),
             body: Verbatim(record.message.body()),
             state: record.message.state().map(MessageState::as_str),
+            truncated: record.message.meta_and_body().0.is_truncated,
         }
     }
 }

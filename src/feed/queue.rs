@@ -380,14 +380,14 @@ impl<E: Queueable> EventQueue<E> {
         self.senders.values().any(|sender| sender.failed_events > 0)
     }
 
-    /// Takes back the batch in flight, which was not sent, and removes all events of these lanes.
-    pub fn withdraw(&mut self, lanes: &HashSet<E::Lane>) {
+    /// Takes back the batch in flight, which was not sent, and removes the events for which `goes` is true.
+    pub fn withdraw(&mut self, goes: impl Fn(&E) -> bool) {
         self.in_flight = None;
         self.events
             .iter_mut()
             .for_each(|queued| queued.is_in_flight = false);
         let indexes = (0..self.events.len()).rev();
-        let indexes = indexes.filter(|index| lanes.contains(self.events[*index].event.lane()));
+        let indexes = indexes.filter(|index| goes(&self.events[*index].event));
         self.remove(&indexes.collect::<Vec<_>>());
     }
 

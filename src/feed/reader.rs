@@ -145,7 +145,7 @@ impl Reader {
     ) -> Option<Vec<Arc<FeedEvent>>> {
         self.refill(now, shards);
         while let Next::Send(batch) = self.queue.next(now) {
-            let (mut events, mut outdated) = (Vec::with_capacity(batch.len()), HashSet::new());
+            let (mut events, mut outdated) = (Vec::with_capacity(batch.len()), HashMap::new());
             for run in batch.chunk_by(|one, next| one.stream == next.stream) {
                 let (stream, before) = (&run[0].stream, events.len());
                 shards.with_stream(stream, |partitions, ctx| {
@@ -154,15 +154,25 @@ impl Reader {
                         Some(event.part(queued.part))
                     };
                     events.extend(run.iter().map_while(read));
+                    if let Some(&EventRef { at, .. }) =
+                        run.get(events.len() - before).map(Arc::as_ref)
+                    {
+                        let is_settled = partitions.owns_since(ctx, stream, at.epoch)
+                            && !partitions.has_event(ctx, self.consumer, stream, at);
+                        outdated.insert(stream.clone(), is_settled.then_some(at));
+                    }
                 });
-                outdated.extend((events.len() - before < run.len()).then(|| stream.clone()));
             }
             if outdated.is_empty() {
                 self.in_flight = batch;
                 return Some(events);
             }
-            // The later events of these streams go, too. They would overtake one that is only held up.
-            self.queue.withdraw(&outdated);
+            // An event that is only held up takes the others of its stream with it, which would overtake it. One that was replaced
+            // or given up goes alone, so that the queue keeps what it knows about failures of the others.
+            self.queue.withdraw(|event| {
+                (outdated.get(&event.stream))
+                    .is_some_and(|settled| settled.is_none_or(|at| at == event.at))
+            });
         }
         None
     }

@@ -18,11 +18,12 @@ use crate::protocol::conversation::{
 use crate::protocol::room::RosterPage;
 use crate::protocol::{
     Messages, Page, Qos, Receipt, Recipient, SendKind, SendMeta, SendRequest, check_qos,
-    checked_target, is_request_id,
+    checked_target, checked_timeout, is_request_id,
 };
 use crate::router::{BackendReceipt, Router};
 use crate::service::BackendService;
 use crate::session::Rights;
+use crate::store::{Addition, OpenTimeout};
 
 /// Sends messages and asks for users and rooms. Cheap to clone. After the end of its node, every call fails with
 /// `unreachable` or `unknown`.
@@ -55,6 +56,8 @@ pub enum Change {
     Delete,
     /// Adds text to an open message.
     Append(String),
+    /// Adds parts, a list of JSON objects, to an open message whose body is a list. Text then extends the last one.
+    AppendParts(Body),
     /// Adds the last text to an open message, which completes it.
     Finish(String),
     /// Closes an open message as it is.
@@ -112,13 +115,27 @@ impl Handle {
     }
 
     /// Sends a stored message whose text will grow, such as a model's answer. [`Self::change`] names it by its `id`. Without
-    /// an append for 60 s it is cancelled.
+    /// an append for 60 s it times out.
     pub fn open(&self, from: &UserId, to: impl Into<Recipient>, id: &str, text: &str) -> Sent {
+        self.open_with(from, to, id, text, OpenTimeout::default().seconds())
+    }
+
+    /// See [`Self::open`]. The body is a string or a list of parts, and the message may be without an append for `timeout_s`
+    /// seconds, 1 to 3,600.
+    pub fn open_with(
+        &self,
+        from: &UserId,
+        to: impl Into<Recipient>,
+        id: &str,
+        body: impl Into<Body>,
+        timeout_s: u16,
+    ) -> Sent {
         let options = SendOptions {
             id: Some(id.to_owned()),
             ..SendOptions::default()
         };
-        self.sent(self.try_send(SendKind::Open, from, to.into(), &text.into(), options))
+        let kind = checked_timeout(timeout_s.into()).map(SendKind::Open);
+        self.sent(kind.and_then(|kind| self.try_send(kind, from, to.into(), &body.into(), options)))
     }
 
     /// Changes the message that `from` has sent to a user or a room with the id `target`. A change is stored, ordered and
@@ -154,6 +171,13 @@ impl Handle {
             Change::Append(text) | Change::Finish(text) => {
                 (SendKind::Append { target, done }, text.into())
             }
+            Change::AppendParts(parts) => {
+                let (parts, text) = (Some(parts.as_str()), None);
+                (
+                    SendKind::Append { target, done },
+                    Body::checked(&Addition { parts, text }.body()),
+                )
+            }
             Change::Cancel { author } => {
                 (SendKind::Cancel { target, author }, Body::checked("null"))
             }
@@ -187,7 +211,7 @@ impl Handle {
         if !is_request_id(&id) {
             return Err(bad("an id has 1 to 64 bytes"));
         }
-        let send = SendRequest {
+        let mut send = SendRequest {
             id: id.into(),
             to,
             body: body.as_str().into(),
@@ -199,7 +223,7 @@ impl Handle {
                 ..SendMeta::default()
             },
         };
-        send.meta.kind.check(&send).map_err(bad)?;
+        send.prepare().map_err(bad)?;
         Ok(self.service.send_for_program(from, &send))
     }
 

@@ -52,7 +52,7 @@ pub fn of_request(request: &Request<'_>) -> u32 {
             // The target of an append is nearly always among the last messages.
             SendKind::Message | SendKind::Append { .. } => 0,
             // The owner visits an open message each second, and may have to cancel it.
-            SendKind::Open
+            SendKind::Open(_)
             | SendKind::Edit { .. }
             | SendKind::Delete { .. }
             | SendKind::Cancel { .. } => SEARCH,

@@ -35,8 +35,10 @@ pub struct PartitionConfig {
     pub repair_after_ms: Option<Millis>,
     /// Memory for all partitions of the node, in bytes. See [`crate::store::Budget`].
     pub node_bytes_max: usize,
-    /// Size up to which changes may make a message grow, in bytes.
+    /// Maximum size of a message that comes in one piece, in bytes.
     pub message_bytes_max: usize,
+    /// Size up to which appends may make a body grow, in bytes of UTF-8.
+    pub open_bytes_max: usize,
     /// Shares of these limits that the messages of one user may fill.
     pub shares: Shares,
     pub feed: FeedConfig,

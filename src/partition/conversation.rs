@@ -3,8 +3,8 @@
 use super::member_log::{MemberChange, MemberLog};
 use crate::id::{StreamKey, UserId};
 use crate::store::{
-    Key, Membership, Number, Offset, PartitionLog, Position, Served, Summary, Version, Versioned,
-    membership, record,
+    Key, Membership, MembershipRecord, Offset, PartitionLog, Position, Served, Summary, Version,
+    Versioned, membership, record,
 };
 
 /// A room that this node serves. It may have no members.
@@ -17,6 +17,8 @@ pub struct Conversation<'a> {
     pub(super) room: StreamKey,
     pub(super) copy: &'a PartitionLog,
     pub(super) log: &'a MemberLog,
+    /// A summary has only the beginning of a longer body.
+    pub(super) body_bytes_max: usize,
     /// Last offset that readers may see.
     pub committed: Offset,
 }
@@ -109,8 +111,8 @@ impl Conversation<'_> {
         })
     }
 
-    /// Returns the number of committed messages that a member with this count has not read.
-    fn unread(&self, count: Number) -> u64 {
+    /// Returns the number of committed messages that a member has not read.
+    fn unread(&self, user: &UserId, member: &MembershipRecord) -> u64 {
         let Some(tally) = self.copy.tally(&self.room) else {
             return 0;
         };
@@ -118,7 +120,7 @@ impl Conversation<'_> {
         let runs = self.log.uncounted(&self.room);
         let before = (!runs.is_empty()).then(|| tally.with_counted_again(runs));
         let tally = before.as_ref().unwrap_or(tally);
-        (self.copy).unread_by(tally, &self.room, count, self.committed)
+        (self.copy).unread_of(tally, &self.room, (user, member), self.committed)
     }
 
     /// Returns what a member's list shows of this room, or `None` if the user is no member. It
@@ -139,9 +141,14 @@ impl Conversation<'_> {
         };
         Some(Summary {
             rights: record.rights,
-            unread: self.unread(record.count),
+            unread: self.unread(user, record),
             read: self.position(record.read),
-            last: last.map(|entry| (self.position(entry.offset), entry.as_of(self.committed))),
+            last: last.map(|entry| {
+                (
+                    self.position(entry.offset),
+                    entry.preview(self.committed, self.body_bytes_max),
+                )
+            }),
             // This is the room's last change, not the partition's commit: a client compares it with
             // its own position to find the rooms that have news.
             top: self.position(served.top().max(record.read)),

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::id::{StreamKey, UserId};
 use crate::store::{
-    Key, Membership, Millis, Offset, Operation, PartitionLog, Run, Value, Version, Versioned,
-    membership,
+    Key, Membership, Millis, Offset, Operation, PartitionLog, Run, Sender, Value, Version,
+    Versioned, membership,
 };
 
 /// Time for which a change is remembered. A reader that is further behind checks its members again.
@@ -109,7 +109,7 @@ impl MemberLog {
                 message,
                 count,
                 ..
-            } if count.is_read => (stream, Key::Member(message.sender())),
+            } if count.sender != Sender::Unchanged => (stream, Key::Member(message.sender())),
             Operation::Put {
                 stream,
                 key: key @ (Key::Member(_) | Key::Members),

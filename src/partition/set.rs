@@ -141,8 +141,8 @@ pub enum Effect<T> {
     Evicted(usize),
     /// Count unread messages that a full inbox has dropped for newer ones.
     Displaced(usize),
-    /// Count open messages that were cancelled because their senders had fallen silent.
-    Cancelled(usize),
+    /// Count open messages that were closed because their senders had fallen silent.
+    TimedOut(usize),
     /// Report a replica that was left out because it does not acknowledge.
     Silent(PartitionId, Process),
     /// Pass on these marks, which a partition has brought into the node's index, and apply them to

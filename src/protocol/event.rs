@@ -50,6 +50,8 @@ pub struct Welcome {
     pub heartbeat_ms: u64,
     /// Maximum size of a message from the client, in bytes.
     pub message_bytes_max: usize,
+    /// The time for which the repeat of a change is recognised.
+    pub dedupe_window_ms: u64,
     /// When the session's token expires, in milliseconds since the Unix epoch, if ever.
     pub expires_at: Option<u64>,
 }

@@ -10,6 +10,7 @@
 //! of the API for backends.
 //!
 //! *Invariant:* a body is never decoded and encoded again. It goes from [`Request`] to [`Outgoing`] as the sender wrote it.
+//! Only the parts of an open message lose their needless escapes; see `SendRequest::prepare`.
 
 pub mod api;
 mod body;
@@ -46,7 +47,7 @@ pub use self::request::{
     Request, RequestLimits, SendKind, SendMeta, SendRequest, is_request_id,
 };
 pub(crate) use self::request::{
-    check_qos, checked_method, checked_room, checked_target, checked_user,
+    check_qos, checked_method, checked_room, checked_target, checked_timeout, checked_user,
 };
 pub use self::shared::Shared;
 pub use self::tags::{TAGS_BYTES_MAX, Tags};

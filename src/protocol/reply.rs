@@ -12,7 +12,7 @@ use super::message::StoredMessage;
 use super::page::Messages;
 use super::presence::Clients;
 use super::room::{RosterPage, Start};
-use crate::error::{ErrorCode, Refusal};
+use crate::error::{ErrorCode, MessageState, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
 
 /// About the size of a reply in JSON without its variable parts, in bytes.
@@ -48,6 +48,8 @@ pub enum Receipt {
         message: Cow<'static, str>,
         /// See [`Refusal::retry_after`].
         retry_after: Option<Duration>,
+        /// See [`Refusal::state`].
+        state: Option<MessageState>,
     },
 }
 
@@ -67,6 +69,7 @@ impl From<Refusal> for Receipt {
             code: refusal.code,
             message: refusal.message,
             retry_after: refusal.retry_after,
+            state: refusal.state,
         }
     }
 }

@@ -12,10 +12,11 @@ use super::tags::Tags;
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::store::{
-    ChangeKind, MessageChange, MessageState, Meta, OFFSET_END, Position, Resume, SendCondition,
-    is_epoch,
+    Addition, ChangeKind, MessageChange, MessageState, Meta, OFFSET_END, OpenTimeout, Position,
+    Resume, SendCondition, can_grow, is_epoch,
 };
 use crate::util::hidden::Hidden;
+use crate::util::json_text::unescaped;
 
 /// Maximum length of a request id, in bytes of UTF-8. The minimum is 1.
 pub const REQUEST_ID_BYTES_MAX: usize = 64;
@@ -197,8 +198,8 @@ pub enum SendKind {
     /// A complete message.
     #[default]
     Message,
-    /// A message whose body is a string that will grow.
-    Open,
+    /// A message whose body will grow: a string, or a list of parts.
+    Open(OpenTimeout),
     /// Replaces the body of a message.
     Edit {
         /// The id of the message.
@@ -209,7 +210,7 @@ pub enum SendKind {
         /// The id of the message.
         target: RequestId,
     },
-    /// Adds the body of the request, a string, to an open message.
+    /// Adds the body of the request to an open message: a string, or an object with `parts` and perhaps `text`.
     Append {
         /// The id of the message.
         target: RequestId,
@@ -228,17 +229,17 @@ pub enum SendKind {
 impl SendKind {
     /// Returns true if the request changes a message that was sent before.
     pub fn is_change(&self) -> bool {
-        !matches!(self, Self::Message | Self::Open)
+        !matches!(self, Self::Message | Self::Open(_))
     }
 
     /// Returns true if the request opens a text that grows, or adds to one.
     pub(crate) fn is_part_of_text(&self) -> bool {
-        matches!(self, Self::Open | Self::Append { .. })
+        matches!(self, Self::Open(_) | Self::Append { .. })
     }
 
     fn change(&self) -> Option<MessageChange<'_>> {
         Some(match self {
-            Self::Message | Self::Open => return None,
+            Self::Message | Self::Open(_) => return None,
             Self::Edit { target } => MessageChange::new(ChangeKind::Edit, target),
             Self::Delete { target } => MessageChange::new(ChangeKind::Delete, target),
             Self::Append {
@@ -252,20 +253,50 @@ impl SendKind {
             },
         })
     }
+}
 
-    /// Checks that the other fields of a request go with this kind. An error says why they do not.
-    pub(crate) fn check(&self, send: &SendRequest<'_>) -> Result<(), &'static str> {
-        let is_stored = send.qos == Qos::AtLeastOnce && send.to.key().is_some();
-        let is_text = send.body.starts_with('"');
-        match self {
-            Self::Message => Ok(()),
-            _ if !is_stored => Err("a message that changes needs qos 1, and a user or a room"),
-            Self::Open if !is_text => Err("`open` needs a string as `body`"),
-            Self::Append { .. } if !is_text => Err("`text` must be a string"),
-            _ if send.notify && self.is_change() => Err("a change cannot have `notify`"),
-            _ => Ok(()),
+impl SendRequest<'_> {
+    /// Checks that the other fields go with the kind of the request. An error says why they do not.
+    ///
+    /// The parts of a text lose the escapes that JSON does not require. Many libraries escape all characters beyond ASCII,
+    /// which makes a text up to six times as long, in memory and for each reader.
+    pub(crate) fn prepare(&mut self) -> Result<(), &'static str> {
+        let is_stored = self.qos == Qos::AtLeastOnce && self.to.key().is_some();
+        match &self.meta.kind {
+            SendKind::Message => return Ok(()),
+            _ if !is_stored => {
+                return Err("a message that changes needs qos 1, and a user or a room");
+            }
+            SendKind::Open(_) if !can_grow(&self.body) => {
+                return Err("`open` needs a string or a list of objects as `body`");
+            }
+            SendKind::Append { .. } if !Addition::of(&self.body).is_valid() => {
+                return Err(NO_ADDITION);
+            }
+            kind if self.notify && kind.is_change() => return Err("a change cannot have `notify`"),
+            _ => {}
         }
+        if self.meta.kind.is_part_of_text()
+            && let Cow::Owned(body) = unescaped(&self.body)
+        {
+            self.body = body.into();
+        }
+        Ok(())
     }
+}
+
+/// The refusal of an append whose fields have the wrong types.
+pub(super) const NO_ADDITION: &str = "`text` must be a string, and `parts` a list of objects";
+
+/// Checks the `timeout_s` of an open message.
+pub(crate) fn checked_timeout(seconds: u64) -> Result<OpenTimeout, Refusal> {
+    let rule = || {
+        bad(format!(
+            "`timeout_s` must be 1 to {}",
+            OpenTimeout::SECONDS_MAX
+        ))
+    };
+    OpenTimeout::from_seconds(seconds).ok_or_else(rule)
 }
 
 /// Checks the id of the message that a change is about.
@@ -293,10 +324,15 @@ pub enum Byline {
 impl SendMeta {
     /// Returns what the message carries, except for what the router adds about a session.
     pub fn view(&self) -> Meta<'_> {
+        let timeout = match self.kind {
+            SendKind::Open(timeout) => Some(timeout),
+            _ => None,
+        };
         Meta {
             tags: self.tags.as_str(),
             is_unsigned: self.byline == Byline::Nobody,
-            state: (self.kind == SendKind::Open).then_some(MessageState::Open),
+            state: timeout.map(|_| MessageState::Open),
+            timeout: timeout.unwrap_or_default(),
             change: self.kind.change(),
             ..Meta::default()
         }

@@ -69,6 +69,7 @@ impl RouterConfig {
             repair_after_ms: config.repair_after.map(millis),
             node_bytes_max: inbox.node_bytes_max,
             message_bytes_max: config.limits.message_bytes_max,
+            open_bytes_max: config.limits.open_bytes_max,
             shares: inbox.shares,
             feed: FeedConfig {
                 filter: FeedFilter::new(events, config.postgres.archive),

@@ -819,7 +819,7 @@ impl Shard {
             Effect::Expired(count) => counters.expired.add_many(count as u64),
             Effect::Evicted(count) => counters.history_evicted.add_many(count as u64),
             Effect::Displaced(count) => counters.unread_dropped.add_many(count as u64),
-            Effect::Cancelled(count) => counters.open_messages_cancelled.add_many(count as u64),
+            Effect::TimedOut(count) => counters.open_messages_cancelled.add_many(count as u64),
             Effect::Silent(partition, process) => {
                 counters.holders_passed_over.add();
                 let replica = ctx.placement.member(ctx.view, process);

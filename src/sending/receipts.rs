@@ -1,6 +1,6 @@
 //! What the outcome of a message means for its sender, and how it is counted.
 
-use crate::error::{ErrorCode, Outcome, Refusal};
+use crate::error::{ErrorCode, MessageState, Outcome, Refusal};
 use crate::link::Answer;
 use crate::metrics::counters::Counters;
 use crate::protocol::Receipt;
@@ -17,7 +17,11 @@ pub(super) fn of_stored<'a>(
     let code = error_of(counters, outcome, count);
     let (None, &Answer::Appended { copies, .. }) = (code, answer) else {
         let code = code.unwrap_or(ErrorCode::Unknown);
-        return Refusal::new(code, why(outcome, code)).into();
+        let mut refusal = Refusal::new(code, why(outcome, code));
+        if let Outcome::Closed(state) = outcome {
+            refusal.state = state;
+        }
+        return refusal.into();
     };
     let duplicate = outcome == Outcome::Repeated;
     if duplicate {
@@ -54,7 +58,8 @@ fn error_of(counters: &Counters, outcome: Outcome, messages: u64) -> Option<Erro
             (ErrorCode::InboxFull, &counters.messages_over_share)
         }
         Outcome::NotFound => (ErrorCode::NotFound, &counters.changes_refused),
-        Outcome::Closed => (ErrorCode::Closed, &counters.changes_refused),
+        Outcome::Closed(_) => (ErrorCode::Closed, &counters.changes_refused),
+        Outcome::WrongForm => (ErrorCode::BadRequest, &counters.changes_refused),
         Outcome::TooLarge => (ErrorCode::TooLarge, &counters.changes_refused),
         Outcome::NotAllowed => (ErrorCode::NotAllowed, &counters.not_allowed),
         Outcome::RateLimited => (ErrorCode::RateLimited, &counters.messages_over_room_rate),
@@ -94,6 +99,12 @@ fn why(outcome: Outcome, code: ErrorCode) -> &'static str {
         }
         Outcome::TooLarge => {
             "the change, or an append before it, would make its message larger than a message may be"
+        }
+        Outcome::WrongForm => {
+            "`parts` needs a message whose body is a list, and `text` a string or a last part with a string in its field `text`"
+        }
+        Outcome::Closed(Some(MessageState::TimedOut)) => {
+            "the message is not open: it got no append within its `timeout_s`"
         }
         Outcome::NotAllowed => "you are no longer a member who may send to this room",
         _ => code.message(),

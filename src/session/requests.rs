@@ -580,7 +580,7 @@ impl ClientSession<'_> {
 
     /// Sends a message that the program's handler has changed. The program may send to everyone, even if its clients may not.
     fn send_rewritten(&self, mut send: SendRequest<'_>) {
-        if let Err(reason) = send.meta.kind.check(&send) {
+        if let Err(reason) = send.prepare() {
             return (self.session).fail_send(&send, Refusal::new(ErrorCode::BadRequest, reason));
         }
         send.notify &= check_qos(&send.to, send.qos, true).is_ok();

@@ -18,7 +18,7 @@ use super::message::{Message, MessageKey};
 use super::operation::Operation;
 use super::sent::SentMarks;
 use super::stream::Stream;
-use super::tally::{Count, Number};
+use super::tally::{Count, Number, Sender};
 use super::version::Version;
 use crate::error::Outcome;
 use crate::id::StreamKey;
@@ -370,7 +370,7 @@ impl PartitionLog {
                     age_ms,
                     count: Count {
                         number,
-                        is_read: false,
+                        sender: Sender::Unchanged,
                     },
                     is_restored,
                 });

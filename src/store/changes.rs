@@ -16,34 +16,30 @@ use super::keyed::{Key, KeyedEntry, MessageName, Value, Versioned, size_of_entry
 use super::limits::Author;
 use super::log::PartitionLog;
 use super::message::Message;
-use super::meta::{ChangeKind, MessageChange, MessageState, Meta};
+use super::meta::{ChangeKind, MessageChange, MessageState, Meta, OpenTimeout};
+use super::open_body::{Addition, Growth, OpenBody};
 use super::operation::Operation;
-use super::revision::{ChangeIndex, ChangeStep, Folded, Revision};
+use super::revision::{ChangeIndex, ChangeStep, Ending, Folded, Revision};
 use super::stream::{Entry, Stream};
 use super::version::Version;
 use crate::error::Outcome;
 use crate::id::StreamKey;
+use crate::util::json_text::beginning;
 
 /// The body of a deleted message.
 const NO_BODY: &str = "null";
 /// The id of a change that no single request has made. If such a change had the id of its target, a
 /// sender who has asked for `echo:false` would not get it.
 const NO_ID: &str = "\0";
-
-/// Returns the text of a JSON string between its quotes, with its escapes. Any other value has
-/// none.
-fn text_of(body: &str) -> Option<&str> {
-    body.strip_prefix('"')?.strip_suffix('"')
-}
+/// Maximum size of the body of a [preview](Message::preview), in bytes.
+const PREVIEW_BYTES: usize = 4096;
 
 /// Returns the size in bytes that a body of `before` bytes has after a change.
 fn body_len_after(before: usize, change: &Message) -> usize {
     match change.change().map(|change| change.kind) {
         Some(ChangeKind::Edit | ChangeKind::Replace) => change.body_len(),
         Some(ChangeKind::Delete) => NO_BODY.len(),
-        Some(ChangeKind::Append | ChangeKind::Finish) => {
-            before + text_of(change.body()).map_or(0, str::len)
-        }
+        Some(ChangeKind::Append | ChangeKind::Finish) => before + Addition::of(change.body()).len(),
         Some(ChangeKind::Cancel) | None => before,
     }
 }
@@ -55,6 +51,10 @@ impl Message {
         let (mut meta, _) = self.meta_and_body();
         if state == Some(MessageState::Deleted) {
             (meta.session_info, meta.room_info, meta.tags) = ("", "", "");
+            meta.is_truncated = false;
+        }
+        if state != Some(MessageState::Open) {
+            meta.timeout = OpenTimeout::default();
         }
         self.rebuilt(self.id(), Meta { state, ..meta }, body)
     }
@@ -62,6 +62,18 @@ impl Message {
     /// Returns the message as it is after a delete.
     pub(crate) fn deleted(&self) -> Self {
         self.in_state(Some(MessageState::Deleted), NO_BODY)
+    }
+
+    /// Returns the message for a list of conversations or a push. If its body has grown beyond
+    /// `bytes_max`, the result has only the beginning, and says so.
+    #[must_use]
+    pub fn preview(self, bytes_max: usize) -> Self {
+        let (mut meta, body) = self.meta_and_body();
+        if body.len() <= bytes_max.max(PREVIEW_BYTES) {
+            return self;
+        }
+        meta.is_truncated = true;
+        self.rebuilt(self.id(), meta, &beginning(body, PREVIEW_BYTES))
     }
 
     /// Returns true for a change that adds text to its target.
@@ -114,12 +126,8 @@ impl Entry {
         self.last_change().max(self.rewritten_at()) > offset
     }
 
-    /// Returns the version of the last change. It is the default for a message without changes.
-    fn change_version(&self) -> Version {
-        self.version_as_of(Offset::MAX)
-    }
-
-    /// Like [`Self::change_version`], for the changes up to an offset.
+    /// Returns the version of the last change up to an offset. It is the default for a message
+    /// without changes.
     pub(super) fn version_as_of(&self, through: Offset) -> Version {
         let folded = self.revision().map(|revision| revision.folded.version);
         let last = self.steps_through(through).last().map(|step| step.version);
@@ -137,6 +145,11 @@ impl Entry {
         self.state_as_of(Offset::MAX) == Some(MessageState::Open)
     }
 
+    /// Returns the end of a message that was open, committed or not.
+    pub fn ending(&self) -> Option<Ending> {
+        self.revision()?.ending
+    }
+
     fn is_deleted(&self) -> bool {
         self.state_as_of(Offset::MAX) == Some(MessageState::Deleted)
     }
@@ -144,6 +157,20 @@ impl Entry {
     /// Returns true if a change up to this offset is not folded yet.
     pub(crate) fn can_fold(&self, through: Offset) -> bool {
         !self.steps_through(through).is_empty()
+    }
+
+    /// Returns true if a fold saves enough memory for its cost. It copies the whole body, so an open
+    /// message waits until its steps take an eighth of that. Then an append costs the same at any size.
+    pub(crate) fn is_worth_folding(&self) -> bool {
+        let step_bytes = self.revision().map_or(0, |revision| revision.step_bytes);
+        !self.is_open() || step_bytes >= self.message.body_len() / 8
+    }
+
+    /// Describes the body of an open message after all its changes.
+    fn growth(&self) -> Growth {
+        self.revision()
+            .map(|revision| revision.growth)
+            .unwrap_or_default()
     }
 
     /// Returns the size of the body after all changes, in bytes.
@@ -201,31 +228,51 @@ impl Entry {
         let Some(last) = steps.last() else {
             return self.message.clone();
         };
-        let mut body = self.message.body().to_owned();
+        let mut body = OpenBody::new(self.message.body());
         for step in steps {
             match step.kind() {
                 Some(ChangeKind::Edit | ChangeKind::Replace) => {
-                    step.change.body().clone_into(&mut body);
+                    body = OpenBody::new(step.change.body());
                 }
-                Some(ChangeKind::Delete) => NO_BODY.clone_into(&mut body),
-                // The texts are joined with their escapes, so a surrogate pair may come in two
-                // appends.
-                Some(ChangeKind::Append | ChangeKind::Finish) if body.ends_with('"') => {
-                    let text = text_of(step.change.body()).unwrap_or_default();
-                    body.insert_str(body.len() - 1, text);
+                Some(ChangeKind::Delete) => body = OpenBody::new(NO_BODY),
+                Some(ChangeKind::Append | ChangeKind::Finish) => {
+                    body.append(Addition::of(step.change.body()));
                 }
-                _ => {}
+                Some(ChangeKind::Cancel) | None => {}
             }
         }
-        let mut message = self.message.in_state(last.state(), &body);
+        let mut message = self.message.in_state(last.state(), &body.json);
         message.author = self.author_as_of(through);
         message
     }
 
+    /// Returns the [preview](Message::preview) of the message with its changes up to an offset. It
+    /// does not apply appends to a body whose beginning is all that will be left.
+    pub(crate) fn preview(&self, through: Offset, bytes_max: usize) -> Message {
+        let only_adds =
+            |step: &ChangeStep| step.change.is_append() || step.kind() == Some(ChangeKind::Cancel);
+        let folded = self.message.clone().preview(bytes_max);
+        if folded.meta_and_body().0.is_truncated
+            && self.steps_through(through).iter().all(only_adds)
+        {
+            return folded.in_state(self.state_as_of(through), folded.body());
+        }
+        self.as_of(through).preview(bytes_max)
+    }
+
     /// Gives a new entry the changes that it has in another copy.
-    pub fn set_changes(&mut self, folded: Folded, steps: impl IntoIterator<Item = ChangeStep>) {
+    pub fn set_changes(
+        &mut self,
+        folded: Folded,
+        ending: Option<Ending>,
+        steps: impl IntoIterator<Item = ChangeStep>,
+    ) {
+        let is_open = self.message.state() == Some(MessageState::Open);
+        let growth = is_open.then(|| Growth::of(self.message.body()));
         *self.revision_mut() = Revision {
             folded,
+            ending,
+            growth: growth.unwrap_or_default(),
             ..Revision::default()
         };
         steps.into_iter().for_each(|step| self.add_step(step));
@@ -233,8 +280,17 @@ impl Entry {
 
     pub(super) fn add_step(&mut self, step: ChangeStep) {
         let body_len = body_len_after(self.body_len(), &step.change);
+        let growth = match step.kind() {
+            Some(ChangeKind::Append) => self.growth().after(Addition::of(step.change.body())),
+            _ => (step.state() == Some(MessageState::Open)).then(|| Growth::of(step.change.body())),
+        };
+        let ends = self.is_open() && step.state() != Some(MessageState::Open);
+        let (offset, version) = (step.offset, step.version);
         let revision = self.revision_mut();
-        revision.body_len = body_len;
+        revision.ending = revision
+            .ending
+            .or(ends.then_some(Ending { offset, version }));
+        (revision.body_len, revision.growth) = (body_len, growth.unwrap_or_default());
         revision.step_bytes += step.size();
         revision.steps.push(step);
     }
@@ -251,7 +307,7 @@ impl Entry {
         };
         let later = self.steps()[done.len()..].to_vec();
         self.message = self.as_of(through);
-        self.set_changes(folded, later);
+        self.set_changes(folded, self.ending(), later);
         self.set_rewritten_at(at);
     }
 
@@ -334,14 +390,13 @@ impl Entry {
         self.replace_operation(stream, &self.message.deleted(), version)
     }
 
-    /// Returns the operation that cancels an open message whose sender has fallen silent. Its
-    /// version is the one after that of the message's last change.
-    pub(crate) fn cancel_operation(&self, stream: &StreamKey) -> Operation {
+    /// Returns the operation that closes an open message whose sender has fallen silent.
+    pub(crate) fn time_out_operation(&self, stream: &StreamKey, version: Version) -> Operation {
         let meta = Meta {
+            state: Some(MessageState::TimedOut),
             change: Some(self.target(ChangeKind::Cancel)),
             ..Meta::default()
         };
-        let version = self.change_version().max(self.version).next();
         self.change_operation(stream, self.message.rebuilt(NO_ID, meta, NO_BODY), version)
     }
 
@@ -366,6 +421,7 @@ impl Stream {
         if let Some(revision) = entry.revision() {
             let index = changes.get_or_insert_default();
             (index.targets).extend(revision.offsets().map(|offset| (offset, entry.offset)));
+            (index.endings).extend(revision.ending.map(|ending| (ending.offset, entry.offset)));
             index.bytes += revision.size();
             index.step_bytes += revision.step_bytes;
         }
@@ -379,6 +435,9 @@ impl Stream {
             revision
                 .offsets()
                 .for_each(|offset| _ = index.targets.remove(&offset));
+            if let Some(ending) = revision.ending {
+                index.endings.remove(&ending.offset);
+            }
             index.bytes -= revision.size();
             index.step_bytes -= revision.step_bytes;
         }
@@ -403,7 +462,7 @@ impl Stream {
     }
 
     /// Returns the messages that are open, or have changes that are not folded.
-    pub(crate) fn changing(&self) -> impl Iterator<Item = &Entry> {
+    pub(crate) fn changing(&self) -> impl DoubleEndedIterator<Item = &Entry> {
         let offsets = self.changes.iter().flat_map(|index| &index.active);
         offsets.filter_map(|offset| self.entry(*offset))
     }
@@ -439,26 +498,37 @@ impl Stream {
         })
     }
 
-    /// Checks a change against its target, and returns the target. The changed message may have up
-    /// to `bytes_max` bytes, including its [`Meta`].
+    /// Checks a change against its target, and returns the target. An edit may give the message
+    /// `bytes_max` bytes, including its [`Meta`]. Appends may give its body `open_bytes_max` bytes of
+    /// UTF-8.
     ///
     /// # Errors
-    /// [`Outcome::NotFound`], [`Outcome::Closed`] or [`Outcome::TooLarge`].
-    pub(crate) fn target_of(&self, change: &Message, bytes_max: usize) -> Result<&Entry, Outcome> {
+    /// [`Outcome::NotFound`], [`Outcome::Closed`], [`Outcome::WrongForm`] or [`Outcome::TooLarge`].
+    pub(crate) fn target_of(
+        &self,
+        change: &Message,
+        bytes_max: usize,
+        open_bytes_max: usize,
+    ) -> Result<&Entry, Outcome> {
         let (kind, author, id) = change.target().ok_or(Outcome::NotFound)?;
         let mut named = self.named(author, id);
         let entry = named.find(|entry| kind != ChangeKind::Delete || !entry.is_deleted());
         let entry = entry.ok_or(Outcome::NotFound)?;
         let needs_open = !matches!(kind, ChangeKind::Edit | ChangeKind::Delete);
         if needs_open && !entry.is_open() {
-            return Err(Outcome::Closed);
+            return Err(Outcome::Closed(entry.state_as_of(Offset::MAX)));
         }
         // Only an owner makes a `Replace`, and it does not call this function for that.
         if entry.is_deleted() || kind == ChangeKind::Replace {
             return Err(Outcome::NotFound);
         }
-        let (growth, meta) = (entry.growth_by(change), entry.message.meta_and_body().0);
-        if growth > 0 && meta.text_bytes() + entry.body_len() + growth > bytes_max {
+        let is_over_limit = if change.is_append() {
+            let after = entry.growth().after(Addition::of(change.body()));
+            after.ok_or(Outcome::WrongForm)?.size > open_bytes_max
+        } else {
+            entry.message.meta_and_body().0.text_bytes() + change.body_len() > bytes_max
+        };
+        if is_over_limit && entry.growth_by(change) > 0 {
             return Err(Outcome::TooLarge);
         }
         Ok(entry)
@@ -482,6 +552,7 @@ impl Stream {
         index.step_bytes += step.size();
         index.bytes -= entry.revision_bytes();
         entry.add_step(step);
+        (index.endings).extend(entry.ending().map(|ending| (ending.offset, entry.offset)));
         index.bytes += entry.revision_bytes();
     }
 

@@ -120,7 +120,7 @@ impl CopyChange {
                 | Operation::ForgetEpochs(_)
                 | Operation::Age { .. }
                 | Operation::Reported(_)
-                | Operation::Notified { .. }
+                | Operation::Notified(_)
                 | Operation::SkipTo(_)
                 | Operation::Barrier => false,
             },

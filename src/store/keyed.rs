@@ -165,13 +165,14 @@ impl KeyedEntry {
 
 /// See [`KeyedEntry::size`].
 pub(crate) fn size_of_entry(stream: &StreamKey, key: &Key, value: &Value) -> usize {
-    if key.is_named() {
-        return size_of_member(key.name());
-    }
     let data = match value {
         Value::Tally(tally) => tally.size(),
+        Value::Member(record) => record.own.size(),
         _ => 0,
     };
+    if key.is_named() {
+        return size_of_member(key.name()) + data;
+    }
     KEYED_BYTES + stream.as_str().len() + key.name().len() + data
 }
 

@@ -9,7 +9,8 @@ use super::history::Offset;
 use super::keyed::{Key, KeyedEntry, MessageName, Value, Versioned, size_of_entry};
 use super::limits::{GROUP_BYTES, UNSETTLED_BYTES};
 use super::message::Message;
-use super::tally::{Number, Tally};
+use super::own_messages::OwnMessages;
+use super::tally::{Count, Sender, Tally};
 use super::version::Version;
 use crate::id::{StreamKey, UserId};
 use crate::util::paged_map::PagedMap;
@@ -64,7 +65,7 @@ fn is_live(state: &Versioned, erased: Option<Version>) -> bool {
 
 /// Returns true for a change of a membership that the user's index is not known to have.
 fn is_pending(state: &Versioned) -> bool {
-    match state.value {
+    match &state.value {
         Value::Member(record) => record.is_pending,
         Value::Leaving => true,
         _ => false,
@@ -335,16 +336,21 @@ impl KeyedEntries {
         }
     }
 
-    /// Moves a member's read position to its own message, which the operation `at` appends with
-    /// this number.
-    pub fn mark_read(&mut self, room: &StreamKey, user: UserId, at: Offset, number: Number) {
+    /// Records a member's own message, which the operation `at` appends.
+    pub fn count_own(&mut self, room: &StreamKey, user: UserId, at: Offset, count: Count) {
         let group = self.groups.get_mut(room);
         if let Some((state, offset)) =
             group.and_then(|group| group.entries.get_mut(&Key::Member(user)))
             && let Value::Member(record) = &mut state.value
         {
-            (record.read, record.count, record.has_read) = (at, number, true);
-            record.is_notified = false;
+            self.bytes -= record.own.size();
+            if count.sender == Sender::CaughtUp {
+                (record.read, record.count, record.has_read) = (at, count.number, true);
+                record.own = OwnMessages::default();
+            } else {
+                record.own = record.own.and(count.number);
+            }
+            self.bytes += record.own.size();
             *offset = at;
         }
     }

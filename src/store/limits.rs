@@ -17,14 +17,14 @@ pub const STREAM_BYTES: usize = 300;
 /// Memory of a stored message without its sender, id and body, in bytes.
 pub const ENTRY_BYTES: usize = 180;
 /// Memory of a message's changes without its steps, in bytes.
-pub const REVISION_BYTES: usize = 200;
+pub const REVISION_BYTES: usize = 288;
 /// Memory of an id by which a repeat is recognised, in bytes.
 pub const ID_BYTES: usize = 60;
 /// Memory of a keyed entry without its names and its data, in bytes.
 pub const KEYED_BYTES: usize = 220;
-/// Memory of a membership or of an entry of a user's index, in bytes: 80, and a tenth more for
+/// Memory of a membership or of an entry of a user's index, in bytes: 96, and a tenth more for
 /// unused capacity.
-pub const MEMBER_BYTES: usize = 88;
+pub const MEMBER_BYTES: usize = 106;
 /// Memory of a room with memberships, or of a user's index, without these entries, in bytes.
 pub const GROUP_BYTES: usize = 220;
 /// Memory that a membership takes in addition while it is pending, in bytes.

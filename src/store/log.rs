@@ -13,7 +13,7 @@ use super::kept::{KeptOperation, KeptOperations};
 use super::keyed::{Forgotten, Key, KeyedEntry, MessageName, Value, Versioned, size_of_entry};
 use super::keyed_entries::KeyedEntries;
 use super::limits::{Author, FLOOR_BYTES, ID_BYTES, Millis, shrink};
-use super::message::{MessageKey, StreamHash, stream_hash};
+use super::message::{Message, MessageKey, StreamHash, stream_hash};
 use super::operation::{Operation, Reported};
 use super::revision::ChangeStep;
 use super::snapshot::{Chunk, ResumePoint, SnapshotMeta, StreamState};
@@ -341,6 +341,21 @@ impl PartitionLog {
         self.ids.get(key).map(|accepted| accepted.at)
     }
 
+    /// Returns the offset of the message or change that this one repeats. A message is recognised as
+    /// long as it is stored or its id is remembered, and a change only by its id. `key` is the key of
+    /// the message in this stream.
+    pub(crate) fn original_of(
+        &self,
+        stream: &StreamKey,
+        key: &MessageKey,
+        message: &Message,
+    ) -> Option<Offset> {
+        self.accepted(key).or_else(|| {
+            let stream = self.stream(stream).filter(|_| !message.is_change())?;
+            stream.find_through(self.forgotten.ids, message.from(), message.id())
+        })
+    }
+
     /// Adds a change to the journal, if the copy is stored on disk.
     fn record_change(&self, change: impl FnOnce() -> CopyChange) {
         if let Some(recorder) = &self.recorder {
@@ -573,9 +588,7 @@ impl PartitionLog {
                     self.raise_floor(stream, at, *last);
                 }
             }
-            Operation::Notified { inbox, is_notified } => {
-                self.change(inbox, at, |stream, _| stream.is_notified = *is_notified);
-            }
+            Operation::Notified(inbox) => self.change(inbox, at, |stream, _| stream.notice = at),
             Operation::Barrier | Operation::SkipTo(_) | Operation::Reported(_) => {}
         }
         at
@@ -624,7 +637,6 @@ impl PartitionLog {
                 budget.charge(author, before, Usage::history(before.total()));
             }
             stream.mark_read(through);
-            stream.is_notified = false;
         });
     }
 
@@ -749,7 +761,7 @@ impl PartitionLog {
     }
 
     /// Changes the keyed entries, and updates the node's memory count.
-    fn change_keyed<R>(&mut self, change: impl FnOnce(&mut KeyedEntries) -> R) -> R {
+    pub(super) fn change_keyed<R>(&mut self, change: impl FnOnce(&mut KeyedEntries) -> R) -> R {
         let before = Usage::promised(self.keyed.bytes());
         let result = change(&mut self.keyed);
         self.budget
@@ -905,7 +917,7 @@ impl PartitionLog {
             floor: self.floor(key),
             last: stream.map_or(self.end(), |stream| stream.last),
             has_dropped: stream.is_none_or(|stream| stream.has_dropped),
-            is_notified: stream.is_some_and(|stream| stream.is_notified),
+            notice: stream.map_or(0, |stream| stream.notice),
             entries,
             unchanged: Vec::new(),
             after,
@@ -1049,7 +1061,7 @@ impl PartitionLog {
             let replaced = stream.replace(state.after, state.through, state.entries);
             refund(budget, &replaced, history_end);
             (stream.floor, stream.has_dropped) = (state.floor, state.has_dropped);
-            stream.is_notified = state.is_notified;
+            stream.notice = state.notice;
         });
     }
 

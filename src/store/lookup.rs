@@ -1,7 +1,6 @@
 //! Finds the messages of a stream by name and by version, without reading each of them.
 //!
-//! A stream gets its [`MessageLookup`] with the first search, so plain messages and replicas pay
-//! nothing for it.
+//! A stream gets its [`MessageLookup`] with the first search, so replicas pay nothing for it.
 
 use std::hash::BuildHasher as _;
 use std::sync::LazyLock;

@@ -3,6 +3,7 @@
 
 use super::history::{Offset, Position};
 use super::message::Message;
+use super::own_messages::OwnMessages;
 use super::tally::Number;
 use super::version::Version;
 use crate::id::{RoomName, UserId};
@@ -56,8 +57,7 @@ impl Membership {
 }
 
 /// A membership as it is stored. Fields that [`Membership`] has, too, mean the same.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MembershipRecord {
     pub rights: Rights,
     pub hides_history: bool,
@@ -69,8 +69,9 @@ pub struct MembershipRecord {
     pub has_read: bool,
     /// The user's index is not known to have this version.
     pub is_pending: bool,
-    /// The backend was told of unread messages, and the member has read nothing since.
-    pub is_notified: bool,
+    /// The offset of the last `unread` for the member, or 0.
+    pub notice: Offset,
+    pub own: OwnMessages,
 }
 
 /// The rights that a backend gives when it adds a member. For a field that is `None`, an existing
@@ -95,7 +96,7 @@ pub struct IndexChange {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Summary {
     pub rights: Rights,
-    /// Number of messages after `read` that count.
+    /// Number of messages that the member has not read; see `counting`.
     pub unread: u64,
     pub read: Position,
     /// The last message with its position, unless the member may see none.

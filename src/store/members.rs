@@ -12,8 +12,9 @@ use super::log::PartitionLog;
 use super::member::{Grant, IndexChange, Membership, MembershipRecord, Rights, SendCondition};
 use super::message::Message;
 use super::operation::Operation;
+use super::own_messages::OwnMessages;
 use super::stream::Entry;
-use super::tally::{self, Count, Milestone, Number, Recount, Run, Tally};
+use super::tally::{self, Count, Milestone, Number, Recount, Run, Sender, Tally};
 use super::version::Version;
 use crate::id::{RoomName, StreamKey, UserId};
 
@@ -59,9 +60,9 @@ pub(crate) fn membership(state: Option<&Versioned>, erased: Option<Version>) -> 
 pub(crate) fn record(
     state: Option<&Versioned>,
     erased: Option<Version>,
-) -> Option<(MembershipRecord, Version)> {
+) -> Option<(&MembershipRecord, Version)> {
     let state = state.filter(|state| Some(state.version) > erased)?;
-    match state.value {
+    match &state.value {
         Value::Member(record) => Some((record, state.version)),
         _ => None,
     }
@@ -118,7 +119,7 @@ impl PartitionLog {
         }
     }
 
-    fn member_record(&self, room: &StreamKey, key: &Key) -> Option<(MembershipRecord, Version)> {
+    fn member_record(&self, room: &StreamKey, key: &Key) -> Option<(&MembershipRecord, Version)> {
         record(self.keyed(room, key), self.erased(room))
     }
 
@@ -263,11 +264,14 @@ impl PartitionLog {
         })
     }
 
-    /// Returns the offset after which a room has had no message.
-    fn last_offset(&self, room: &StreamKey) -> Offset {
-        let stored = self.stream(room).and_then(|stream| stream.entries.back());
+    /// Returns the offset after which a room has had no message, and no open message has ended.
+    pub(super) fn last_offset(&self, room: &StreamKey) -> Offset {
+        let stream = self.stream(room);
+        let stored = stream.and_then(|stream| stream.entries.back());
         let counted = self.tally(room).map_or(0, |tally| tally.offset);
-        stored.map_or(0, |entry| entry.offset).max(counted)
+        let last = stored.map_or(0, |entry| entry.offset).max(counted);
+        let ending = stream.and_then(|stream| stream.endings(last).next_back());
+        ending.map_or(last, |ending| ending.offset)
     }
 
     /// Returns what a new message from a sender does to the counts of its stream.
@@ -275,10 +279,19 @@ impl PartitionLog {
         if !stream.is_room() {
             return Count::default();
         }
+        let of_member = |tally| {
+            let user = message.sender();
+            let (member, _) = self.member_record(stream, &Key::Member(user.clone()))?;
+            Some(
+                match self.unread_of(tally, stream, (&user, member), Offset::MAX) {
+                    0 => Sender::CaughtUp,
+                    _ => Sender::Behind,
+                },
+            )
+        };
         Count {
             number: self.last_number(stream) + 1,
-            is_read: self.keyed.live(stream) > 0
-                && self.member(stream, &message.sender()).is_some(),
+            sender: self.tally(stream).and_then(of_member).unwrap_or_default(),
         }
     }
 
@@ -290,9 +303,8 @@ impl PartitionLog {
         self.keyed.change_tally(room, at, |tally| {
             (tally.number, tally.offset) = (count.number, at);
         });
-        if count.is_read {
-            self.keyed
-                .mark_read(room, message.sender(), at, count.number);
+        if count.sender != Sender::Unchanged {
+            self.change_keyed(|keyed| keyed.count_own(room, message.sender(), at, count));
         }
     }
 
@@ -350,11 +362,12 @@ impl PartitionLog {
             count: self.last_number(room),
             has_read: false,
             is_pending: true,
-            is_notified: false,
+            notice: 0,
+            own: OwnMessages::default(),
         };
         let before = self
             .member_record(room, &key)
-            .map_or_else(new, |(record, _)| record);
+            .map_or_else(new, |(record, _)| record.clone());
         let record = MembershipRecord {
             rights: grant.rights.unwrap_or(before.rights),
             hides_history: grant.hides_history.unwrap_or(before.hides_history),
@@ -392,32 +405,14 @@ impl PartitionLog {
             read: read.max(before.read),
             count: count.max(before.count),
             has_read: before.has_read || read >= before.read,
-            is_notified: before.is_notified && read <= before.read,
-            ..before
+            own: before.own.between(count, Number::MAX),
+            ..*before
         };
-        (record != before).then(|| Self::put_operation(room, key, record.at(version)))
+        (record != *before).then(|| Self::put_operation(room, key, record.at(version)))
     }
 
-    /// Like [`Self::unread_by`], with the room's present tally.
-    #[cfg(test)]
-    pub(crate) fn unread(&self, room: &StreamKey, count: Number, committed: Offset) -> u64 {
-        (self.tally(room)).map_or(0, |tally| self.unread_by(tally, room, count, committed))
-    }
-
-    /// Returns the number of messages up to `committed` that a member with this count has not read.
-    /// `tally` is the room's tally as it was at `committed` or at any later time.
-    pub(crate) fn unread_by(
-        &self,
-        tally: &Tally,
-        room: &StreamKey,
-        count: Number,
-        committed: Offset,
-    ) -> u64 {
-        tally.unread(count, self.committed_number(tally, room, committed))
-    }
-
-    /// Returns the last number that a room has given up to `committed`. `tally` is as in
-    /// [`Self::unread_by`].
+    /// Returns the last number that a room has given up to `committed`. `tally` is the room's tally as
+    /// it was then or at any later time.
     pub(super) fn committed_number(
         &self,
         tally: &Tally,
@@ -477,7 +472,7 @@ impl PartitionLog {
         let state = match self.member_record(&room, &key) {
             Some((record, version)) => MembershipRecord {
                 is_pending: false,
-                ..record
+                ..record.clone()
             }
             .at(version),
             None => Versioned::removed(change.version),

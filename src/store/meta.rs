@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use super::history::Offset;
 use super::version::Version;
+pub use crate::error::MessageState;
 use crate::id::SessionId;
 
 /// Number of characters of a packed number. Each has 7 of its bits, the highest first, so that it
@@ -29,35 +30,40 @@ pub struct Meta<'a> {
     pub is_unsigned: bool,
     /// What has happened to the message. `None` if it is complete, and as its sender wrote it.
     pub state: Option<MessageState>,
+    /// The timeout of an open message. It is kept only together with a state.
+    pub timeout: OpenTimeout,
+    /// The body is only the beginning of the real one. No stored message has this; see [`Message::preview`](super::Message::preview).
+    pub is_truncated: bool,
     /// Set if this is not a message of its own, but a change of another one.
     pub change: Option<MessageChange<'a>>,
 }
 
-/// The state of a message that changes.
+/// The time for which an open message may be without an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MessageState {
-    /// Its body is a string that takes appends.
-    Open,
-    /// It was open, and was stopped before its end.
-    Cancelled,
-    /// Its sender has replaced the body.
-    Edited,
-    /// Its sender has deleted it. The body is `null`.
-    Deleted,
+pub struct OpenTimeout(u16);
+
+impl OpenTimeout {
+    /// The longest timeout, in seconds.
+    pub const SECONDS_MAX: u16 = 3600;
+
+    /// Returns the timeout of so many seconds, or `None` unless that is 1 to [`Self::SECONDS_MAX`].
+    pub fn from_seconds(seconds: u64) -> Option<Self> {
+        let seconds = u16::try_from(seconds).ok()?;
+        (1..=Self::SECONDS_MAX)
+            .contains(&seconds)
+            .then_some(Self(seconds))
+    }
+
+    /// Returns the time in seconds.
+    pub const fn seconds(self) -> u16 {
+        self.0
+    }
 }
 
-impl MessageState {
-    /// All states, in the order of their declaration.
-    pub const ALL: [Self; 4] = [Self::Open, Self::Cancelled, Self::Edited, Self::Deleted];
-
-    /// Returns the name that clients and backends see.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Open => "open",
-            Self::Cancelled => "cancelled",
-            Self::Edited => "edited",
-            Self::Deleted => "deleted",
-        }
+impl Default for OpenTimeout {
+    /// One minute.
+    fn default() -> Self {
+        Self(60)
     }
 }
 
@@ -68,11 +74,11 @@ pub enum ChangeKind {
     Edit,
     /// Takes the body away for good.
     Delete,
-    /// Adds the body of the change, a string, to an open message.
+    /// Adds text or parts to an open message; see `open_body`.
     Append,
     /// The last append, which completes the message.
     Finish,
-    /// Closes an open message as it is.
+    /// Closes an open message as it is. If its owner does so after the timeout, the change has [`MessageState::TimedOut`].
     Cancel,
     /// Carries the whole message as it is now; the message's id is in [`MessageChange::target`].
     /// Only an owner makes such a change: in a restore, and for readers. Readers get only this kind
@@ -131,6 +137,7 @@ impl MetaFlags {
     const TEXTS: [u8; 3] = [4, 8, 16];
     const STATE: u8 = 32;
     const CHANGE: u8 = 64;
+    const TRUNCATED: u8 = 128;
 
     fn has(self, bit: u8) -> bool {
         self.0 & bit != 0
@@ -162,6 +169,12 @@ impl MetaFlags {
             tags,
             is_unsigned: self.has(Self::UNSIGNED),
             state: self.has_state().then(|| MessageState::ALL[rest.index()]),
+            timeout: if self.has_state() {
+                rest.timeout()
+            } else {
+                OpenTimeout::default()
+            },
+            is_truncated: self.has(Self::TRUNCATED),
             change: self.has_change().then(|| MessageChange {
                 kind: ChangeKind::ALL[rest.index()],
                 author: rest.text(),
@@ -186,6 +199,11 @@ impl<'a> Packed<'a> {
 
     fn index(&mut self) -> usize {
         self.take(1).as_bytes()[0].into()
+    }
+
+    fn timeout(&mut self) -> OpenTimeout {
+        let digits = self.take(2).as_bytes();
+        OpenTimeout(u16::from(digits[0]) << 7 | u16::from(digits[1]))
     }
 
     fn number(&mut self) -> u64 {
@@ -246,6 +264,11 @@ impl<'a> Meta<'a> {
         if let Some(state) = self.state {
             parts |= MetaFlags::STATE;
             out.push(char::from(state as u8));
+            let digit = |bits: u16| char::from(bits.to_le_bytes()[0] & 0x7f);
+            out.extend([self.timeout.0 >> 7, self.timeout.0].map(digit));
+        }
+        if self.is_truncated {
+            parts |= MetaFlags::TRUNCATED;
         }
         if let Some(change) = self.change {
             parts |= MetaFlags::CHANGE;
@@ -266,7 +289,7 @@ mod tests {
     #[test]
     fn each_combination_of_parts_is_unpacked_as_it_was_packed() {
         let longest = "1".repeat(Meta::TEXT_BYTES_MAX);
-        for bits in 0..128 {
+        for bits in 0..=u8::MAX {
             let text = |bit: u8, text| if bits & bit == 0 { "" } else { text };
             let meta = Meta {
                 session: (bits & 1 != 0).then_some(SessionId(u64::MAX >> (bits % 64))),
@@ -274,7 +297,13 @@ mod tests {
                 room_info: text(4, &longest),
                 tags: text(8, r#"{"a":"b"}"#),
                 is_unsigned: bits & 16 != 0,
-                state: (bits & 32 != 0).then_some(MessageState::ALL[usize::from(bits) % 4]),
+                state: (bits & 32 != 0).then_some(MessageState::ALL[usize::from(bits) % 5]),
+                timeout: OpenTimeout(if bits & 32 == 0 {
+                    60
+                } else {
+                    3600 - u16::from(bits)
+                }),
+                is_truncated: bits & 128 != 0,
                 change: (bits & 64 != 0).then_some(MessageChange {
                     author: text(2, "Zoë"),
                     offset: bits.into(),
@@ -284,7 +313,7 @@ mod tests {
             };
             let mut packed = String::new();
             let parts = meta.pack(&mut packed);
-            assert_eq!(packed.is_empty(), bits & !16 == 0);
+            assert_eq!(packed.is_empty(), bits & !(16 | 128) == 0);
             assert_eq!(parts.unpack(&(packed + "12")), (meta, "12"));
         }
     }

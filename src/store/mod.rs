@@ -22,8 +22,8 @@
 //! | `message`, `meta`, `stream`, `operation`, `log` | the data, and how it changes |
 //! | `lookup` | finds the messages of a stream by name and by version |
 //! | `keyed`, `keyed_entries`, `version`, `sent` | what streams store beside messages, such as marks of removal |
-//! | `member`, `members`, `tally` | the members of rooms, the index of a user's rooms, and the counts of unread messages |
-//! | `revision`, `changes` | edits, deletes, appends and cancels of messages: what is stored, and the rules |
+//! | `member`, `members`, `tally`, `own_messages`, `counting` | the members of rooms, the index of a user's rooms, and the counts of unread messages |
+//! | `revision`, `changes`, `open_body` | edits, deletes, appends and cancels of messages: what is stored, and the rules |
 //! | `feed_event`, `feed`, `reporting`, `unread`, `feed_trim` | the feed: its events, where they wait, what causes them, and how they are given up |
 //! | `archive_page`, `amendments` | history that goes on in the archive; changes of messages that only the archive has |
 //! | `history` | epochs, positions, and the part of a history that a copy has |
@@ -40,6 +40,7 @@ mod backup;
 mod budget;
 mod changes;
 mod checkpoint;
+mod counting;
 mod eviction;
 mod feed;
 mod feed_event;
@@ -56,7 +57,9 @@ mod member;
 mod members;
 mod message;
 mod meta;
+mod open_body;
 mod operation;
+mod own_messages;
 mod read;
 mod replay;
 mod reporting;
@@ -78,6 +81,7 @@ pub(crate) use self::backup::{ClockReading, Listing, SAVED_BYTES};
 pub(crate) use self::budget::{Account, Shortage};
 pub use self::budget::{Budget, FeedUsage, Usage};
 pub use self::checkpoint::PART_BYTES;
+pub(crate) use self::counting::Arrival;
 pub use self::eviction::Eviction;
 pub(crate) use self::eviction::Evictor;
 pub use self::feed::{Feed, FeedEntry, FeedOffsets, Lane};
@@ -99,18 +103,20 @@ pub use self::member::{
 pub(crate) use self::members::{membership, record};
 pub use self::message::{Message, MessageKey, StreamHash};
 pub(crate) use self::meta::MetaFlags;
-pub use self::meta::{ChangeKind, MessageChange, MessageState, Meta};
+pub use self::meta::{ChangeKind, MessageChange, MessageState, Meta, OpenTimeout};
+pub(crate) use self::open_body::{Addition, can_grow};
 pub use self::operation::{Operation, Reported};
+pub use self::own_messages::OwnMessages;
 pub(crate) use self::read::next_messages;
 pub use self::read::{Served, StreamHistory};
 pub use self::replay::Replay;
 pub use self::resume::{OFFSET_END, Resume, Resumed, is_epoch};
 pub use self::retention::{Retention, RetentionPolicy, Sweep};
-pub use self::revision::{ChangeStep, Folded, Revision};
+pub use self::revision::{ChangeStep, Ending, Folded, Revision};
 pub use self::sent::{SearchStep, SentMark, SentMarks};
 pub use self::snapshot::{Chunk, ResumePoint, SnapshotMeta, StreamState};
 pub use self::stream::{Entry, Stream};
-pub use self::tally::{Count, Milestone, Number, Recount, Run, TRAIL_MAX, Tally};
+pub use self::tally::{Count, Milestone, Number, Recount, Run, Sender, TRAIL_MAX, Tally};
 pub use self::timeline::{AgePoint, Timeline};
-pub(crate) use self::unread::Overdue;
+pub(crate) use self::unread::{NoticeContext, Overdue};
 pub use self::version::Version;

@@ -72,8 +72,8 @@ pub enum Operation {
     /// Remembers the id of a removal like that of a message, so that its repeats are recognised. It
     /// follows the marks.
     RememberId(MessageKey),
-    /// Forgets the ids of messages up to this offset, and the marks of deletes. Their repeats are
-    /// not recognised any more.
+    /// Forgets the ids of messages up to this offset, and the marks of deletes. From then on a repeat
+    /// is recognised only if its message is still stored.
     ForgetIds(Offset),
     /// Replaces the floors of empty streams up to this offset by one common floor.
     ForgetFloors(Offset),
@@ -98,9 +98,8 @@ pub enum Operation {
         stream: StreamKey,
         offsets: Vec<Offset>,
     },
-    /// Records whether the backend is told of the unread messages in an inbox. A [`Self::Read`]
-    /// ends that, too.
-    Notified { inbox: StreamKey, is_notified: bool },
+    /// Records its own offset as that of the last `unread` of an inbox. It comes with that event.
+    Notified(StreamKey),
     /// Changes nothing, and takes all offsets up to this one. It takes at least one offset, like
     /// any operation.
     SkipTo(Offset),

@@ -7,6 +7,7 @@ use super::history::Offset;
 use super::limits::{ENTRY_BYTES, REVISION_BYTES};
 use super::message::Message;
 use super::meta::{ChangeKind, MessageState};
+use super::open_body::Growth;
 use super::version::Version;
 
 /// A change that is not folded into its target yet.
@@ -31,7 +32,7 @@ impl ChangeStep {
             ChangeKind::Delete => Some(MessageState::Deleted),
             ChangeKind::Append => Some(MessageState::Open),
             ChangeKind::Finish => None,
-            ChangeKind::Cancel => Some(MessageState::Cancelled),
+            ChangeKind::Cancel => self.change.state().or(Some(MessageState::Cancelled)),
             ChangeKind::Replace => self.change.state(),
         }
     }
@@ -68,16 +69,28 @@ pub struct Folded {
     pub id: Box<str>,
 }
 
+/// The end of an open message: the first change after which it was not open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Ending {
+    pub offset: Offset,
+    /// The version of that change, which also tells its time.
+    pub version: Version,
+}
+
 /// The changes of one message.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Revision {
     pub folded: Folded,
+    /// Set if the message was open, and is not any more. That change may be folded or a step.
+    pub ending: Option<Ending>,
     /// By rising offset, all after `folded`.
     pub(super) steps: Vec<ChangeStep>,
     /// Sum of the sizes of the steps.
     pub(super) step_bytes: usize,
     /// Size of the body after all steps, in bytes. It means nothing without steps.
     pub(super) body_len: usize,
+    /// Describes the body after all steps, if the message is open.
+    pub(super) growth: Growth,
 }
 
 impl Revision {
@@ -103,6 +116,8 @@ impl Revision {
 pub(super) struct ChangeIndex {
     /// The offset of each step and each last folded change, with that of its target.
     pub(super) targets: BTreeMap<Offset, Offset>,
+    /// The offset of each [`Ending`], with that of its message.
+    pub(super) endings: BTreeMap<Offset, Offset>,
     /// The messages that are open or have steps.
     pub(super) active: BTreeSet<Offset>,
     /// Memory of all revisions, in bytes.

@@ -21,7 +21,8 @@ pub struct StreamState {
     pub floor: Offset,
     pub last: Offset,
     pub has_dropped: bool,
-    pub is_notified: bool,
+    /// The offset of the last `unread` for an inbox, or 0.
+    pub notice: Offset,
     /// The messages after `after` and up to `through`. They replace the receiver's messages in this
     /// range, and its others stay.
     pub entries: Vec<Entry>,

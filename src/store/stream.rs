@@ -16,12 +16,15 @@ use super::limits::{
 };
 use super::lookup::MessageLookup;
 use super::message::Message;
-use super::revision::{ChangeIndex, Revision};
+use super::revision::{ChangeIndex, Folded, Revision};
 use super::tally::Number;
 use super::version::Version;
 use crate::config::Shares;
 use crate::error::Outcome;
 use crate::id::StreamKey;
+
+/// Number of messages up to which a search for a repeat compares each of them.
+const SHORT_MESSAGES: usize = 16;
 
 /// A message in a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,7 +61,7 @@ impl Entry {
         version: Version,
         is_restored: bool,
     ) -> Self {
-        Self {
+        let mut entry = Self {
             offset,
             at_ms,
             message,
@@ -70,7 +73,12 @@ impl Entry {
                     ..RareFields::default()
                 })
             }),
+        };
+        if entry.is_open() {
+            // This measures the body once. Otherwise each append that is refused would do so.
+            entry.set_changes(Folded::default(), None, []);
         }
+        entry
     }
 
     /// Returns the author, and what the message adds to the author's account. See
@@ -85,7 +93,7 @@ impl Entry {
         }
     }
 
-    /// Returns the changes of the message, if it has had any.
+    /// Returns the changes of the message, if it has had any or is open.
     pub fn revision(&self) -> Option<&Revision> {
         self.rare.as_ref()?.revision.as_deref()
     }
@@ -136,8 +144,8 @@ pub struct Stream {
     /// The stream is a conversation, so its last message is promised. The copy keeps this in step
     /// with its keyed entries.
     pub(super) keeps_last: bool,
-    /// The backend was told of unread messages in this inbox, and the user has read nothing since.
-    pub(crate) is_notified: bool,
+    /// The offset of the last `unread` for this inbox, or 0.
+    pub(crate) notice: Offset,
     bytes: u32,
     read_messages: u32,
     read_bytes: u32,
@@ -201,8 +209,23 @@ impl Stream {
         })
     }
 
-    /// Returns the messages with this sender and id, the last one first. There are several if the
-    /// sender has used the id again after the dedupe window.
+    /// Returns the offset of a message up to `through` that has this sender and id. It is called for
+    /// each new message, so a short stream is searched without the memory of a lookup.
+    pub(super) fn find_through(&self, through: Offset, from: &str, id: &str) -> Option<Offset> {
+        if self.entries.front()?.offset > through {
+            return None;
+        }
+        let found = if self.entries.len() <= SHORT_MESSAGES {
+            let mut entries = self.through(through);
+            entries.rfind(|entry| entry.message.id() == id && entry.message.from() == from)
+        } else {
+            self.named(from, id).find(|entry| entry.offset <= through)
+        };
+        found.map(|entry| entry.offset)
+    }
+
+    /// Returns the messages with this sender and id, the last one first. There are several only if a
+    /// restore has brought a message whose id was used again.
     pub(crate) fn named(&self, from: &str, id: &str) -> impl Iterator<Item = &Entry> {
         let entries = self
             .lookup()

@@ -22,8 +22,19 @@ const UNSTORED_RUNS_MAX: usize = 256;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Count {
     pub number: Number,
-    /// The sender is a member, whose read position moves to this message.
-    pub is_read: bool,
+    pub sender: Sender,
+}
+
+/// What a new message does to the membership of its sender.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Sender {
+    /// Nothing: the sender is no member, or the message comes from a backup.
+    #[default]
+    Unchanged,
+    /// The member has nothing unread. Its read position moves to the message.
+    CaughtUp,
+    /// The member has unread messages. Its read position stays, and the message is noted as its own.
+    Behind,
 }
 
 /// The numbers from `first` to `last`.

@@ -1,24 +1,25 @@
 //! Finds the users who have not read a message in time, for the event `unread`.
 //!
-//! An inbox and a membership each have a flag that says that their user *is notified*. The owner
-//! sets it together with the event. The flag is cleared when the user reads, and when the event is
-//! dropped before the webhook has seen it. So any owner can tell from its copy alone which events
-//! are due.
+//! An inbox and a membership each have the offset of their user's last event, its *notice*. A notice
+//! has the newest unread message, and stands for all before it. The next one is due when a message
+//! that arrived after it is overdue. So a user gets at most one in that time, and any owner can tell
+//! from its copy alone which are due.
 //!
-//! *Invariant:* a scan reads each message and each member once. A sender chooses the number of
+//! A notice is an operation after all that it tells of. So it may rely on what is not committed.
+//!
+//! *Invariant:* a scan reads each message and each member a few times. A sender chooses the number of
 //! messages, and how many of them are deleted, so the work must not grow with messages times
 //! members.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 
+use super::counting::Arrival;
 use super::feed_event::{Consumer, EventKind, FeedEvent, UnreadCount};
 use super::history::Offset;
-use super::keyed::{Key, Value, Versioned};
+use super::keyed::Key;
 use super::log::PartitionLog;
 use super::member::MembershipRecord;
 use super::members::record;
-use super::meta::MessageState;
 use super::operation::{Operation, Reported};
 use super::stream::{Entry, Stream};
 use super::version::Version;
@@ -27,45 +28,74 @@ use crate::id::{StreamKey, UserId};
 /// Rooms with more members cause no `unread`.
 const MEMBERS_MAX: usize = 1000;
 
-/// The messages of a stream that should have been read by now.
+/// The [arrivals](Arrival) of a stream that should have been read by now.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Overdue {
-    /// Earlier scans have covered the messages up to this offset.
+    /// Earlier scans have covered the arrivals up to this offset.
     pub after: Offset,
-    /// The last stored message that is overdue, or 0.
+    /// The last arrival that is overdue, or 0.
     pub through: Offset,
     /// The first overdue message was dropped to make room for newer ones. These are then reported
     /// in its place.
     pub is_displaced: bool,
-    pub committed: Offset,
-    /// The node's wall clock.
-    pub clock: Version,
 }
 
-impl Overdue {
-    /// Returns the messages after an offset for which a user may be notified now.
-    fn candidates(self, stream: &Stream, read: Offset) -> impl Iterator<Item = &Entry> {
-        let end = if self.is_displaced {
-            self.committed
-        } else {
-            self.through
+/// What an owner needs to make notices.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct NoticeContext {
+    /// The node's wall clock.
+    pub clock: Version,
+    /// See [`Message::preview`](super::Message::preview).
+    pub body_bytes_max: usize,
+}
+
+/// The user of an inbox, or a member of a room.
+#[derive(Debug, Clone, Copy)]
+struct Reader<'a> {
+    user: &'a UserId,
+    read: Offset,
+    notice: Offset,
+    member: Option<(&'a MembershipRecord, Version)>,
+}
+
+impl Reader<'_> {
+    /// Returns those of these arrivals after an offset that the user has not read.
+    fn unread<'a, 'e>(
+        self,
+        all: &'a [Arrival<'e>],
+        after: Offset,
+    ) -> impl DoubleEndedIterator<Item = &'a Arrival<'e>> {
+        let first = all.partition_point(|arrival| arrival.offset <= after.max(self.read));
+        let is_news = move |arrival: &&Arrival<'_>| {
+            (self.member).is_none_or(|(member, _)| arrival.is_for(self.user, member))
         };
-        unread(stream, read.max(self.after), end)
+        all[first..].iter().filter(is_news)
     }
 }
 
-/// Returns the messages after one offset and up to another that are not deleted.
-fn unread(stream: &Stream, read: Offset, through: Offset) -> impl Iterator<Item = &Entry> {
-    let entries = (stream.after(read)).take_while(move |entry| entry.offset <= through);
-    entries.filter(|entry| entry.state_as_of(Offset::MAX) != Some(MessageState::Deleted))
+/// Returns the arrivals between two offsets whose messages are not deleted.
+fn arrivals(stream: &Stream, after: Offset, through: Offset) -> Vec<Arrival<'_>> {
+    let all = (stream.arrivals(after)).take_while(|arrival| arrival.offset <= through);
+    all.filter(|arrival| !arrival.is_deleted(Offset::MAX))
+        .collect()
+}
+
+/// Returns the arrivals up to an offset that any of these readers may not have read.
+fn arrivals_for<'a>(
+    stream: &'a Stream,
+    readers: &[Reader<'_>],
+    through: Offset,
+) -> Vec<Arrival<'a>> {
+    let read = readers.iter().map(|reader| reader.read).min();
+    read.map_or(Vec::new(), |read| arrivals(stream, read, through))
 }
 
 /// The result of a scan of a stream for unread messages.
 #[derive(Debug, Default)]
 pub(crate) struct UnreadScan {
-    /// The events, and then the flags of their users. So no copy has a flag without its event.
+    /// They must be the next operations of the copy.
     pub operations: Vec<Operation>,
-    /// Number of memberships that were read, also ended ones.
+    /// Number of members that were read.
     pub members: usize,
 }
 
@@ -75,180 +105,173 @@ impl PartitionLog {
         !stream.is_room() || (1..=MEMBERS_MAX).contains(&self.count_live(stream))
     }
 
-    /// Finds the users who have to be notified.
-    pub(crate) fn scan_unread(&self, key: &StreamKey, overdue: Overdue) -> UnreadScan {
-        let stream = self.stream(key).filter(|_| self.reports_unread(key));
-        let scan = stream.and_then(|stream| match key {
-            StreamKey::Inbox(user) => self.scan_inbox(user, stream, overdue),
-            StreamKey::Room(_) => self.scan_room(key, stream, overdue),
-        });
-        scan.unwrap_or_default()
-    }
-
-    fn scan_inbox(&self, user: &UserId, inbox: &Stream, overdue: Overdue) -> Option<UnreadScan> {
-        if inbox.is_notified {
-            return None;
-        }
-        let first = overdue.candidates(inbox, inbox.read).next()?;
-        (first.offset <= overdue.through || inbox.read <= overdue.after).then(|| {
-            let key = StreamKey::from(user);
-            let users = vec![UnreadCount {
-                user: user.clone(),
-                count: unread(inbox, inbox.read, overdue.committed).count() as u64,
+    fn readers<'a>(&'a self, key: &'a StreamKey, stream: &Stream) -> Vec<Reader<'a>> {
+        if let StreamKey::Inbox(user) = key {
+            let (read, notice, member) = (stream.read, stream.notice, None);
+            return vec![Reader {
+                user,
+                read,
+                notice,
+                member,
             }];
-            let flag = Operation::Notified {
-                inbox: key.clone(),
-                is_notified: true,
-            };
-            UnreadScan {
-                operations: vec![self.unread_event_operation(flag, &key, (first, users), overdue)],
-                members: 0,
-            }
-        })
+        }
+        let (erased, mut readers) = (self.erased(key), Vec::new());
+        for (name, state, _) in self.keyed_of(key, Some(&Key::Members)) {
+            let Key::Member(user) = name else { break };
+            readers.extend(record(Some(state), erased).map(|(member, version)| Reader {
+                user,
+                read: member.read,
+                notice: member.notice,
+                member: Some((member, version)),
+            }));
+        }
+        readers
     }
 
-    fn scan_room(&self, room: &StreamKey, stream: &Stream, overdue: Overdue) -> Option<UnreadScan> {
-        let candidates = overdue.candidates(stream, 0);
-        let candidates: Vec<_> = candidates.filter(|entry| entry.number > 0).collect();
-        let tally = self.tally(room).filter(|_| !candidates.is_empty())?;
-        let (count, erased) = (tally.counter(), self.erased(room));
-        let last = self.committed_number(tally, room, overdue.committed);
-        // If a member is due for a notice, returns the index of the message in `candidates`, and
-        // the updated membership.
-        let notice = |member: MembershipRecord| {
-            let is_read =
-                |entry: &&Entry| entry.offset <= member.read || entry.number <= member.count;
-            // Only a restore puts messages after the read position that are older than the
-            // membership.
-            let index = (candidates.partition_point(is_read)..candidates.len())
-                .find(|index| candidates[*index].version >= member.since)?;
-            let first = candidates[index];
-            let has_older = count(member.count, first.number - 1) > 0;
-            let is_due =
-                first.offset <= overdue.through || member.read <= overdue.after && has_older;
-            // If all messages of an earlier notice were deleted, the member has nothing to read
-            // that would clear its flag. So the flag is ignored then, or the member would never be
-            // notified again.
-            let is_notified = member.is_notified && (has_older || first.number == member.count + 1);
-            let notified = MembershipRecord {
-                is_notified: true,
-                // Count the deleted messages as read, so that they do not make the next scan ignore
-                // the flag again.
-                count: if has_older {
-                    member.count
-                } else {
-                    first.number - 1
-                },
-                ..member
-            };
-            (is_due && !is_notified).then_some((index, notified))
+    /// Finds the users who have to be notified. A new notice replaces one that still waits.
+    pub(crate) fn scan_unread(
+        &self,
+        key: &StreamKey,
+        overdue: Overdue,
+        context: NoticeContext,
+    ) -> UnreadScan {
+        let Some(stream) = self.stream(key).filter(|_| self.reports_unread(key)) else {
+            return UnreadScan::default();
         };
-        let (mut by_message, mut flags, mut members) =
-            (BTreeMap::<_, Vec<_>>::new(), Vec::new(), 0);
-        for (key, state, _) in self.keyed_of(room, Some(&Key::Members)) {
-            let Key::Member(user) = key else { break };
-            members += 1;
-            if let Some((member, version)) = record(Some(state), erased)
-                && let Some((index, notified)) = notice(member)
-            {
-                by_message.entry(index).or_default().push(UnreadCount {
-                    user: user.clone(),
-                    count: count(member.count, last),
-                });
-                flags.push(Self::put_member_operation(room, user, notified, version));
-            }
+        let late = arrivals(stream, overdue.after, overdue.through);
+        if late.is_empty() && !overdue.is_displaced {
+            return UnreadScan::default();
         }
-        let events = by_message.into_iter().map(|(index, users)| {
-            self.unread_event_operation(
-                Operation::Barrier,
-                room,
-                (candidates[index], users),
-                overdue,
-            )
-        });
-        let operations = events.chain(flags).collect();
-        Some(UnreadScan {
+        let is_due = |reader: &Reader<'_>| {
+            reader.unread(&late, reader.notice).next().is_some()
+                || overdue.is_displaced && reader.read.max(reader.notice) <= overdue.after
+        };
+        let (mut due, others): (Vec<_>, Vec<_>) =
+            self.readers(key, stream).into_iter().partition(is_due);
+        let members = due.len() + others.len();
+        let waits = |notice: &Offset| {
+            let event = self.feed.event(Consumer::Webhook, key, *notice);
+            event.is_some_and(|event| !event.unread_by().is_empty())
+        };
+        let replaced: BTreeSet<Offset> = due
+            .iter()
+            .map(|reader| reader.notice)
+            .filter(waits)
+            .collect();
+        // A replaced event may also be the notice of users who have no newer message. They get theirs again.
+        due.extend(
+            others
+                .into_iter()
+                .filter(|reader| replaced.contains(&reader.notice)),
+        );
+        if !replaced.is_empty() {
+            // A slow receiver may take only the first parts before each replacement. So these must not always be the same.
+            let turn = usize::try_from(context.clock.0 % due.len() as u64).unwrap_or(0);
+            due.rotate_left(turn);
+        }
+        let all = arrivals_for(stream, &due, Offset::MAX);
+        let newest = |reader: Reader<'_>| reader.unread(&all, 0).next_back().copied();
+        let notices = due
+            .into_iter()
+            .filter_map(|reader| Some((reader, newest(reader)?)));
+        let mut operations = self.notice_operations(key, stream, notices, context);
+        operations.extend((!replaced.is_empty()).then(|| Operation::Settle {
+            consumer: Consumer::Webhook,
+            stream: key.clone(),
+            offsets: replaced.into_iter().collect(),
+        }));
+        UnreadScan {
             operations,
             members,
-        })
+        }
     }
 
-    fn put_member_operation(
-        room: &StreamKey,
-        user: &UserId,
-        member: MembershipRecord,
-        version: Version,
-    ) -> Operation {
-        let value = Value::Member(member);
-        Self::put_operation(
-            room,
-            Key::Member(user.clone()),
-            Versioned { version, value },
-        )
-    }
-
-    /// Adds to an operation the one event for all users who have not read a message.
-    fn unread_event_operation(
+    /// Returns the operations that make up for an `unread` at this offset that is given up: its users
+    /// get one for their newest message from another sender. Otherwise a sender whose events are given
+    /// up could keep its recipients from hearing of anybody's messages. They must be the next
+    /// operations of the copy.
+    pub(crate) fn substitute_notice_operations(
         &self,
-        operation: Operation,
-        stream: &StreamKey,
-        (entry, users): (&Entry, Vec<UnreadCount>),
-        overdue: Overdue,
-    ) -> Operation {
-        let event = FeedEvent {
-            stream: stream.clone(),
-            at: self.next_version(overdue.clock),
-            kind: EventKind::Unread {
-                users: users.into(),
-                record: self.record_of(entry, overdue.committed),
+        (notice, lost): (Offset, &FeedEvent),
+        context: NoticeContext,
+    ) -> Vec<Operation> {
+        let (EventKind::Unread { record, .. }, Some(stream)) =
+            (&lost.kind, self.stream(&lost.stream))
+        else {
+            return Vec::new();
+        };
+        let ending = stream.entry(record.position.offset).and_then(Entry::ending);
+        let arrived = ending.map_or(record.position.offset, |ending| ending.offset);
+        let mut readers = self.readers(&lost.stream, stream);
+        readers.retain(|reader| reader.notice == notice);
+        let all = arrivals_for(stream, &readers, notice);
+        let mut of_others = arrivals_for(stream, &readers, Offset::MAX);
+        of_others.retain(|arrival| arrival.entry.message.from() != record.message.from());
+        // If the event had not the newest message, it was a substitute itself. It gets none, or a full feed would never shrink.
+        readers.retain(|reader| reader.unread(&all, arrived).next().is_none());
+        let newest = |reader: Reader<'_>| reader.unread(&of_others, 0).next_back().copied();
+        let notices = readers
+            .into_iter()
+            .filter_map(|reader| Some((reader, newest(reader)?)));
+        self.notice_operations(&lost.stream, stream, notices, context)
+    }
+
+    /// Returns one event for each of these messages, with all its users. Their memberships follow, so
+    /// no copy has the offset of a notice without its event.
+    fn notice_operations<'a>(
+        &self,
+        key: &StreamKey,
+        stream: &Stream,
+        notices: impl Iterator<Item = (Reader<'a>, Arrival<'a>)>,
+        context: NoticeContext,
+    ) -> Vec<Operation> {
+        let mut by_message = BTreeMap::new();
+        for (reader, Arrival { offset, entry }) in notices {
+            by_message
+                .entry(offset)
+                .or_insert((entry, Vec::new()))
+                .1
+                .push(reader);
+        }
+        let tally = self.tally(key).filter(|_| !by_message.is_empty());
+        let counter = tally.map(|tally| self.counter_for_all(tally, key));
+        let count = |reader: &Reader<'_>| UnreadCount {
+            user: reader.user.clone(),
+            count: match counter.as_ref().zip(reader.member) {
+                Some((counter, (member, _))) => counter.unread(reader.user, member),
+                None => arrivals(stream, reader.read, Offset::MAX).len() as u64,
             },
         };
-        Reported::new(operation, event, vec![Consumer::Webhook]).into()
-    }
-
-    /// Returns the operations that clear the flags of the users whose `unread` is among these lost
-    /// events. Otherwise a sender whose events are given up could keep its recipients from being
-    /// notified of anybody's messages.
-    pub(crate) fn withdraw_notices_operations(
-        &self,
-        stream: &StreamKey,
-        lost: &[Arc<FeedEvent>],
-    ) -> Vec<Operation> {
-        let mut last_lost = BTreeMap::new();
-        for (event, record) in lost
-            .iter()
-            .filter_map(|event| Some((event, event.record()?)))
-        {
-            let users = event.unread_by().iter();
-            last_lost.extend(users.map(|unread| (&unread.user, record.position.offset)));
-        }
-        // The flag of a user who has read the message belongs to a later event.
-        let withdraw = |(user, message): (&UserId, Offset)| {
-            if stream.is_room() {
-                let state = self.keyed(stream, &Key::Member(user.clone()));
-                let (mut member, version) = record(state, self.erased(stream))?;
-                (std::mem::take(&mut member.is_notified) && member.read < message)
-                    .then(|| Self::put_member_operation(stream, user, member, version))
+        let (mut events, mut memberships) = (Vec::<Operation>::new(), Vec::new());
+        for (notice, (entry, readers)) in (self.end() + 1..).zip(by_message.into_values()) {
+            let mut record = self.record_of(entry, Offset::MAX);
+            record.message = record.message.preview(context.body_bytes_max);
+            let users = readers.iter().map(count).collect();
+            let event = FeedEvent {
+                stream: key.clone(),
+                at: self.next_version(context.clock),
+                kind: EventKind::Unread { users, record },
+            };
+            let operation = if key.is_room() {
+                Operation::Barrier
             } else {
-                let inbox = self.stream(stream)?;
-                (inbox.is_notified && inbox.read < message).then(|| Operation::Notified {
-                    inbox: stream.clone(),
-                    is_notified: false,
-                })
-            }
-        };
-        last_lost.into_iter().filter_map(withdraw).collect()
-    }
-
-    /// Returns the offset from which a stream has to be scanned again after an `unread` was
-    /// dropped. That is the next message of another sender, because an event about the same sender
-    /// would be dropped again.
-    pub(crate) fn after_lost_notice(&self, lost: &FeedEvent) -> Option<Offset> {
-        let EventKind::Unread { record, .. } = &lost.kind else {
-            return None;
-        };
-        let mut later = self.stream(&lost.stream)?.after(record.position.offset);
-        let other = later.find(|entry| entry.message.from() != record.message.from());
-        other.map(|entry| entry.offset)
+                Operation::Notified(key.clone())
+            };
+            events.push(Reported::new(operation, event, vec![Consumer::Webhook]).into());
+            memberships.extend(readers.iter().filter_map(|reader| {
+                let (member, version) = reader.member?;
+                let notified = MembershipRecord {
+                    notice,
+                    ..member.clone()
+                };
+                Some(Self::put_operation(
+                    key,
+                    Key::Member(reader.user.clone()),
+                    notified.at(version),
+                ))
+            }));
+        }
+        events.append(&mut memberships);
+        events
     }
 }

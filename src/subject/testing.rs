@@ -73,6 +73,7 @@ pub fn partition_config() -> PartitionConfig {
         absence_ms: 30 * 24 * 3_600_000,
         node_bytes_max: 1 << 24,
         message_bytes_max: 64 * 1024,
+        open_bytes_max: 512 * 1024,
         shares: Shares {
             user_of_node: 100,
             user_of_inbox: 100,

@@ -3,6 +3,8 @@
 pub(crate) mod backoff;
 pub mod hidden;
 pub mod json;
+#[cfg(feature = "server")]
+pub(crate) mod json_text;
 pub(crate) mod lock;
 #[cfg(feature = "server")]
 pub(crate) mod map;

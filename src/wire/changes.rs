@@ -9,7 +9,7 @@ use super::{Wire, WireError, proto};
 use crate::id::UserId;
 use crate::protocol::is_request_id;
 use crate::store::{
-    ChangeKind, ChangeStep, Entry, Folded, Message, MessageChange, MessageState, Revision,
+    ChangeKind, ChangeStep, Ending, Entry, Folded, Message, MessageChange, MessageState, Revision,
 };
 
 impl Wire for MessageState {
@@ -21,6 +21,7 @@ impl Wire for MessageState {
             Self::Cancelled => proto::MessageState::Cancelled,
             Self::Edited => proto::MessageState::Edited,
             Self::Deleted => proto::MessageState::Deleted,
+            Self::TimedOut => proto::MessageState::TimedOut,
         })
     }
 
@@ -30,6 +31,7 @@ impl Wire for MessageState {
             Ok(proto::MessageState::Cancelled) => Ok(Self::Cancelled),
             Ok(proto::MessageState::Edited) => Ok(Self::Edited),
             Ok(proto::MessageState::Deleted) => Ok(Self::Deleted),
+            Ok(proto::MessageState::TimedOut) => Ok(Self::TimedOut),
             Ok(proto::MessageState::Unspecified) | Err(_) => Err(WireError::UnknownKind("state")),
         }
     }
@@ -106,6 +108,10 @@ pub(super) fn write_revision(revision: &Revision) -> proto::Revision {
         version: revision.folded.version.into_proto(),
         id: revision.folded.id.to_string(),
         steps: revision.steps().iter().map(step).collect(),
+        ending_offset: revision.ending.map_or(0, |ending| ending.offset),
+        ending_version: revision
+            .ending
+            .map_or(0, |ending| ending.version.into_proto()),
     }
 }
 
@@ -135,6 +141,12 @@ pub(super) fn read_revision(proto: proto::Revision, entry: &mut Entry) -> Result
         offsets.is_sorted_by(|one, next| one < next),
         "order of changes",
     )?;
-    entry.set_changes(folded, steps);
-    Ok(())
+    let (offset, version) = (proto.ending_offset, Wire::from_proto(proto.ending_version)?);
+    entry.set_changes(
+        folded,
+        (offset > 0).then_some(Ending { offset, version }),
+        steps,
+    );
+    let is_change = (entry.offset + 1..=entry.last_change()).contains(&offset);
+    ensure(offset == 0 || is_change, "end of an open message")
 }

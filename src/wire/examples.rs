@@ -917,7 +917,7 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
     all
 }
 
-const OUTCOMES: [(&str, Outcome); 17] = [
+const OUTCOMES: [(&str, Outcome); 22] = [
     ("done", Outcome::Done),
     ("offline", Outcome::Offline),
     ("unreachable", Outcome::Unreachable),
@@ -930,7 +930,12 @@ const OUTCOMES: [(&str, Outcome); 17] = [
     ("node full", Outcome::NodeFull),
     ("over node share", Outcome::OverNodeShare),
     ("not found", Outcome::NotFound),
-    ("closed", Outcome::Closed),
+    ("closed", Outcome::Closed(None)),
+    ("cancelled", Outcome::Closed(Some(MessageState::Cancelled))),
+    ("timed out", Outcome::Closed(Some(MessageState::TimedOut))),
+    ("edited", Outcome::Closed(Some(MessageState::Edited))),
+    ("deleted", Outcome::Closed(Some(MessageState::Deleted))),
+    ("wrong form", Outcome::WrongForm),
     ("too large", Outcome::TooLarge),
     ("not allowed", Outcome::NotAllowed),
     ("too many", Outcome::TooMany),
@@ -1021,7 +1026,7 @@ pub fn stream() -> StreamState {
         floor: 17,
         last: 21,
         has_dropped: true,
-        is_notified: false,
+        notice: 0,
         entries: vec![entry(18, true), rewritten],
         unchanged: vec![19, 21],
         after: 17,
@@ -1184,7 +1189,8 @@ fn of_members() -> Vec<Operation> {
         count: 6,
         has_read: true,
         is_pending: true,
-        is_notified: false,
+        notice: 15,
+        own: crate::store::OwnMessages::new(vec![Run { first: 7, last: 7 }]),
     };
     let put = |(key, value)| Operation::Put {
         stream: stream.clone(),
@@ -1213,7 +1219,7 @@ fn of_members() -> Vec<Operation> {
         is_restored: false,
         count: Count {
             number: 7,
-            is_read: true,
+            sender: crate::store::Sender::CaughtUp,
         },
     });
     let recount = Recount {
@@ -1228,7 +1234,9 @@ fn of_members() -> Vec<Operation> {
 /// Returns a change with every field.
 fn message_change() -> Message {
     let meta = Meta {
-        state: Some(MessageState::Cancelled),
+        state: Some(MessageState::TimedOut),
+        timeout: crate::store::OpenTimeout::from_seconds(600).expect("a timeout"),
+        is_truncated: true,
         change: Some(MessageChange {
             author: "bob",
             offset: 18,
@@ -1279,7 +1287,14 @@ fn snapshot_with_changes() -> ReplicaMessage {
         change: message_change(),
     };
     let (mut state, mut chunk) = (stream(), SnapshotChunk::default());
-    state.entries[0].set_changes(folded, [step]);
+    state.entries[0].set_changes(
+        folded,
+        Some(crate::store::Ending {
+            offset: 19,
+            version: VERSION,
+        }),
+        [step],
+    );
     chunk.content.streams.push(state);
     chunk.end = 301;
     ReplicaMessage::Snapshot(Some(chunk.into()))

@@ -8,8 +8,8 @@ use super::{Wire, WireError, proto};
 use crate::id::UserId;
 use crate::protocol::is_request_id;
 use crate::store::{
-    Key, KeyedEntry, MembershipRecord, MessageName, Milestone, Rights, Run, TRAIL_MAX, Tally,
-    Value, Version, Versioned,
+    Key, KeyedEntry, MembershipRecord, MessageName, Milestone, OwnMessages, Rights, Run, TRAIL_MAX,
+    Tally, Value, Version, Versioned,
 };
 
 /// Maximum length of [`Key::Named`], in bytes.
@@ -150,11 +150,18 @@ impl Wire for MembershipRecord {
             count: self.count,
             has_read: self.has_read,
             is_pending: self.is_pending,
-            is_notified: self.is_notified,
+            notice: self.notice,
+            own: self.own.runs().to_vec().into_proto(),
         }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let own = Vec::<Run>::from_proto(proto.own)?;
+        let is_rising = own.is_sorted_by(|one, next| one.last < next.first);
+        ensure(
+            is_rising && own.len() <= OwnMessages::RUNS_MAX,
+            "own messages",
+        )?;
         Ok(Self {
             rights: if proto.is_read_only {
                 Rights::Read
@@ -167,7 +174,8 @@ impl Wire for MembershipRecord {
             count: number(proto.count)?,
             has_read: proto.has_read,
             is_pending: proto.is_pending,
-            is_notified: proto.is_notified,
+            notice: number(proto.notice)?,
+            own: OwnMessages::new(own),
         })
     }
 }

@@ -7,7 +7,7 @@ use super::proto::request::{self, Kind, remove};
 use super::proto::{envelope, question, reply, resume, transient_messages};
 use super::store::{is_rising, read_meta, write_meta};
 use super::{Wire, WireError, proto};
-use crate::error::Outcome;
+use crate::error::{MessageState, Outcome};
 use crate::id::StreamKey;
 use crate::id::{NodeId, RoomName, SessionId, UserId};
 use crate::link::Contents;
@@ -891,7 +891,12 @@ impl Wire for Outcome {
             Self::NodeFull => proto::Outcome::NodeFull,
             Self::OverNodeShare => proto::Outcome::OverNodeShare,
             Self::NotFound => proto::Outcome::NotFound,
-            Self::Closed => proto::Outcome::Closed,
+            Self::Closed(None | Some(MessageState::Open)) => proto::Outcome::Closed,
+            Self::Closed(Some(MessageState::Cancelled)) => proto::Outcome::Cancelled,
+            Self::Closed(Some(MessageState::TimedOut)) => proto::Outcome::TimedOut,
+            Self::Closed(Some(MessageState::Edited)) => proto::Outcome::Edited,
+            Self::Closed(Some(MessageState::Deleted)) => proto::Outcome::Deleted,
+            Self::WrongForm => proto::Outcome::WrongForm,
             Self::TooLarge => proto::Outcome::TooLarge,
             Self::NotAllowed => proto::Outcome::NotAllowed,
             Self::RateLimited => proto::Outcome::RateLimited,
@@ -914,7 +919,12 @@ impl Wire for Outcome {
             Ok(proto::Outcome::NodeFull) => Ok(Self::NodeFull),
             Ok(proto::Outcome::OverNodeShare) => Ok(Self::OverNodeShare),
             Ok(proto::Outcome::NotFound) => Ok(Self::NotFound),
-            Ok(proto::Outcome::Closed) => Ok(Self::Closed),
+            Ok(proto::Outcome::Closed) => Ok(Self::Closed(None)),
+            Ok(proto::Outcome::Cancelled) => Ok(Self::Closed(Some(MessageState::Cancelled))),
+            Ok(proto::Outcome::TimedOut) => Ok(Self::Closed(Some(MessageState::TimedOut))),
+            Ok(proto::Outcome::Edited) => Ok(Self::Closed(Some(MessageState::Edited))),
+            Ok(proto::Outcome::Deleted) => Ok(Self::Closed(Some(MessageState::Deleted))),
+            Ok(proto::Outcome::WrongForm) => Ok(Self::WrongForm),
             Ok(proto::Outcome::TooLarge) => Ok(Self::TooLarge),
             Ok(proto::Outcome::NotAllowed) => Ok(Self::NotAllowed),
             Ok(proto::Outcome::RateLimited) => Ok(Self::RateLimited),

@@ -15,8 +15,8 @@ use crate::id::{RoomName, SessionId, StreamKey, UserId};
 use crate::protocol::is_request_id;
 use crate::store::{
     AgePoint, Chunk, CopyExtent, Count, Entry, Epoch, EpochId, Forgotten, History, KeptOperation,
-    Message, MessageKey, Meta, Offset, Operation, Position, Process, Recount, ResumePoint,
-    SnapshotMeta, StreamHash, StreamState, Timeline,
+    Message, MessageKey, Meta, Offset, OpenTimeout, Operation, Position, Process, Recount,
+    ResumePoint, Sender, SnapshotMeta, StreamHash, StreamState, Timeline,
 };
 
 /// Returns true if these offsets rise strictly, and are between 1 and `end`.
@@ -85,7 +85,7 @@ impl Wire for Message {
 /// is nothing else. Its texts are slices of `text`, and are not copied.
 pub(super) fn write_meta(meta: Meta<'_>, text: &Bytes) -> Option<Box<proto::Meta>> {
     let changes = meta.state.is_some() || meta.change.is_some();
-    (meta.is_unsigned || meta.text_bytes() > 0 || changes).then(|| {
+    (meta.is_unsigned || meta.is_truncated || meta.text_bytes() > 0 || changes).then(|| {
         let [session_info, room_info, tags] =
             meta.texts().map(|part| text.slice_ref(part.as_bytes()));
         Box::new(proto::Meta {
@@ -94,6 +94,9 @@ pub(super) fn write_meta(meta: Meta<'_>, text: &Bytes) -> Option<Box<proto::Meta
             tags,
             is_unsigned: meta.is_unsigned,
             state: meta.state.map(Wire::into_proto),
+            timeout_s: (meta.timeout != OpenTimeout::default())
+                .then(|| meta.timeout.seconds().into()),
+            is_truncated: meta.is_truncated,
             change: meta.change.map(|change| write_change(change, text)),
         })
     })
@@ -111,6 +114,9 @@ pub(super) fn read_meta(
             ..Meta::default()
         });
     };
+    let timeout = (proto.timeout_s).map_or(Some(OpenTimeout::default()), |seconds| {
+        OpenTimeout::from_seconds(seconds.into())
+    });
     let meta = Meta {
         session,
         session_info: text(&proto.session_info)?,
@@ -118,6 +124,8 @@ pub(super) fn read_meta(
         tags: text(&proto.tags)?,
         is_unsigned: proto.is_unsigned,
         state: optional(proto.state)?,
+        timeout: timeout.ok_or(WireError::Invalid("timeout"))?,
+        is_truncated: proto.is_truncated,
         change: proto.change.as_ref().map(read_change).transpose()?,
     };
     let is_short = |text: &&str| text.len() <= Meta::TEXT_BYTES_MAX;
@@ -320,7 +328,8 @@ impl Wire for Operation {
                 age_ms,
                 is_restored,
                 number: count.number,
-                is_read: count.is_read,
+                is_caught_up: (count.sender != Sender::Unchanged)
+                    .then_some(count.sender == Sender::CaughtUp),
             }),
             Self::Recount { stream, recount } => operation::Kind::Recount(operation::Recount {
                 stream: Some(stream.into_proto()),
@@ -393,12 +402,7 @@ impl Wire for Operation {
                 stream: Some(stream.into_proto()),
                 offsets,
             }),
-            Self::Notified { inbox, is_notified } => {
-                operation::Kind::Notified(operation::Notified {
-                    inbox: Some(inbox.into_proto()),
-                    is_notified,
-                })
-            }
+            Self::Notified(inbox) => operation::Kind::Notified(inbox.into_proto()),
             Self::Barrier | Self::Reported(_) => operation::Kind::Barrier(proto::Empty {}),
         };
         proto::Operation {
@@ -418,7 +422,11 @@ impl Wire for Operation {
                 is_restored: append.is_restored,
                 count: Count {
                     number: number(append.number)?,
-                    is_read: append.is_read,
+                    sender: match append.is_caught_up {
+                        None => Sender::Unchanged,
+                        Some(true) => Sender::CaughtUp,
+                        Some(false) => Sender::Behind,
+                    },
                 },
             },
             operation::Kind::Settle(settle) => Self::Settle {
@@ -426,10 +434,7 @@ impl Wire for Operation {
                 stream: required(settle.stream)?,
                 offsets: list(settle.offsets, number)?,
             },
-            operation::Kind::Notified(notified) => Self::Notified {
-                inbox: required(notified.inbox)?,
-                is_notified: notified.is_notified,
-            },
+            operation::Kind::Notified(inbox) => Self::Notified(Wire::from_proto(inbox)?),
             operation::Kind::Recount(recount) => Self::Recount {
                 stream: required(recount.stream)?,
                 recount: Recount {
@@ -505,7 +510,7 @@ impl Wire for StreamState {
             floor: self.floor,
             last: self.last,
             has_dropped: self.has_dropped,
-            is_notified: self.is_notified,
+            notice: self.notice,
             entries: self.entries.into_proto(),
             after: self.after,
             through: self.through,
@@ -528,7 +533,7 @@ impl Wire for StreamState {
             floor: number(proto.floor)?,
             last: number(proto.last)?,
             has_dropped: proto.has_dropped,
-            is_notified: proto.is_notified,
+            notice: number(proto.notice)?,
             entries: Vec::from_proto(proto.entries)?,
             after: number(proto.after)?,
             through: number(proto.through)?,

@@ -526,12 +526,11 @@ impl Desk {
     async fn read(&self, user: User, room: &str, step: Step) -> Result<(), Refusal> {
         let (client, stream) = (&self.office.clients[user], format!("room:{room}"));
         let page = client.history(&stream, None, [1, 2, 3][step % 3]).await?;
-        let Some((last, later)) = page.messages.split_first() else {
+        let Some(last) = page.messages.first() else {
             return Ok(());
         };
-        let later: Vec<_> = later.iter().map(|message| shown(message).id).collect();
         // Before the request, which may fail and still count.
-        self.room().read(user, &later);
+        self.room().read(user, shown(last).id);
         let position = last.position.as_ref().expect("the message is stored");
         Ok(client.read(room, position).await?)
     }

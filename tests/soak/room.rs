@@ -81,13 +81,25 @@ struct Stored {
     shown: Shown,
     /// From the first try of its last change to the receipt.
     changed: Range<Instant>,
+    /// An edit came when the message may have timed out before.
+    has_unknown_end: bool,
+}
+
+impl Stored {
+    /// Returns true if the message may have ended by itself, and so have become unread in an unknown step.
+    fn may_have_timed_out(&self, now: Instant) -> bool {
+        self.has_unknown_end
+            || self.shown.state == Some(MessageState::Open)
+                && now > self.changed.start + CANCEL_TIME.start
+    }
 }
 
 #[derive(Debug)]
 struct Member {
     /// Earlier messages are hidden.
     sees_from: Step,
-    unread: BTreeSet<Step>,
+    /// Each with the step from which it is unread: its own, or that of its end.
+    unread: BTreeMap<Step, Step>,
     /// The step that has added it.
     added: Step,
     /// The texts of later messages, as a page would put them together from the events of the member's client.
@@ -238,7 +250,7 @@ impl Room {
             Action::Add(user) => {
                 let member = Member {
                     sees_from: self.first_visible(),
-                    unread: BTreeSet::new(),
+                    unread: BTreeMap::new(),
                     added: step,
                     screen: BTreeMap::new(),
                     owed_from: Some(step),
@@ -253,10 +265,7 @@ impl Room {
                     .and_then(|periods| periods.last_mut());
                 steps.expect("the user was added").end = step;
             }
-            Action::Send(user) => {
-                self.store(Author::User(user), None, took);
-                self.read(user, &[]);
-            }
+            Action::Send(user) => self.store(Author::User(user), None, took),
             // Only `read` knows how far.
             Action::Read(_) => {}
             Action::Edit { target, .. } => {
@@ -291,10 +300,21 @@ impl Room {
                 author,
                 shown,
                 changed,
+                has_unknown_end: false,
             },
         );
-        for member in self.members.values_mut() {
-            member.unread.insert(id);
+        if state.is_none() {
+            self.arrive(id);
+        }
+    }
+
+    /// Makes a message unread from this step on.
+    fn arrive(&mut self, id: Step) {
+        let author = self.messages[&id].author;
+        for (user, member) in &mut self.members {
+            if author != Author::User(*user) && id >= member.sees_from {
+                member.unread.insert(id, self.step);
+            }
         }
     }
 
@@ -307,15 +327,22 @@ impl Room {
         if state != Some(MessageState::Open) {
             self.answer.take_if(|answer| *answer == id);
         }
+        let has_unknown_end = self.messages[&id].may_have_timed_out(took.end);
+        let ends = self.messages[&id].shown.state == Some(MessageState::Open)
+            && state != Some(MessageState::Open);
+        if ends && !has_unknown_end {
+            self.arrive(id);
+        }
         let stored = self.messages.get_mut(&id).expect("the target was sent");
+        stored.has_unknown_end = has_unknown_end && state != Some(MessageState::Deleted);
         (stored.shown.state, stored.changed) = (state, took);
         &mut stored.shown
     }
 
-    /// Records that a member has read all messages but these.
-    pub fn read(&mut self, user: User, later: &[Step]) {
+    /// Records that a member has read up to the position of a message.
+    pub fn read(&mut self, user: User, through: Step) {
         let member = self.members.get_mut(&user).expect("only members read");
-        member.unread.retain(|id| later.contains(id));
+        member.unread.retain(|_, from| *from > through);
     }
 
     /// Returns true if an action continues an answer that its owner may have cancelled by now.
@@ -444,9 +471,10 @@ impl Room {
                     texts.is_some_and(|(whole, beginning)| whole.starts_with(beginning))
                 }
                 // The answer was abandoned. `check_history` judges the time of its end.
-                (Some(MessageState::Open), Some(MessageState::Cancelled)) => {
-                    found.text == expected.text
-                }
+                (
+                    Some(MessageState::Open),
+                    Some(MessageState::Cancelled | MessageState::TimedOut),
+                ) => found.text == expected.text,
                 _ => found == expected,
             };
             (!is_right).then(|| format!("{name} has {found:?}, not {expected:?}"))
@@ -484,16 +512,17 @@ impl Room {
                 author,
                 shown,
                 changed,
+                ..
             } = &self.messages[&found.id];
             let has_timed_out = shown.state == Some(MessageState::Open)
                 && read.end > changed.start + CANCEL_TIME.start
-                && (found.state == Some(MessageState::Cancelled)
+                && (found.state == Some(MessageState::TimedOut)
                     || was_calm && read.start > changed.end + CANCEL_TIME.end);
             let mut expected = shown.clone();
             checks.messages += 1;
             match shown.state {
                 _ if has_timed_out => {
-                    expected.state = Some(MessageState::Cancelled);
+                    expected.state = Some(MessageState::TimedOut);
                     checks.abandoned += 1;
                 }
                 Some(MessageState::Edited) => checks.edited += 1,
@@ -529,8 +558,12 @@ impl Room {
             }
         };
         let (unread, expected) = (found.unread, member.unread.len());
-        checks.exact_counts += 1;
-        if unread != expected {
+        let all = self.messages.values();
+        let unsure = all
+            .filter(|stored| stored.may_have_timed_out(Instant::now()))
+            .count();
+        checks.exact_counts += usize::from(unsure == 0);
+        if !(expected..=expected + unsure).contains(&unread) {
             let (step, ids) = (self.step, &member.unread);
             let example = format!(
                 "{name}: in step {step} user {user} has {unread} unread, not {expected}: {ids:?}"
@@ -581,7 +614,7 @@ mod tests {
             })
         };
         assert_eq!(wrong(&room), [1, 0, 1, 1]);
-        room.read(1, &[]);
+        room.read(1, 4);
         assert_eq!(wrong(&room), [0, 1, 1, 1]);
     }
 
@@ -659,11 +692,11 @@ mod tests {
     }
 
     #[test]
-    fn an_abandoned_answer_is_cancelled_after_a_minute_and_only_a_fault_delays_that() {
+    fn an_abandoned_answer_times_out_after_a_minute_and_only_a_fault_delays_that() {
         let now = Instant::now();
         let room = room_after(&[Action::Open], now);
         let wrong = |seconds, was_calm| {
-            [MessageState::Open, MessageState::Cancelled].map(|state| {
+            [MessageState::Open, MessageState::TimedOut].map(|state| {
                 let (mut checks, at) = (Checks::default(), now + Duration::from_secs(seconds));
                 let (text, state) = (Some("1".to_owned()), Some(state));
                 room.check_history(

@@ -143,13 +143,18 @@ impl Told {
                     self.members.get(user)
                 ));
             }
-            if let Value::Member(member) = state.value {
-                let mut unread = copy
-                    .messages(key)
-                    .filter(|entry| entry.offset > member.read && entry.number > member.count);
-                let has_unread = unread
-                    .any(|entry| entry.version >= member.since && !entry.message.is_deleted());
-                if has_unread && !(member.is_notified && self.notified.contains(user)) {
+            if let Value::Member(member) = &state.value {
+                let newest = copy.messages(key).filter_map(|entry| {
+                    let message = entry.as_of(u64::MAX);
+                    let arrival = entry.ending().map(|ending| ending.offset);
+                    let arrival = arrival.or((entry.number > member.count).then_some(entry.offset));
+                    let is_news = entry.version >= member.since && message.from() != user.as_str();
+                    arrival.filter(|_| is_news && !entry.is_open() && !message.is_deleted())
+                });
+                let newest = newest.max().filter(|arrival| *arrival > member.read);
+                if newest
+                    .is_some_and(|newest| newest > member.notice || !self.notified.contains(user))
+                {
                     return Some(format!("lacks `unread` for {user}: {state:?}"));
                 }
             }

@@ -149,6 +149,7 @@ fn config(scenario: &Scenario, pid: Pid) -> RouterConfig {
         absence_ms: 30 * 24 * 3_600_000,
         node_bytes_max: scenario.memory,
         message_bytes_max: 64 * 1024,
+        open_bytes_max: 512 * 1024,
         shares: Shares {
             user_of_node: 100,
             user_of_inbox: 100,

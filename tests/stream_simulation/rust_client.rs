@@ -94,9 +94,9 @@ impl World {
     /// Gives the machine a request of the program. [`Self::run_rust_client`] writes it.
     pub fn request(&mut self, client: usize, call: Call, kind: RequestKind, request: &Value) {
         let id = request["id"].as_str().expect("a request has an id");
-        let text = request.to_string();
+        let (text, now) = (request.to_string(), self.clock.now());
         self.call(client, call, |machine, caller| {
-            machine.request(id, text, kind, caller)
+            machine.request(now, id, text, kind, caller)
         });
     }
 

@@ -92,11 +92,11 @@ class Client {
   }
 
   /** @type {Api["send"]} */
-  async send(to, body, { qos = 1, id, notify, echo, open } = {}) {
+  async send(to, body, { qos = 1, id, notify, echo, open, timeoutS } = {}) {
     if (body === undefined) throw new RingpostError("bad_request", "no body");
     if (qos !== 0 && qos !== 1) throw new RingpostError("bad_request", "`qos` must be 0 or 1");
     const repeatable = qos === 1 && to !== "everyone";
-    const message = { type: "send", to, body, qos: +repeatable, notify, echo, open };
+    const message = { type: "send", to, body, qos: +repeatable, notify, echo, open, timeout_s: timeoutS };
     const silentIn = echo === false ? Object(to).room : undefined;
     return this.#do((machine) => machine.request(message, { id, repeatable, silentIn }));
   }
@@ -113,8 +113,8 @@ class Client {
   }
 
   /** @type {Api["append"]} */
-  async append(to, target, text, { id, done } = {}) {
-    return this.#request({ type: "append", to, target, text, done }, id);
+  async append(to, target, text, { id, parts, done } = {}) {
+    return this.#request({ type: "append", to, target, parts, text, done }, id);
   }
 
   /** @type {Api["cancel"]} */

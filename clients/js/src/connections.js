@@ -166,6 +166,7 @@ export function createConnections(settings, host, session) {
     link.since = link.heard = host.now();
     link.quietMs = Math.min(settings.pingAfterMs, welcome.heartbeat_ms || HEARTBEAT_MS);
     link.bytesMax = welcome.max_message_bytes || Infinity;
+    link.dedupeMs = welcome.dedupe_window_ms || Infinity;
     if (current) {
       letGo();
       leaving = current;

@@ -24,11 +24,13 @@ export class RingpostError extends Error {
   closeCode;
   /** @type {number | undefined} */
   retryAfterMs;
+  /** @type {Api["state"]} */
+  state;
 
   /**
    * @param {string} code an error code of the protocol or of this client
    * @param {string} message
-   * @param {{retry?: boolean, definite?: boolean, closeCode?: number, retryAfterMs?: number}} [more]
+   * @param {{retry?: boolean, definite?: boolean, closeCode?: number, retryAfterMs?: number, state?: Api["state"]}} [more]
    */
   constructor(code, message, more) {
     super(message);
@@ -38,8 +40,8 @@ export class RingpostError extends Error {
 }
 
 /** Returns the error in an `error` message or a failed receipt. @param {any} said */
-export const refusal = ({ code = "unknown", message = "no reason given", retry = false, retry_after_ms: retryAfterMs } = {}) =>
-  new RingpostError(code, message, { retry, retryAfterMs, definite: code !== "unknown" });
+export const refusal = ({ code = "unknown", message = "no reason given", retry = false, retry_after_ms: retryAfterMs, state } = {}) =>
+  new RingpostError(code, message, { retry, retryAfterMs, state, definite: code !== "unknown" });
 
 /**
  * Returns the error for a closed connection. Code 1006 means that it broke or was never opened.

@@ -30,6 +30,8 @@ export class Link {
   answerBy;
   /** Maximum size of a message to the node. */
   bytesMax = Infinity;
+  /** The time for which the node recognises the repeat of a change. */
+  dedupeMs = Infinity;
   /** Target, reason and time of a pending move. @type {{at: number, url: string, reason: string} | undefined} */
   moving;
 

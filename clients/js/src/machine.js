@@ -28,13 +28,14 @@ import { byteLength, newId, roomOf, take, textOf, untyped } from "./wire.js";
  * - `appendsTo`: names the message to which it appends
  * - `blockedBy`: the error of an earlier append to that message
  * - `written`: the last connection on which it was sent, unless that was its only attempt and was refused for overload
+ * - `writtenAt`: the `date` of the first attempt that may have been accepted
  * - `repeated`: it was sent before, and the outcome of that attempt is unknown
  * - `sequence`: its number among the written requests
  * - `refused`: the refusal for overload after which it waits for its repeat
  * @typedef {{
  *   id: string, text: string, bytes: number, repeatable: boolean, number: number, written?: Link, repeated?: boolean,
  *   kind: string, room?: string, rewinds?: boolean, keys?: string[], subscribe?: boolean, silentIn?: string,
- *   appendsTo?: string, blockedBy?: RingpostError, sequence?: number, refused?: RingpostError,
+ *   appendsTo?: string, blockedBy?: RingpostError, sequence?: number, writtenAt?: number, refused?: RingpostError,
  *   resolve: (reply?: any) => void, reject: (error: RingpostError) => void,
  * }} Request
  */
@@ -47,6 +48,7 @@ import { byteLength, newId, roomOf, take, textOf, untyped } from "./wire.js";
  * - `renewToken`: gets a new token, because the current one expires
  * - `message`, `tell`, `end`: inform the program once the machine has finished its step
  * - `heard`: likewise, with everything that the current connection brings
+ * - `now`, `date`: the monotonic clock, and the wall clock, which also runs while the device sleeps
  * @typedef {{
  *   locate: (link: Link, url: string, reason: "connect" | "refused") => void,
  *   open: (link: Link, url: string, given: boolean) => void,
@@ -58,6 +60,7 @@ import { byteLength, newId, roomOf, take, textOf, untyped } from "./wire.js";
  *   heard?: (said: any) => void,
  *   end: (error?: RingpostError) => void,
  *   now: () => number,
+ *   date: () => number,
  *   random: () => number,
  * }} Host
  */
@@ -381,11 +384,16 @@ export function createMachine(settings, host) {
   function write(request) {
     const link = current();
     if (!link) return;
-    const { id, text, bytes, written, blockedBy } = request;
+    const { id, kind, text, bytes, written, writtenAt = 0, blockedBy } = request;
     if (blockedBy || bytes > link.bytesMax) {
       const failure = refusal(blockedBy ?? { code: "too_large", message: `${bytes} bytes exceed ${link.bytesMax}` });
       failure.definite = !written;
       return fail(request, failure);
+    }
+    if (!written) request.writtenAt = host.date();
+    // Nodes recognise a message as long as they have it, but would carry out an old change again.
+    else if (kind !== "send" && STORED.includes(kind) && host.date() - writtenAt >= link.dedupeMs) {
+      return fail(request, refusal({ message: "perhaps carried out, and too old to repeat" }));
     }
     if (request.silentIn) silent.add(request.silentIn, user, id);
     request.repeated = !!written;

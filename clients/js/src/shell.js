@@ -36,6 +36,7 @@ export function createShell(settings, events) {
       soon("end")(error);
     },
     now,
+    date: Date.now,
     random: Math.random,
   });
   const { connections } = machine;

@@ -45,6 +45,23 @@ describe("the outcome of a send", () => {
     assert.equal((await late).reply.status, "accepted");
   });
 
+  it("is unknown for a change that the device has slept on, while a message is repeated", async () => {
+    const script = scripted();
+    const first = script.connect();
+    const edit = (id) => outcomeOf(script.machine.request({ type: "edit", to: { user: "bob" }, target: "m", body: id }, { id }));
+    const old = edit("old");
+    send(script, "message");
+    script.slept += 5000;
+    edit("recent");
+    script.closed(first, 1006);
+    edit("unsent");
+    script.slept += 600_000 - 5000;
+    reconnect(script, { dedupe_window_ms: 600_000 });
+    assert.deepEqual(script.written().map(({ id }) => id), ["message", "recent", "unsent"]);
+    const { error } = await old;
+    assert.deepEqual([error.code, error.retry, error.definite], ["unknown", false, false]);
+  });
+
   it("is not definite if the message is too long for the second connection", async () => {
     const script = scripted();
     const first = script.connect();

@@ -116,7 +116,7 @@ describe("conversations in a cluster", { skip: withoutCluster }, () => {
     await ann.send(to, "first");
     await ann.send(to, "a", { id: "m", open: true });
     await ann.append(to, "m", "b");
-    assert.deepEqual(await row(), [2, "m", "ab", "open"]);
+    assert.deepEqual(await row(), [1, "m", "ab", "open"]);
     await ann.delete(to, "m");
     assert.deepEqual(await row(), [1, "m", null, "deleted"]);
   });

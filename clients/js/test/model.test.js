@@ -115,6 +115,14 @@ function listsIn(world) {
   return model;
 }
 
+/** Checks the counts, which must be right without a comparison with the node. */
+function assertCounts(world, model) {
+  for (const room of world.rooms.filter(({ members, isAmbiguous }) => members.has("alice") && !isAmbiguous)) {
+    assert.equal(model.snapshot().rooms.find((shown) => shown.room === room.name).unread, room.summary().unread);
+  }
+  for (const room of world.rooms) room.isAmbiguous = false;
+}
+
 function assertAgree(world, model, chats) {
   const expected = world.rooms.filter(({ members }) => members.has("alice")).map((room) => room.summary());
   const { status, rooms, unread } = model.snapshot();
@@ -161,29 +169,46 @@ it("the live lists never show a wrong text, and agree with the cluster when it i
       }
       if (step % 100) continue;
       world.settle(5_000);
+      assertCounts(world, model);
+      // Whether a message has moved its sender's read position is a guess until then.
+      world.settle(VERIFY_MS);
       assertAgree(world, model, chats);
     }
   });
+});
+
+it("an append adds parts, extends the text of the last one, and leaves the message before it as it was", () => {
+  const before = { body: [{ type: "text", text: "a" }] };
+  const grown = changed(changed(before, { text: "b" }), { parts: [{ type: "tool" }, { text: "c", type: "text" }], text: "d" });
+  assert.deepEqual(grown.body, [{ type: "text", text: "ab" }, { type: "tool" }, { text: "cd", type: "text" }]);
+  assert.deepEqual(changed({ body: [] }, { text: "" }).body, []);
+  assert.deepEqual(before.body, [{ type: "text", text: "a" }]);
+  assert.equal(changed({ body: "a", truncated: true }, { text: "z" }).body, "a");
 });
 
 it("a message and a read in a quiet cluster cost the live lists no request", () => {
   const world = new World(1);
   const model = listsIn(world);
   const [room] = world.rooms;
+  for (const message of room.stored) room.change(message, "finish");
+  room.send("bot");
+  for (const user of USERS) room.read(user, room.stored.at(-1).now);
   const chats = new Map([[room, model.open(room.name)]]);
   world.settle(5_000);
   const before = chats.get(room).snapshot();
   room.send("bob", { open: true });
   room.change(room.stored.at(-1), "append");
   room.read("alice", room.stored.at(-1).now);
+  room.change(room.stored.at(-1), "finish");
   room.send("bob");
+  room.send("alice");
   for (const frame of room.live.splice(0)) model.hear(frame);
   assertAgree(world, model, chats);
   assert.ok(model.deadline() >= world.now + VERIFY_MS / 2 && model.deadline() <= world.now + VERIFY_MS);
   // A page draws only what is a new object.
   const after = chats.get(room).snapshot();
   assert.equal(after, chats.get(room).snapshot());
-  assert.equal(after.messages.length, before.messages.length + 2);
+  assert.equal(after.messages.length, before.messages.length + 3);
   assert.ok(before.messages.every((message, index) => message === after.messages[index]));
 });
 
@@ -195,7 +220,7 @@ it("the members of a room do not compare their lists at the same time, however m
     const [room] = world.rooms;
     model.open(room.name);
     world.settle(5_000);
-    for (let count = 0; count < 50; count += 1) room.send("bob");
+    for (let count = 0; count < 50; count += 1) room.send("bot");
     for (const frame of room.live.splice(0)) model.hear(frame);
     for (let second = 0; second <= VERIFY_MS / 1000; second += 1, world.now += 1000) {
       model.tick();
@@ -212,7 +237,7 @@ function clientIn(world, told) {
   const items = [];
   const ignore = () => {};
   const machine = createMachine(settingsOf({ url: "ws://n1", user: "alice", WebSocket: Object, backoffMaxMs: 20, backoffFirstMs: 20 }), {
-    ...{ open: ignore, close: ignore, end: ignore, now: () => world.now, random: world.random },
+    ...{ open: ignore, close: ignore, end: ignore, now: () => world.now, date: () => world.now, random: world.random },
     locate: (trial) => (link = trial),
     write: (_, text) => text.includes('"id"') && world.requests.push(JSON.parse(text)),
     message: (item) => items.push(item),

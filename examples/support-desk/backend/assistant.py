@@ -15,6 +15,8 @@ ASSISTANT = "assistant"
 # Answers under way for one user. Further questions get none: a model costs money.
 ANSWERS_MAX = 3
 CONTEXT_MESSAGES = 20
+# The model may think or wait for a tool for this long without a word.
+SILENCE_MAX_S = 600
 
 
 class Assistant:
@@ -44,10 +46,10 @@ class Assistant:
             if f"@{ASSISTANT}" in event["body"] or len(await self._ringpost.members(room)) == 1:
                 await self._stream(room, id, await self._context(room))
         except Exception as error:
-            if isinstance(error, RingpostError) and error.code == "closed":
+            if isinstance(error, RingpostError) and error.state == "cancelled":
                 return  # Somebody has pressed Stop.
             logging.exception("no complete answer in %s", room)
-            # If this fails, too, Ringpost cancels the message after a minute.
+            # If this fails, too, the message times out.
             with contextlib.suppress(RingpostError):
                 await self._ringpost.send(ASSISTANT, room, f"{id}-cancel", type="cancel", target=id)
 
@@ -62,7 +64,7 @@ class Assistant:
         """Each piece has its own id and waits for its receipt. So a failover loses, repeats and reorders none."""
         send = functools.partial(self._ringpost.send, ASSISTANT, room)
         ids = (f"{id}-{number}" for number in itertools.count())
-        await send(id, body="", open=True)
+        await send(id, body="", open=True, timeout_s=SILENCE_MAX_S)
         async with contextlib.aclosing(model.generate(context)) as pieces:
             async for piece in pieces:
                 await send(next(ids), type="append", target=id, text=piece)

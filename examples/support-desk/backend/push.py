@@ -2,11 +2,11 @@
 
 
 async def notify(event: dict):
-    """Gets an `unread` event: one for each user and ticket, until the user has read.
+    """Gets an `unread` event: the newest message that a user has not read, or a finished answer.
 
     Call Web Push, FCM, APNs or your mail server here. If this raises, Ringpost sends the event again.
     """
-    # A deleted message has no body, and an answer that still grows may have no word yet.
+    # A deleted message has no body, and an answer may have been stopped before its first word.
     if not event["body"]:
         text = "New activity in your ticket"
     else:

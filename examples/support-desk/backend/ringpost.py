@@ -16,9 +16,10 @@ RETRY_FOR_S = 30
 class RingpostError(Exception):
     """A call has failed for good. After `unreachable` and `unknown` it may have been carried out."""
 
-    def __init__(self, code: str, message: str):
+    def __init__(self, code: str, message: str, state: str | None = None):
         super().__init__(f"{code}: {message}")
         self.code = code
+        self.state = state
 
 
 class Ringpost:
@@ -66,6 +67,6 @@ class Ringpost:
                 # Not repr(failure): it may show the request's headers, with the key.
                 error = {"code": "unknown", "message": f"{type(failure).__name__} {failure}", "retry": True}
             if not error["retry"] or time.monotonic() > deadline:
-                raise RingpostError(error["code"], error["message"])
+                raise RingpostError(error["code"], error["message"], error.get("state"))
             self._current = (node + 1) % len(self._urls)
             await asyncio.sleep(random.uniform(0.1, 0.4))

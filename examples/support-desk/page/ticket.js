@@ -11,7 +11,7 @@ import { $, attempt, drawRows, input, setText } from "./dom.js";
 /** @typedef {import("../../../clients/js/live.d.ts").Chat} Chat */
 
 const TIME = new Intl.DateTimeFormat(undefined, { timeStyle: "short" });
-const NOTES = { open: "", cancelled: "Stopped", edited: "Edited", deleted: "Deleted" };
+const NOTES = { open: "", cancelled: "Stopped", timed_out: "Timed out", edited: "Edited", deleted: "Deleted" };
 
 /** @param {string} room @param {Me} me */
 export function titleOf(room, me) {

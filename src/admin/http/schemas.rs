@@ -47,12 +47,18 @@ pub(super) struct Message {
     r#type: Option<MessageType>,
     /// Changes nothing: a backend has no session that the message could come back to.
     echo: Option<bool>,
-    /// With `send`: the body is a string that appends will make longer. Without an append for 60 s the message is cancelled.
+    /// With `send`: the body is a string or a list of parts, which appends will make longer.
     open: Option<bool>,
+    /// With `open`: the seconds for which the message may be without an append. Then it is `timed_out`. Without it: 60.
+    #[schema(minimum = 1, maximum = 3600)]
+    timeout_s: Option<u16>,
     /// Required for a change: the `id` of the message.
     #[schema(min_length = 1, max_length = 64)]
     target: Option<String>,
-    /// With `append`: what is added. Required unless `done` is true.
+    /// With `append`: JSON objects that are added to a body that is a list.
+    #[schema(value_type = Option<Vec<std::collections::BTreeMap<String, Value>>>)]
+    parts: Option<Value>,
+    /// With `append`: extends a string, or the field `text` of the last part. Required without `parts`, unless `done` is true.
     text: Option<String>,
     /// With `append`: the message is complete.
     done: Option<bool>,

@@ -12,8 +12,9 @@ use crate::protocol::api::reply;
 /// Sends a message, or a list of messages in their order
 ///
 /// Any node takes messages for any user and brings them to the user's owner. A repeat, with the same `from`, `id` and recipient,
-/// within the dedupe window is recognised and gets the old receipt with `duplicate`, so a request without an answer may be sent
-/// again as it is, to any node. What all backends send through one node in one user's name to one recipient arrives in the order
+/// is recognised within the dedupe window, and that of a message also while it is in memory. It gets the old receipt with
+/// `duplicate`, so a request without an answer may be sent again as it is, to any node.
+/// What all backends send through one node in one user's name to one recipient arrives in the order
 /// in which it came.
 #[utoipa::path(
     post,

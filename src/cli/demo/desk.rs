@@ -110,8 +110,12 @@ impl Conversation {
             return Ok(());
         }
         *is_unfinished = true;
-        api.patch(&members, &json!({"add": self.members})).await?;
         for (number, (from, text)) in self.messages.iter().enumerate() {
+            // A backend cannot read in a member's name. So each joins just before its last message, and has nothing unread up to there.
+            let later = &self.messages[number + 1..];
+            let is_done = |member: &&&str| later.iter().all(|(from, _)| from != *member);
+            let joining: Vec<_> = self.members.iter().filter(is_done).collect();
+            api.patch(&members, &json!({"add": joining})).await?;
             let to = json!({"room": self.room});
             let id = format!("{SCRIPTED_PREFIX}{number}");
             let message = json!({"from": from, "to": to, "id": id, "body": text});

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use crate::client::error::Failure;
 use crate::client::messages::Recipient;
 
-/// A hole is forgotten this long after the last result of one of its appends. The cluster has cancelled the message by then.
-const HOLE_LIFETIME: Duration = Duration::from_secs(120);
+/// A hole is forgotten this long after the last result of one of its appends. The message has timed out by then, whatever its timeout is.
+const HOLE_LIFETIME: Duration = Duration::from_secs(3600 + 120);
 /// Maximum number of messages with a hole. Beyond it a failure is not remembered.
 const HOLES_MAX: usize = 1024;
 /// Maximum number of appends that one hole remembers. Later ones are not recorded, but the recorded ones still block them.

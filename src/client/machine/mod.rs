@@ -128,7 +128,10 @@ pub enum RequestKind {
     AtMostOnce,
     /// A stored message: it is sent again after a reconnect, unless the client then has another user id.
     AtLeastOnce,
-    /// Like [`Self::AtLeastOnce`], but it must not be sent after a failed append to the
+    /// An edit, a delete or a cancel. Like [`Self::AtLeastOnce`], but it must not be sent again after the
+    /// time in which nodes recognise its repeat.
+    Change,
+    /// Like [`Self::Change`], and it must not be sent after a failed append to the
     /// same message. `is_last` is true if it closes the message and adds no text.
     Append {
         target: Box<OpenMessage>,
@@ -153,6 +156,8 @@ struct Pending {
     /// The connection on which the request was last sent. `None` if it was never sent,
     /// or if its only attempt was refused for overload.
     written: Option<ConnectionId>,
+    /// No node has accepted the request before this time.
+    since: Option<Instant>,
     /// True if the request was also sent on an earlier connection, where its outcome is unknown.
     repeated: bool,
     /// The sequence number that [`Pace`] gave to its last transmission.
@@ -166,6 +171,15 @@ impl Pending {
     /// Returns true if the reply can come on this connection only.
     fn depends_on(&self, connection: ConnectionId) -> bool {
         self.kind == RequestKind::AtMostOnce && self.written == Some(connection)
+    }
+
+    /// Returns true for a change that may have been accepted so long ago that a node would carry it out again.
+    fn is_too_old_for(&self, connection: &Connection) -> bool {
+        matches!(self.kind, RequestKind::Change | RequestKind::Append { .. })
+            && self.written.is_some()
+            && (self.since).is_some_and(|since| {
+                connection.heard.saturating_duration_since(since) >= connection.dedupe_window
+            })
     }
 
     /// Returns the request with this id as an append, if it is one.
@@ -204,6 +218,8 @@ struct Connection {
     /// Deadline for the welcome, and later for the answer to our ping.
     answer_by: Option<Instant>,
     message_bytes_max: usize,
+    /// The time for which the node recognises the repeat of a change.
+    dedupe_window: Duration,
     /// A redirect to follow at this time.
     moving: Option<(Instant, Redirect)>,
 }
@@ -339,6 +355,19 @@ impl Machine {
     /// Sends a request, now or once there is a connection to a node that is not overloaded.
     pub fn request(
         &mut self,
+        now: Instant,
+        id: &str,
+        text: impl Into<Bytes>,
+        kind: RequestKind,
+        caller: Caller,
+    ) -> Result<(), SendError> {
+        self.enqueue(Some(now), id, text, kind, caller)
+    }
+
+    /// Like [`Self::request`]. Only a change needs the time.
+    fn enqueue(
+        &mut self,
+        since: Option<Instant>,
         id: &str,
         text: impl Into<Bytes>,
         kind: RequestKind,
@@ -357,6 +386,7 @@ impl Machine {
             kind,
             text: text.into(),
             written: None,
+            since,
             repeated: false,
             sequence: 0,
             refusal: None,
@@ -552,7 +582,7 @@ impl Machine {
                 request.written.is_some()
                     && matches!(
                         request.kind,
-                        RequestKind::AtLeastOnce | RequestKind::Append { .. }
+                        RequestKind::AtLeastOnce | RequestKind::Change | RequestKind::Append { .. }
                     )
             };
             for (_, request) in self.requests.extract_if(|_, request| is_in_doubt(request)) {
@@ -570,6 +600,8 @@ impl Machine {
         let heartbeat = (welcome.heartbeat_ms).map_or(HEARTBEAT, Duration::from_millis);
         trial.heartbeat = heartbeat.clamp(Duration::from_millis(1), WAIT_MAX);
         trial.message_bytes_max = welcome.max_message_bytes.unwrap_or(usize::MAX);
+        trial.dedupe_window =
+            (welcome.dedupe_window_ms).map_or(Duration::MAX, Duration::from_millis);
         (trial.heard, trial.answer_by) = (now, None);
         if let Some(mut previous) = self.current.replace(trial) {
             // Only one connection can be leaving, so close the one from an earlier move.
@@ -859,7 +891,10 @@ impl Machine {
             RequestKind::Leave(left) => !is_followed_by(
                 &|kind| matches!(kind, RequestKind::Join { room, .. } if room == left),
             ),
-            RequestKind::AtLeastOnce | RequestKind::Append { .. } | RequestKind::Other => true,
+            RequestKind::AtLeastOnce
+            | RequestKind::Change
+            | RequestKind::Append { .. }
+            | RequestKind::Other => true,
         }
     }
 
@@ -899,6 +934,13 @@ impl Machine {
                 ..Failure::default()
             };
             (error, failure)
+        } else if request.is_too_old_for(current) {
+            let failure = Failure {
+                code: "unknown".to_owned(),
+                message: "the change has had no receipt for so long that a repeat could carry it out twice".to_owned(),
+                ..Failure::default()
+            };
+            (SendError::Failed(Box::new(failure.clone())), failure)
         } else if let Some(mut failure) = self.hole_before(id, request) {
             failure.definite = definite;
             (SendError::Failed(Box::new(failure.clone())), failure)
@@ -906,6 +948,10 @@ impl Machine {
             let _ = current.texts.send(text);
             if let Some(request) = self.requests.get_mut(id) {
                 request.repeated = request.written.replace(current.id).is_some();
+                if !request.repeated {
+                    // The time for which it has waited for a connection does not count.
+                    request.since = request.since.max(Some(current.heard));
+                }
                 request.sequence = self.pace.wrote();
                 request.refusal = None;
             }
@@ -1077,6 +1123,7 @@ impl Machine {
             heard: now,
             answer_by: Some(after(now, self.options.connect_timeout)),
             message_bytes_max: usize::MAX,
+            dedupe_window: Duration::MAX,
             moving: None,
         });
     }
@@ -1226,7 +1273,7 @@ impl Machine {
     ) -> Result<(), SendError> {
         let text = encode_join(id, room, since);
         let (room, rewinds) = (room.to_owned(), since.is_some());
-        self.request(id, text, RequestKind::Join { room, rewinds }, caller)
+        self.enqueue(None, id, text, RequestKind::Join { room, rewinds }, caller)
     }
 
     /// Returns the position from which a join has to continue a room that the program already gets.
@@ -1239,7 +1286,7 @@ impl Machine {
     /// Leaves a room. The program gets none of its messages from here on, unless the user is a member.
     pub fn leave(&mut self, id: &str, room: &str, caller: Caller) -> Result<(), SendError> {
         let text = Request::Leave { id, room }.encode();
-        self.request(id, text, RequestKind::Leave(room.to_owned()), caller)?;
+        self.enqueue(None, id, text, RequestKind::Leave(room.to_owned()), caller)?;
         if self.catch_up.is_member(room) {
             self.unsubscribed(room);
         } else {

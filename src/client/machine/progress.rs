@@ -165,6 +165,7 @@ mod tests {
             body: "1".to_owned(),
             ts: 0,
             state: None,
+            truncated: false,
             position: offset.map(at),
         }
     }

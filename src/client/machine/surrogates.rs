@@ -36,11 +36,16 @@ impl SplitSurrogates {
             Entry::Changed(changed) => self.replaced(&changed.message),
             Entry::Appended(appended, ends) => {
                 let has_halves = ends.low.or(ends.high).is_some();
-                if !has_halves && (self.0.is_empty() || appended.text.is_empty()) {
+                let is_empty = appended.text.is_empty() && appended.parts.is_none();
+                if !has_halves && (self.0.is_empty() || is_empty) {
                     return;
                 }
                 let name = MessageName::new(&appended.stream, &appended.from, &appended.target);
-                let first: String = joined(self.set(name, ends.high), ends.low).collect();
+                // After new parts the text belongs to another one.
+                let high = self
+                    .set(name, ends.high)
+                    .filter(|_| appended.parts.is_none());
+                let first: String = joined(high, ends.low).collect();
                 appended.text.insert_str(0, &first);
             }
         }

@@ -175,6 +175,7 @@ fn welcome() -> Event {
         start: Some((at(1, 4), None)),
         heartbeat_ms: 25_000,
         message_bytes_max: 65_536,
+        dedupe_window_ms: 600_000,
         expires_at: Some(NOW_MS + 60_000),
     }))
 }

@@ -1,9 +1,9 @@
-//! Accepts changes of messages, folds them into their targets, and cancels open messages whose
+//! Accepts changes of messages, folds them into their targets, and closes open messages whose
 //! senders have fallen silent.
 
 use std::collections::BTreeMap;
 
-use super::upkeep::UrgentFold;
+use super::upkeep::{STEP_BYTES_MAX, UrgentFold};
 use super::{Effect, PartitionSet};
 use crate::config::millis;
 use crate::error::Outcome;
@@ -13,10 +13,6 @@ use crate::partition::machine::Partition;
 use crate::partition::step::Step;
 use crate::ring::PartitionId;
 use crate::store::{ChangeKind, Message, Offset, Operation, PartitionLog, Version};
-
-/// Maximum memory of a stream's unfolded changes, in bytes. From half of it on, changes are folded
-/// as soon as they are committed. Beyond it their senders wait.
-const STEP_BYTES_MAX: usize = 1024 * 1024;
 
 /// The message that an accepted change is about.
 #[derive(Debug)]
@@ -59,7 +55,7 @@ impl ChangeTarget {
 }
 
 impl<T> PartitionSet<T> {
-    /// Folds old changes and cancels silent messages, in the partitions in which that is due.
+    /// Folds old changes and closes silent messages, in the partitions in which that is due.
     pub(super) fn visit_changing(&mut self, ctx: &Context<'_>) {
         let now = millis(ctx.now);
         let due = self
@@ -74,12 +70,21 @@ impl<T> PartitionSet<T> {
                 self.changing.remove(&partition);
                 continue;
             };
-            let operations = upkeep.visit(now, copy, committed);
-            let is_cancel = |operation: &&Operation| matches!(operation, Operation::Change { .. });
-            if let count @ 1.. = operations.iter().filter(is_cancel).count() {
-                self.effects.push_back(Effect::Cancelled(count));
-            }
+            let operations = upkeep.visit(now, ctx.clock(), copy, committed);
+            let is_time_out =
+                |operation: &&Operation| matches!(operation, Operation::Change { .. });
+            let timed_out = operations
+                .iter()
+                .filter(is_time_out)
+                .filter_map(Operation::stream);
+            let (timed_out, before): (Vec<_>, _) = (timed_out.cloned().collect(), copy.end());
             self.apply_folds(ctx, partition, operations);
+            for stream in &timed_out {
+                self.await_read(ctx, stream, before);
+            }
+            if !timed_out.is_empty() {
+                self.effects.push_back(Effect::TimedOut(timed_out.len()));
+            }
         }
     }
 
@@ -134,11 +139,17 @@ pub(super) fn check(
         .stream(key)
         .ok_or(Outcome::NotFound)
         .and_then(|stream| {
-            let entry = stream.target_of(change, ctx.config.message_bytes_max)?;
+            let entry = stream.target_of(
+                change,
+                ctx.config.message_bytes_max,
+                ctx.config.open_bytes_max,
+            )?;
             Ok((stream, entry))
         });
     let (stream, entry) = found.map_err(|outcome| match outcome {
-        Outcome::NotFound | Outcome::TooLarge if !is_next => Outcome::OutOfOrder,
+        Outcome::NotFound | Outcome::WrongForm | Outcome::TooLarge if !is_next => {
+            Outcome::OutOfOrder
+        }
         outcome => outcome,
     })?;
     let kind = change.change().map(|change| change.kind);

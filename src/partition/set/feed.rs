@@ -120,8 +120,7 @@ impl<T> PartitionSet<T> {
 
     /// Adds a gap for one [part](FeedEvent::part) of an event that its consumer has refused.
     /// `is_last` says that no other part is still to be sent, and removes the event. The user of an
-    /// `unread` stays notified. Otherwise a receiver that refuses every `unread` would get a new
-    /// one after each message, and hold up the stream each time.
+    /// `unread` gets no substitute, which a receiver that refuses them all would only refuse again.
     pub fn give_up_part(
         &mut self,
         ctx: &Context<'_>,
@@ -140,7 +139,7 @@ impl<T> PartitionSet<T> {
     }
 
     /// Replaces events of a stream that this node serves by a gap. The users of an `unread` among
-    /// them can be notified again.
+    /// them may get another one.
     fn give_up(
         &mut self,
         ctx: &Context<'_>,
@@ -150,15 +149,9 @@ impl<T> PartitionSet<T> {
     ) {
         let stored = |offset: &Offset| self.stored_event(ctx, consumer, stream, *offset);
         let events: Vec<_> = settled.iter().filter_map(stored).cloned().collect();
-        let partition = ctx.partition(stream);
-        if let Some(copy) = self.of(partition).copy() {
-            self.apply(
-                ctx,
-                partition,
-                copy.withdraw_notices_operations(stream, &events),
-            );
+        if consumer == Consumer::Webhook {
+            self.substitute_notices(ctx, stream, &settled);
         }
-        self.await_reads_again(ctx, stream, &events);
         self.drop_events(ctx, consumer, stream, &DroppedEvents { events, settled });
     }
 

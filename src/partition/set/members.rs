@@ -145,6 +145,7 @@ impl<T> PartitionSet<T> {
             room: StreamKey::Room(room.clone()),
             copy,
             log,
+            body_bytes_max: ctx.config.message_bytes_max,
             committed,
         })
     }
@@ -323,7 +324,7 @@ impl<T> PartitionSet<T> {
             // uncommitted membership. Only a pending one can be that.
             let entries = entries.filter(move |entry| {
                 entry.offset <= committed
-                    || matches!(entry.state.value, Value::Member(record) if !record.is_pending)
+                    || matches!(&entry.state.value, Value::Member(record) if !record.is_pending)
             });
             entries.filter_map(|entry| match (&entry.stream, &entry.key) {
                 (StreamKey::Room(room), Key::Member(user)) => copy

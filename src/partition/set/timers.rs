@@ -9,7 +9,7 @@ use crate::store::{Millis, Offset};
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Timer {
     pub due_ms: Millis,
-    /// The first message that no scan has covered. `None` for all messages.
+    /// The first arrival that no scan has covered. It is overdue at `due_ms`. `None` for all arrivals.
     pub first: Option<Offset>,
 }
 
@@ -22,18 +22,9 @@ pub(super) struct UnreadTimers {
 }
 
 impl UnreadTimers {
-    /// Sets a timer, unless the stream has one.
-    pub fn start(&mut self, stream: &StreamKey, timer: Timer) {
-        if !self.by_stream.contains_key(stream) {
-            self.set(stream, timer);
-        }
-    }
-
-    /// Sets a timer. If the stream has one, the earlier time and the earlier message count.
-    pub fn bring_forward(&mut self, stream: &StreamKey, timer: Timer) {
-        let old = self.by_stream.get(stream).copied().unwrap_or(timer);
-        let (due_ms, first) = (old.due_ms.min(timer.due_ms), old.first.min(timer.first));
-        self.set(stream, Timer { due_ms, first });
+    /// Returns true if a stream has a timer.
+    pub fn has(&self, stream: &StreamKey) -> bool {
+        self.by_stream.contains_key(stream)
     }
 
     /// Sets or replaces the timer of a stream.

@@ -1,20 +1,17 @@
 //! Adds the event `unread` to the feed when it is due.
 
-use std::sync::Arc;
-
 use super::PartitionSet;
 use super::timers::Timer;
 use crate::config::{WebhookEvent, millis};
 use crate::id::StreamKey;
 use crate::partition::context::Context;
 use crate::ring::PartitionId;
-use crate::store::{FeedEvent, Millis, Offset, Overdue, WhenFull};
+use crate::store::{Arrival, Consumer, Millis, NoticeContext, Offset, Overdue, WhenFull};
 
 /// Minimum time between two scans of a stream, each of which reads all its members.
 const SCAN_MS: Millis = 250;
-/// Pause after a scan, for each unit of work that it took. A sender can have all members notified
-/// again and again, by deleting what they have not read. This bounds that to 500 notices a second
-/// in one room.
+/// Pause after a scan, for each unit of work that it took. With a short `--unread-after` a sender
+/// can have all members notified again and again. This bounds that to 500 notices a second in one room.
 const WORK_MS: Millis = 2;
 /// Reading so many members is one unit of work. A scan itself and each of its operations are one
 /// unit, too.
@@ -26,15 +23,19 @@ const NEW_OWNER_MS: Millis = 2000;
 const WORK_MAX: usize = 256;
 
 impl<T> PartitionSet<T> {
-    /// Sets the timer for a message that was just accepted.
-    pub(super) fn await_read(&mut self, ctx: &Context<'_>, stream: &StreamKey, offset: Offset) {
+    /// Sets the timer for the first message that has arrived after an offset, unless the stream has one.
+    pub(super) fn await_read(&mut self, ctx: &Context<'_>, key: &StreamKey, after: Offset) {
         let feed = ctx.config.feed;
-        let copy = || self.of(ctx.partition(stream)).copy();
         if feed.filter.posts(WebhookEvent::Unread)
-            && copy().is_some_and(|copy| copy.reports_unread(stream))
+            && !self.unread.has(key)
+            && let Some(copy) = self.of(ctx.partition(key)).copy()
+            && copy.reports_unread(key)
+            && let Some(arrival) = copy
+                .stream(key)
+                .and_then(|stream| stream.arrivals(after).next())
         {
-            let (due_ms, first) = (millis(ctx.now) + feed.unread_after_ms, Some(offset));
-            self.unread.start(stream, Timer { due_ms, first });
+            let (due_ms, first) = (millis(ctx.now) + feed.unread_after_ms, Some(arrival.offset));
+            self.unread.set(key, Timer { due_ms, first });
         }
     }
 
@@ -46,29 +47,31 @@ impl<T> PartitionSet<T> {
         };
         let (due_ms, first) = (millis(ctx.now) + NEW_OWNER_MS, None);
         for (key, stream) in copy.streams().filter(|(key, _)| copy.reports_unread(key)) {
-            if key.is_room() || stream.waiting().messages > 0 {
+            if key.is_room() || stream.arrivals(stream.read).next().is_some() {
                 self.unread.set(key, Timer { due_ms, first });
             }
         }
     }
 
-    /// Sets the timer for another scan, if an `unread` is among these dropped events of one stream.
-    /// That event also stood for later messages, which need a new one.
-    pub(super) fn await_reads_again(
+    /// Notifies users of other messages, if their `unread` is among these events of the webhook, which are about to be given up.
+    pub(super) fn substitute_notices(
         &mut self,
         ctx: &Context<'_>,
         stream: &StreamKey,
-        lost: &[Arc<FeedEvent>],
+        lost: &[Offset],
     ) {
-        let notices = lost.iter().filter(|event| !event.unread_by().is_empty());
-        let notice =
-            notices.min_by_key(|event| event.record().map(|record| record.position.offset));
-        if ctx.config.feed.filter.posts(WebhookEvent::Unread)
-            && let Some((copy, notice)) = self.of(ctx.partition(stream)).copy().zip(notice)
-            && let first @ Some(_) = copy.after_lost_notice(notice)
+        let partition = ctx.partition(stream);
+        for &offset in lost
+            .iter()
+            .filter(|_| ctx.config.feed.filter.posts(WebhookEvent::Unread))
         {
-            let due_ms = millis(ctx.now) + SCAN_MS;
-            self.unread.bring_forward(stream, Timer { due_ms, first });
+            if let Some(copy) = self.of(partition).copy()
+                && let Some(event) = copy.feed.event(Consumer::Webhook, stream, offset)
+            {
+                let operations =
+                    copy.substitute_notice_operations((offset, event), notice_context(ctx));
+                self.apply(ctx, partition, operations);
+            }
         }
     }
 
@@ -92,7 +95,7 @@ impl<T> PartitionSet<T> {
     fn scan_stream(&mut self, ctx: &Context<'_>, key: &StreamKey, first: Option<Offset>) -> usize {
         let (now, partition) = (millis(ctx.now), ctx.partition(key));
         let (machine, soon) = (&self.all[self.index_of(partition)], now + SCAN_MS);
-        let Some((copy, committed)) = machine.accepting().and(machine.served()) else {
+        let Some((copy, _)) = machine.accepting().and(machine.served()) else {
             // An owner that is stalled or hands over tries again soon. Any other node drops the
             // timer, because a new owner sets its own.
             if machine.is_owner() {
@@ -109,34 +112,51 @@ impl<T> PartitionSet<T> {
         let Some(stream) = copy.stream(key) else {
             return 0;
         };
-        let (after, wait_ms) = (
-            first.map_or(0, |offset| offset - 1),
-            ctx.config.feed.unread_after_ms,
-        );
+        let after = first.map_or(0, |offset| offset - 1);
         let (mut through, mut next) = (0, None);
-        for entry in stream.after(after) {
-            if entry.offset > committed || entry.at_ms + wait_ms > now {
-                next = Some(entry);
+        for arrival in stream.arrivals(after) {
+            let due_ms = due_ms(ctx, arrival);
+            if due_ms > now && Some(arrival.offset) != first {
+                next = Some((due_ms, arrival.offset));
                 break;
             }
-            through = entry.offset;
+            through = arrival.offset;
         }
         let displaces = || key.is_room() || ctx.limits(key).when_full == WhenFull::DropOldest;
+        let stored = stream.arrivals(after).next().map(|arrival| arrival.offset);
         let overdue = Overdue {
             after,
             through,
-            is_displaced: first.is_some_and(|offset| stream.entry(offset).is_none() && displaces()),
-            committed,
-            clock: ctx.clock(),
+            is_displaced: first.is_some() && stored != first && displaces(),
         };
-        let scan = copy.scan_unread(key, overdue);
+        let scan = copy.scan_unread(key, overdue, notice_context(ctx));
         let work = scan.operations.len() + scan.members / MEMBERS_PER_WORK;
-        if let Some(entry) = next {
+        if let Some((due_ms, offset)) = next {
             let rested = soon.max(now + work as Millis * WORK_MS);
-            let (due_ms, first) = (rested.max(entry.at_ms + wait_ms), Some(entry.offset));
+            let (due_ms, first) = (rested.max(due_ms), Some(offset));
             self.unread.set(key, Timer { due_ms, first });
         }
         self.apply(ctx, partition, scan.operations);
         work
     }
+}
+
+fn notice_context(ctx: &Context<'_>) -> NoticeContext {
+    NoticeContext {
+        clock: ctx.clock(),
+        body_bytes_max: ctx.config.message_bytes_max,
+    }
+}
+
+/// Returns the time at which a message is overdue. The time of an ending is known only from its version, which is ahead if
+/// an earlier owner's clock was. It then counts from now, and the timer for it ends the wait.
+fn due_ms(ctx: &Context<'_>, arrival: Arrival<'_>) -> Millis {
+    let wait_ms = ctx.config.feed.unread_after_ms;
+    arrival
+        .entry
+        .ending()
+        .map_or(arrival.entry.at_ms + wait_ms, |ending| {
+            let age_ms = ctx.unix_ms().saturating_sub(ending.version.unix_ms());
+            millis(ctx.now) + wait_ms.saturating_sub(age_ms)
+        })
 }

@@ -1,13 +1,14 @@
-//! Decides when an owner folds the changes of a message, and when it cancels an open one.
+//! Decides when an owner folds the changes of a message, and when an open one times out.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::id::StreamKey;
-use crate::store::{Millis, Offset, Operation, PartitionLog};
+use crate::store::{Millis, Offset, Operation, PartitionLog, Version};
 
-/// Time without an append after which an open message is cancelled.
-pub(super) const OPEN_MS: Millis = 60_000;
-/// Interval between two visits of the messages that change. An append is folded by the second visit
+/// Maximum memory of a stream's unfolded changes, in bytes. From half of it on, changes are folded
+/// as soon as they are committed. Beyond it their senders wait.
+pub(super) const STEP_BYTES_MAX: usize = 1024 * 1024;
+/// Interval between two visits of the messages that change. An append is not folded before the second visit
 /// after it, so live readers have at least this long to get it as an append.
 const VISIT_MS: Millis = 1000;
 
@@ -36,16 +37,18 @@ pub(super) struct Upkeep {
     committed: Offset,
     /// The open messages, by offset.
     open: BTreeMap<Offset, Silence>,
-    /// By rising offset. Each is a step in its stream, so `STEP_BYTES_MAX` in `changes` bounds
+    /// By rising offset. Each is a step in its stream, so [`STEP_BYTES_MAX`] bounds
     /// them.
     pub urgent: VecDeque<UrgentFold>,
 }
 
 impl Upkeep {
-    /// Returns the operations that fold old changes, and those that cancel messages.
+    /// Returns the operations that fold old changes, and those that close silent messages. `clock` is
+    /// the node's wall clock.
     pub(super) fn visit(
         &mut self,
         now: Millis,
+        clock: Version,
         copy: &PartitionLog,
         committed: Offset,
     ) -> Vec<Operation> {
@@ -54,8 +57,10 @@ impl Upkeep {
         let through = std::mem::replace(&mut self.committed, committed).min(committed);
         let (known, mut operations) = (std::mem::take(&mut self.open), Vec::new());
         for (key, stream) in copy.changing_streams() {
+            // Long messages that wait for their next append must not keep the room for steps from the others.
+            let is_crowded = stream.step_bytes() >= STEP_BYTES_MAX / 4;
             for entry in stream.changing() {
-                if entry.can_fold(through) {
+                if entry.can_fold(through) && (is_crowded || entry.is_worth_folding()) {
                     operations.push(Operation::Fold {
                         stream: key.clone(),
                         target: entry.offset,
@@ -70,10 +75,11 @@ impl Upkeep {
                     .get(&entry.offset)
                     .filter(|silence| silence.after == after);
                 let since_ms = known.map_or(now, |silence| silence.since_ms);
-                if now < since_ms + OPEN_MS {
+                let timeout = entry.message.meta_and_body().0.timeout;
+                if now < since_ms + 1000 * Millis::from(timeout.seconds()) {
                     self.open.insert(entry.offset, Silence { after, since_ms });
                 } else {
-                    operations.push(entry.cancel_operation(key));
+                    operations.push(entry.time_out_operation(key, copy.next_version(clock)));
                 }
             }
         }

@@ -50,7 +50,8 @@ impl<T> PartitionSet<T> {
         // list.
         let wants_positions = messages.first().is_some_and(Message::is_of_backend);
         let partition = ctx.partition(stream);
-        let (mut targets, mut first_new) = (std::mem::take(&mut self.targets), None);
+        let mut targets = std::mem::take(&mut self.targets);
+        let before = self.of(partition).copy().map_or(0, PartitionLog::end);
         self.change(ctx, partition, |machine, step| {
             let mut outcomes = Vec::with_capacity(messages.len());
             for message in messages {
@@ -85,9 +86,7 @@ impl<T> PartitionSet<T> {
                             age_ms: 0,
                             is_restored: false,
                         };
-                        let offset = machine.append(step, &operation);
-                        first_new = first_new.or(offset);
-                        appended(offset)
+                        appended(machine.append(step, &operation))
                     }
                     Ok(Admission::Amendment(amendment)) => {
                         let limiting = machine
@@ -128,9 +127,7 @@ impl<T> PartitionSet<T> {
         let lookups = targets.new.drain(..).map(Box::new);
         self.effects.extend(lookups.map(Effect::LookUp));
         self.targets = targets;
-        if let Some(offset) = first_new {
-            self.await_read(ctx, stream, offset);
-        }
+        self.await_read(ctx, stream, before);
         if displaced_count > 0 {
             self.effects.push_back(Effect::Displaced(displaced_count));
         }
@@ -273,7 +270,7 @@ fn check<T>(
 ) -> Result<Admission, Outcome> {
     let accepting = machine.accepting().filter(|_| ctx.has_majority);
     let (copy, copies) = accepting.ok_or_else(|| refusal(ctx, ctx.partition(stream)))?;
-    if let Some(offset) = copy.accepted(&key) {
+    if let Some(offset) = copy.original_of(stream, &key, message) {
         return Ok(Admission::Repeat(offset));
     }
     // These checks precede the check of the order, so that all messages of a burst are refused for

@@ -100,7 +100,7 @@ struct UserRoom<'a> {
     room: &'a str,
     #[schema(value_type = schemas::Rights)]
     rights: &'static str,
-    /// Number of messages after `read`, also those that are no longer stored.
+    /// Number of others' messages after `read`, also those that are no longer stored. One that grows counts from its end.
     unread: u64,
     read: PositionFields,
     /// The position for which the other fields are true.

@@ -11,7 +11,7 @@ use super::objects::{
     StreamObject,
 };
 use crate::error::ErrorCode;
-use crate::protocol::event::{EVENTS_DROPPED, Event, UNSUBSCRIBED};
+use crate::protocol::event::{EVENTS_DROPPED, Event, UNSUBSCRIBED, Welcome};
 use crate::protocol::message::Message;
 use crate::protocol::outgoing::Outgoing;
 use crate::protocol::reply::Reply;
@@ -133,14 +133,7 @@ fn reply(reply: &Reply) -> Bytes {
 fn event(event: &Event) -> Bytes {
     let object = |object: Object<'_>| frames([object], event.size());
     match event {
-        Event::Welcome(welcome) => object(Object::Welcome {
-            user: welcome.user.as_str(),
-            session: AsText(welcome.session),
-            node: welcome.node.as_str(),
-            start: welcome.start.map(Into::into),
-            heartbeat_ms: welcome.heartbeat_ms,
-            max_message_bytes: welcome.message_bytes_max,
-        }),
+        Event::Welcome(welcome) => object(welcome_object(welcome)),
         Event::Member { room, user, joined } => {
             let (room, user) = (room.as_str(), user.as_str());
             object(if *joined {
@@ -236,4 +229,16 @@ fn event(event: &Event) -> Bytes {
 
 fn error<'a>(error: ErrorFields<'a>, about: Option<ErrorSubject<'a>>) -> Object<'a> {
     Object::Error { error, about }
+}
+
+fn welcome_object(welcome: &Welcome) -> Object<'_> {
+    Object::Welcome {
+        user: welcome.user.as_str(),
+        session: AsText(welcome.session),
+        node: welcome.node.as_str(),
+        start: welcome.start.map(Into::into),
+        heartbeat_ms: welcome.heartbeat_ms,
+        max_message_bytes: welcome.message_bytes_max,
+        dedupe_window_ms: welcome.dedupe_window_ms,
+    }
 }

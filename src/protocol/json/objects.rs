@@ -15,7 +15,7 @@ use crate::protocol::message::Message;
 use crate::protocol::page::Messages;
 use crate::protocol::reply::{JoinedRoom, Receipt};
 use crate::protocol::room::{RosterPage, Start};
-use crate::store::{ChangeKind, EpochId, MessageState, Position};
+use crate::store::{Addition, ChangeKind, EpochId, MessageState, Position};
 use crate::util::json::AsText;
 
 /// Appends an object in compact JSON.
@@ -59,6 +59,7 @@ pub enum Object<'a> {
         start: Option<StartFields>,
         heartbeat_ms: u64,
         max_message_bytes: usize,
+        dedupe_window_ms: u64,
     },
     Joined {
         room: &'a str,
@@ -198,6 +199,10 @@ pub struct MessageObject<'a> {
     #[schema(value_type = Option<schemas::MessageState>, inline)]
     #[serde(skip_serializing_if = "Option::is_none")]
     state: Option<&'static str>,
+    /// Only in `last`: the body has grown beyond `--max-message-bytes`, and this is its first 4 KiB.
+    #[schema(value_type = Option<bool>)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    truncated: bool,
     /// When it was accepted, in milliseconds since the Unix epoch.
     ts: u64,
 }
@@ -222,6 +227,7 @@ impl<'a> From<Message<'a>> for MessageObject<'a> {
             body: CheckedJson(message.body),
             tags: (!tags.is_empty()).then_some(CheckedJson(tags)),
             state: message.meta.state.map(MessageState::as_str),
+            truncated: message.meta.is_truncated,
             ts: message.ts_ms,
         }
     }
@@ -255,7 +261,10 @@ pub struct Appended<'a> {
     position: Option<PositionFields>,
     from: &'a str,
     target: &'a str,
-    text: CheckedJson<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    parts: Option<CheckedJson<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    text: Option<CheckedJson<'a>>,
 }
 
 impl<'a> From<Message<'a>> for StreamObject<'a> {
@@ -268,12 +277,14 @@ impl<'a> From<Message<'a>> for StreamObject<'a> {
             message.position.map(PositionFields::from),
         );
         if change.kind == ChangeKind::Append {
+            let addition = Addition::of(message.body);
             return Self::Appended(Appended {
                 stream,
                 position,
                 from: message.from,
                 target: change.target,
-                text: CheckedJson(message.body),
+                parts: addition.parts.map(CheckedJson),
+                text: addition.text.map(CheckedJson),
             });
         }
         // The change has its own position. The message inside it gets the position at which it was first stored.
@@ -346,8 +357,12 @@ impl<'a> From<&'a Receipt> for Status<'a> {
                 code,
                 ref message,
                 retry_after,
+                state,
             } => Self::Failed {
-                error: ErrorFields::new(code, message).with_retry_after(retry_after),
+                error: ErrorFields {
+                    state: state.map(MessageState::as_str),
+                    ..ErrorFields::new(code, message).with_retry_after(retry_after)
+                },
             },
         }
     }
@@ -386,6 +401,10 @@ pub struct ErrorFields<'a> {
     /// status 429 or 503 has the same time as `Retry-After`, in whole seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_ms: Option<u64>,
+    /// With `closed`: the state of the message. Absent if it is complete.
+    #[schema(value_type = Option<schemas::MessageState>, inline)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    state: Option<&'static str>,
 }
 
 impl<'a> ErrorFields<'a> {
@@ -396,6 +415,7 @@ impl<'a> ErrorFields<'a> {
             message,
             retry: code.retry(),
             retry_after_ms: None,
+            state: None,
         }
     }
 

@@ -15,11 +15,11 @@ use crate::protocol::conversation::{
 use crate::protocol::message::Recipient;
 use crate::protocol::page::{PAGE_MESSAGES_MAX, Page};
 use crate::protocol::request::{
-    Call, InvalidRequest, Join, JoinRoom, Qos, REQUEST_ID_BYTES_MAX, Request, RequestLimits,
-    SendKind, SendMeta, SendRequest, bad, check_qos, checked_method, checked_position,
-    checked_room, checked_target, checked_user, is_request_id,
+    Call, InvalidRequest, Join, JoinRoom, NO_ADDITION, Qos, REQUEST_ID_BYTES_MAX, Request,
+    RequestLimits, SendKind, SendMeta, SendRequest, bad, check_qos, checked_method,
+    checked_position, checked_room, checked_target, checked_timeout, checked_user, is_request_id,
 };
-use crate::store::Resume;
+use crate::store::{Addition, Resume};
 use crate::util::hidden::Hidden;
 
 /// Parses a text message of a client. Unknown fields are ignored.
@@ -47,12 +47,21 @@ pub(crate) fn parse_read<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>
 fn backend_fields(kind: &str) -> Result<&'static [&'static str], Refusal> {
     Ok(match kind {
         "send" => &[
-            "from", "to", "id", "body", "qos", "notify", "open", "echo", "type",
+            "from",
+            "to",
+            "id",
+            "body",
+            "qos",
+            "notify",
+            "open",
+            "timeout_s",
+            "echo",
+            "type",
         ],
         "edit" => &["from", "to", "id", "target", "body", "qos", "echo", "type"],
         "delete" => &["from", "to", "id", "target", "qos", "echo", "type"],
         "append" => &[
-            "from", "to", "id", "target", "text", "done", "qos", "echo", "type",
+            "from", "to", "id", "target", "text", "parts", "done", "qos", "echo", "type",
         ],
         "cancel" => &[
             "from", "to", "id", "target", "author", "qos", "echo", "type",
@@ -164,9 +173,9 @@ fn send<'a>(kind: &str, fields: &Fields<'a>) -> Result<SendRequest<'a>, Refusal>
 }
 
 /// Reads the fields in which a `send` and the changes differ. Returns what the request is, and its body.
-fn content<'a>(kind: &str, fields: &Fields<'a>) -> Result<(SendKind, &'a str), Refusal> {
+fn content<'a>(kind: &str, fields: &Fields<'a>) -> Result<(SendKind, Cow<'a, str>), Refusal> {
     let target = || checked_target(&fields.string("target")?);
-    Ok(match kind {
+    let (kind, body) = match kind {
         "edit" => (
             SendKind::Edit { target: target()? },
             fields.required("body")?,
@@ -174,12 +183,18 @@ fn content<'a>(kind: &str, fields: &Fields<'a>) -> Result<(SendKind, &'a str), R
         "delete" => (SendKind::Delete { target: target()? }, "null"),
         "append" => {
             let (target, done) = (target()?, fields.flag("done")?.unwrap_or(false));
-            let nothing = done.then_some("\"\"");
-            let text = fields
-                .get("text")?
-                .or(nothing)
-                .ok_or_else(|| bad("`text` is missing"))?;
-            (SendKind::Append { target, done }, text)
+            let (parts, text) = (fields.get("parts")?, fields.get("text")?);
+            if parts.or(text).is_none() && !done {
+                return Err(bad("`text` is missing"));
+            }
+            // Otherwise an object in `text` would pass for a body with parts.
+            if text.is_some_and(|text| !text.starts_with('"')) {
+                return Err(bad(NO_ADDITION));
+            }
+            return Ok((
+                SendKind::Append { target, done },
+                Addition { parts, text }.body(),
+            ));
         }
         "cancel" => {
             let author = fields
@@ -188,15 +203,28 @@ fn content<'a>(kind: &str, fields: &Fields<'a>) -> Result<(SendKind, &'a str), R
             let (target, author) = (target()?, author.transpose()?);
             (SendKind::Cancel { target, author }, "null")
         }
-        _ if fields.flag("open")? == Some(true) => (SendKind::Open, fields.required("body")?),
-        _ => (SendKind::Message, fields.required("body")?),
-    })
+        _ => (opening(fields)?, fields.required("body")?),
+    };
+    Ok((kind, body.into()))
+}
+
+/// Reads whether a `send` makes a complete message or an open one.
+fn opening(fields: &Fields<'_>) -> Result<SendKind, Refusal> {
+    // A field of another type is refused like a wrong value.
+    let timeout = fields
+        .get("timeout_s")?
+        .map(|raw| checked_timeout(raw.parse().unwrap_or(0)));
+    match (fields.flag("open")?, timeout.transpose()?) {
+        (Some(true), timeout) => Ok(SendKind::Open(timeout.unwrap_or_default())),
+        (_, None) => Ok(SendKind::Message),
+        (_, Some(_)) => Err(bad("`timeout_s` needs `open`")),
+    }
 }
 
 /// Reads all fields of a `send` or of a change except `to`.
 fn send_to<'a>(kind: &str, fields: &Fields<'a>, to: Recipient) -> Result<SendRequest<'a>, Refusal> {
     let (kind, body) = content(kind, fields)?;
-    let body = within_limits(body)?.into();
+    within_limits(&body)?;
     let qos = match fields.get("qos")? {
         None => Qos::default_for(&to),
         Some("0") => Qos::AtMostOnce,
@@ -210,7 +238,7 @@ fn send_to<'a>(kind: &str, fields: &Fields<'a>, to: Recipient) -> Result<SendReq
         (Qos::AtMostOnce, None) => Cow::Borrowed(""),
         _ => id(fields)?,
     };
-    let send = SendRequest {
+    let mut send = SendRequest {
         id,
         to,
         body,
@@ -222,7 +250,7 @@ fn send_to<'a>(kind: &str, fields: &Fields<'a>, to: Recipient) -> Result<SendReq
             ..SendMeta::default()
         },
     };
-    send.meta.kind.check(&send).map_err(bad)?;
+    send.prepare().map_err(bad)?;
     Ok(send)
 }
 

@@ -24,12 +24,13 @@ pub(crate) struct Recipient {
 }
 
 #[derive(ToSchema)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "snake_case")]
 pub(crate) enum MessageState {
     Open,
     Cancelled,
     Edited,
     Deleted,
+    TimedOut,
 }
 
 /// Returns the schema of the `code` of an error.

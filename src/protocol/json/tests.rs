@@ -874,10 +874,11 @@ fn the_position_in_a_welcome_follows_the_node() {
             start,
             heartbeat_ms: 25_000,
             message_bytes_max: 65_536,
+            dedupe_window_ms: 600_000,
             expires_at: None,
         }))
     };
-    let without = r#"{"type":"welcome","user":"alice","session":"000000000000001f","node":"n2","heartbeat_ms":25000,"max_message_bytes":65536}"#;
+    let without = r#"{"type":"welcome","user":"alice","session":"000000000000001f","node":"n2","heartbeat_ms":25000,"max_message_bytes":65536,"dedupe_window_ms":600000}"#;
     assert_eq!(text(welcome(None)), without);
     for (recovered, said) in [
         (None, ""),

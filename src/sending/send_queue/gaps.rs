@@ -11,11 +11,11 @@ use std::time::Duration;
 use super::source::{SenderHandle, Source};
 use crate::error::Outcome;
 use crate::id::StreamKey;
-use crate::store::{ChangeKind, Message, MessageKey, MessageState};
+use crate::store::{ChangeKind, Message, MessageKey, MessageState, OpenTimeout};
 use crate::util::map::Map;
 
-/// Time for which a gap outlasts its last failure. The owner has cancelled the message by then, also after a take-over.
-const KEPT: Duration = Duration::from_secs(120);
+/// Time for which a gap outlasts its last failure. The message has timed out by then, whatever its timeout is.
+const KEPT: Duration = Duration::from_secs(OpenTimeout::SECONDS_MAX as u64 + 120);
 /// Interval between two searches for old gaps, and for those of sessions that have ended.
 const EXPIRE: Duration = Duration::from_secs(5);
 /// Maximum number of parts in one gap. Further ones are [`FORGOTTEN`].
@@ -149,7 +149,11 @@ impl<S: SenderHandle> Gaps<S> {
         (number, message): (u64, &Message),
         outcome: Outcome,
     ) {
-        let is_failure = !matches!(outcome, Outcome::Done | Outcome::Repeated | Outcome::Closed);
+        // An append of the wrong form can never be repeated with success, so the later ones do not wait for it.
+        let is_failure = !matches!(
+            outcome,
+            Outcome::Done | Outcome::Repeated | Outcome::Closed(_) | Outcome::WrongForm
+        );
         if (!is_failure && self.by_text.is_empty()) || !is_part(message) {
             return;
         }
@@ -218,7 +222,7 @@ impl<S: SenderHandle> Gaps<S> {
         let before = gap.failed.len();
         let closed = match outcome {
             // The owner has the parts before an append. Those before an opening send were not of this text.
-            Outcome::Done => gap.count_before(number, key),
+            Outcome::Done | Outcome::WrongForm => gap.count_before(number, key),
             // The owner recognises a repeat whatever precedes it.
             Outcome::Repeated => 0,
             _ => before,

@@ -18,6 +18,7 @@ use crate::store::log::PartitionLog;
 use crate::store::member::MembershipRecord;
 use crate::store::members::record;
 use crate::store::operation::Operation;
+use crate::store::own_messages::OwnMessages;
 use crate::store::tally::{Recount, Tally};
 use crate::store::version::Version;
 
@@ -41,7 +42,9 @@ fn restored(own: Option<&Versioned>, saved: &Versioned) -> Versioned {
         count: 0,
         has_read: false,
         is_pending: true,
-        ..member
+        notice: 0,
+        own: OwnMessages::default(),
+        ..*member
     };
     unread.at(version)
 }
@@ -52,7 +55,13 @@ impl PartitionLog {
     pub(super) fn saved(&self, mut entry: KeyedEntry) -> Option<KeyedEntry> {
         match (&entry.key, &mut entry.state.value) {
             (Key::Room(_), _) | (Key::Tally, Value::Removed) => return None,
-            (_, Value::Member(member)) => member.read = 0,
+            (Key::Member(user), Value::Member(member)) => {
+                // A backup has no endings. So the count goes back before the answers whose end the member has not read.
+                member.count = self.count_before_unread_endings(&entry.stream, user, member);
+                // A restore needs to know only whether a notice has told the member of all messages.
+                let is_notified = member.notice > self.last_offset(&entry.stream);
+                (member.read, member.notice) = (0, is_notified.into());
+            }
             (_, Value::Tally(tally)) => {
                 let tally = Arc::make_mut(tally);
                 (tally.offset, tally.trail) = (0, Vec::new());
@@ -137,6 +146,7 @@ impl PartitionLog {
         saved: &Versioned,
     ) -> Vec<Operation> {
         let own = self.keyed(room, &key);
+        let is_taken = own.is_none_or(|own| own.version < saved.version);
         let (mut state, mut operations) = (restored(own, saved), Vec::new());
         if let (Value::Member(member), Some((saved, _))) =
             (&mut state.value, record(Some(saved), None))
@@ -146,6 +156,11 @@ impl PartitionLog {
             if count > member.count {
                 (member.count, member.has_read) = (count, saved.has_read);
                 member.read = member.read.max(self.offset_of(room, count));
+            }
+            if is_taken {
+                member.own = saved.own.between(member.count, self.last_number(room));
+                // The restored messages must not cause the same push again.
+                member.notice = if saved.notice > 0 { self.end() } else { 0 };
             }
         }
         if own != Some(&state) {

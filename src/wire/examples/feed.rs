@@ -52,10 +52,7 @@ fn operations() -> Vec<Operation> {
         rights,
         version: VERSION,
     };
-    let notified = Operation::Notified {
-        inbox: inbox("bob"),
-        is_notified: true,
-    };
+    let notified = Operation::Notified(inbox("bob"));
     let count = |name| UnreadCount {
         user: user(name),
         count: 3,
@@ -97,7 +94,7 @@ pub fn requests() -> Vec<(&'static str, Request)> {
     let (partition, consumer) = (PartitionId(300), Consumer::Webhook);
     let content = Chunk {
         streams: vec![StreamState {
-            is_notified: true,
+            notice: 17,
             ..stream()
         }],
         keyed: Vec::new(),

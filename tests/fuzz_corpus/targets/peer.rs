@@ -361,6 +361,7 @@ fn config() -> RouterConfig {
         absence_ms: 30 * 24 * 3_600_000,
         node_bytes_max: 4 * 1024 * 1024,
         message_bytes_max: 64 * 1024,
+        open_bytes_max: 512 * 1024,
         shares: Shares {
             user_of_node: 100,
             user_of_inbox: 100,

@@ -240,7 +240,7 @@ fn a_session_with_too_many_failed_appends_is_closed() {
 
 #[test]
 fn an_append_over_the_rate_or_the_size_leaves_no_hole() {
-    let flags = "--message-rate 100 --message-burst 20 --max-message-bytes 1024";
+    let flags = "--message-rate 100 --message-burst 20 --max-open-message-bytes 1024";
     let cluster = Cluster::of(1, &flags.split(' ').collect::<Vec<_>>());
     let (to, mut ann) = (json!({"room": "r"}), connect(&cluster, 0, "ann", ""));
     let append = |id: usize, text: &str| {
@@ -279,4 +279,137 @@ fn an_append_over_the_rate_or_the_size_leaves_no_hole() {
         post(&cluster, 0, &request)
     });
     assert_eq!(statuses, [200, 413, 413, 200]);
+}
+
+/// Sends a backend's request to the room `r` in the name `bot`, and returns its receipt.
+fn post_as_bot(cluster: &Cluster, index: usize, fields: &str) -> Value {
+    let body = format!(r#"{{"from":"bot","to":{{"room":"r"}},{fields}}}"#);
+    let response = http::call(
+        cluster.nodes[index].admin,
+        ("POST", "/v1/send"),
+        &[],
+        body.as_bytes(),
+    );
+    response.expect("an answer").json()
+}
+
+/// Returns a cluster of two nodes in which `ann` is a member of the room `r`, and a session of hers.
+fn with_member() -> (Cluster, Client) {
+    let cluster = Cluster::of(2, &[]);
+    let added = http::call(
+        cluster.nodes[0].admin,
+        ("PUT", "/v1/rooms/r/members/ann"),
+        &[],
+        b"",
+    );
+    assert_eq!(added.expect("an answer").status, 200);
+    let ann = connect(&cluster, 1, "ann", "");
+    (cluster, ann)
+}
+
+#[test]
+fn an_answer_grows_by_parts_and_an_append_of_the_wrong_form_changes_nothing() {
+    let (cluster, mut ann) = with_member();
+    let bot = |fields: &str| outcome(&post_as_bot(&cluster, 0, fields));
+    let append = |id: &str, fields: &str| {
+        bot(&format!(
+            r#""type":"append","id":"{id}","target":"a",{fields}"#
+        ))
+    };
+    for wrong in [
+        r#""body":[1],"open":true"#,
+        r#""body":"","timeout_s":5"#,
+        r#""body":"","open":true,"timeout_s":3601"#,
+    ] {
+        assert_eq!(bot(&format!(r#""id":"a",{wrong}"#)), "bad_request");
+    }
+    assert_eq!(
+        bot(r#""id":"a","body":[],"open":true,"timeout_s":3600"#),
+        "accepted"
+    );
+    assert_eq!(next(&mut ann)["body"], json!([]));
+    for wrong in [
+        r#""text":"x""#,
+        r#""parts":[1]"#,
+        r#""text":{"parts":[]}"#,
+        r#""parts":[{}],"text":"x""#,
+    ] {
+        assert_eq!(append("wrong", wrong), "bad_request");
+    }
+    let parts = json!([{"type": "tool-call"}, {"text": "It", "type": "text"}]);
+    assert_eq!(
+        append("1", &format!(r#""parts":{parts},"text":" arrives""#)),
+        "accepted"
+    );
+    let appended = next(&mut ann);
+    assert_eq!(
+        (&appended["parts"], &appended["text"]),
+        (&parts, &json!(" arrives"))
+    );
+    assert_eq!(append("2", r#""text":" today.","done":true"#), "accepted");
+    let whole = json!([{"type": "tool-call"}, {"text": "It arrives today.", "type": "text"}]);
+    assert_eq!(next(&mut ann)["message"]["body"], whole);
+}
+
+#[test]
+fn the_error_closed_tells_a_timeout_from_the_stop_button() {
+    let (cluster, mut ann) = with_member();
+    post_as_bot(&cluster, 0, r#""id":"stopped","body":"","open":true"#);
+    let cancel = json!({"type": "cancel", "id": "c", "target": "stopped", "author": "bot"});
+    assert_eq!(ask(&mut ann, &json!({"room": "r"}), cancel), "accepted");
+    post_as_bot(
+        &cluster,
+        0,
+        r#""id":"slow","body":"","open":true,"timeout_s":1"#,
+    );
+    let timed_out = ann.find(PATIENCE, |frame| frame["message"]["state"] == "timed_out");
+    assert_eq!(timed_out.expect("a change")["message"]["id"], "slow");
+    // One of the two nodes has to ask the other.
+    for (index, (target, state)) in [("stopped", "cancelled"), ("slow", "timed_out")]
+        .repeat(2)
+        .into_iter()
+        .enumerate()
+    {
+        let append = format!(r#""type":"append","id":"{index}","target":"{target}","text":"x""#);
+        let error = &post_as_bot(&cluster, index / 2, &append)["error"];
+        assert_eq!(
+            (&error["code"], &error["state"]),
+            (&json!("closed"), &json!(state))
+        );
+    }
+}
+
+#[test]
+fn an_answer_takes_512_kib_of_utf8_and_a_list_has_only_its_beginning() {
+    let (cluster, mut ann) = with_member();
+    post_as_bot(&cluster, 0, r#""id":"a","body":"","open":true"#);
+    let append = |id: usize, text: &str, done: bool| {
+        let fields =
+            format!(r#""type":"append","id":"{id}","target":"a","text":"{text}","done":{done}"#);
+        outcome(&post_as_bot(&cluster, 0, &fields))
+    };
+    // 16 KiB of UTF-8, which take nearly 48 KiB as they are written here.
+    let piece = r"\u044f".repeat(8191) + r#"\n\""#;
+    (0..32).for_each(|id| assert_eq!(append(id, &piece, false), "accepted"));
+    assert_eq!(
+        [append(32, "x", false), append(33, "", true)],
+        ["too_large", "accepted"]
+    );
+
+    let whole = ("я".repeat(8191) + "\n\"").repeat(32);
+    // Together these pages are several times as large as the session's outbox.
+    let ids = ["h1", "h2", "h3", "h4", "h5", "h6"];
+    for id in ids {
+        ann.send_json(&json!({"type": "history", "id": id, "stream": "room:r"}));
+    }
+    for _ in ids {
+        let page = ann.find(PATIENCE, |frame| frame["type"] == "history");
+        assert!(page.expect("a page")["messages"][0]["body"] == whole);
+    }
+    let reply = ann.request(&json!({"type": "rooms", "id": "q"}));
+    let last = &reply["rooms"][0]["last"];
+    assert_eq!(
+        (&last["body"], &last["truncated"]),
+        (&json!("я".repeat(2047)), &json!(true))
+    );
 }

@@ -73,7 +73,7 @@ fn changes_survive_crashes_and_a_backup_and_old_texts_leave_the_files() {
         json!({"type": "edit", "id": "e", "target": "1", "body": "final"}),
     );
     send(node, json!({"type": "delete", "id": "x", "target": "2"}));
-    let with = |text| json!([[["final", "edited"], [null, "deleted"], [text, "open"]], 2]);
+    let with = |text| json!([[["final", "edited"], [null, "deleted"], [text, "open"]], 1]);
     // The first start reads the changes from the journal, and the second one has their result in a checkpoint.
     for (before, id) in [("ab", "c"), ("abc", "d")] {
         node.signal(Signal::Kill);

@@ -37,6 +37,7 @@ fn the_first_message_is_a_welcome_with_all_fields() {
         "offset",
         "heartbeat_ms",
         "max_message_bytes",
+        "dedupe_window_ms",
     ];
     assert_keys(&text, &keys, &["recovered"]);
     let welcome: Value = serde_json::from_str(&text).expect("valid JSON");
@@ -44,6 +45,7 @@ fn the_first_message_is_a_welcome_with_all_fields() {
     assert_eq!(welcome["user"], "alice");
     assert_eq!(welcome["heartbeat_ms"], 25_000);
     assert_eq!(welcome["max_message_bytes"], 65_536);
+    assert_eq!(welcome["dedupe_window_ms"], 600_000);
     let (_, other) = Client::welcomed(&cluster.nodes[1].url("alice"));
     assert!(welcome["session"].is_string(), "{welcome}");
     assert_ne!(welcome["session"], other["session"]);

@@ -61,7 +61,7 @@ fn a_conversation_is_told_in_its_order() {
 }
 
 #[test]
-fn a_silent_user_is_reported_once_although_the_owner_dies() {
+fn a_silent_user_is_reported_once_for_each_newer_message_although_the_owner_dies() {
     let flags = ["--webhook-events=unread", "--unread-after=2s"];
     let (mut cluster, receiver) = cluster_and_receiver(3, &flags, |_| 204);
     let users = cluster.users_of(2, "u", 3);
@@ -82,7 +82,7 @@ fn a_silent_user_is_reported_once_although_the_owner_dies() {
     receiver.wait_for(&users[2], 1);
     assert_eq!(
         field(&receiver.events_of(&users[0]), "message_id"),
-        ["told"]
+        ["told", "more"]
     );
 }
 

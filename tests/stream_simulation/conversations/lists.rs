@@ -114,11 +114,11 @@ impl World {
         unread: usize,
     ) -> Result<(), String> {
         let room = &self.chat.rooms[room];
-        let allowed = room.unread(user, asked, loss);
+        let allowed = room.unread(user, (asked, self.now), loss);
         self.chat.checks.counts += 1;
         self.chat.checks.exact_counts += u64::from(allowed.start() == allowed.end());
         let standing = room.standing(user, (asked, self.now), loss);
-        let read_before = room.read_before(user, standing, asked, loss);
+        let read_before = standing.counts_from(loss);
         let is_right = allowed.contains(&unread)
             // After a loss, a message may be stored a second time.
             || (*allowed.end()..=2 * room.messages.len()).contains(&unread)

@@ -29,9 +29,11 @@ pub struct Read {
 struct Order {
     began: u64,
     offsets: BTreeMap<usize, u64>,
+    /// The offsets at which open messages have ended.
+    endings: BTreeMap<usize, u64>,
 }
 
-/// A place at which an owner has accepted a message. The sender has read everything up to there, if it is a member.
+/// A place at which an owner has accepted a message. The read position of a sender who has nothing unread moves there.
 #[derive(Debug)]
 struct Acceptance {
     user: usize,
@@ -71,6 +73,12 @@ pub struct Standing {
 }
 
 impl Standing {
+    /// Returns a time before which all complete messages count as read, because the membership began later.
+    pub fn counts_from(self, loss: LastLoss) -> u64 {
+        let start = self.began_with.filter(|call| !loss.is_since(call.began));
+        start.map_or(0, |call| call.began)
+    }
+
     /// Returns whether the user's index may have lost its entry for the membership.
     pub fn may_be_lost_in(self, index: LastLoss) -> bool {
         index.is_since(self.began_with.map_or(0, |call| call.began))
@@ -99,7 +107,16 @@ impl Conversation {
         let order = self.orders.entry(epoch).or_insert_with(|| Order {
             began: now,
             offsets: BTreeMap::new(),
+            endings: BTreeMap::new(),
         });
+        for entry in copy.messages(&self.key) {
+            if let Some(ending) = entry.ending() {
+                order.endings.insert(
+                    entry.message.id()[1..].parse().expect("a number"),
+                    ending.offset,
+                );
+            }
+        }
         let entries = copy
             .stream(&self.key)
             .into_iter()
@@ -193,13 +210,19 @@ impl Conversation {
     }
 
     /// Returns the values that a member's `unread` may have, if it was asked for at `asked`.
-    pub fn unread(&self, user: usize, asked: u64, loss: LastLoss) -> RangeInclusive<usize> {
+    pub fn unread(
+        &self,
+        user: usize,
+        (asked, now): (u64, u64),
+        loss: LastLoss,
+    ) -> RangeInclusive<usize> {
         let standing = self.standing(user, (asked, u64::MAX), loss);
-        let read_before = self.read_before(user, standing, asked, loss);
+        let read_before = standing.counts_from(loss);
         let messages = || self.messages.iter().enumerate();
         let surely = messages().filter(|(number, message)| {
             self.keeps(message, asked, loss)
                 && !message.may_be_deleted()
+                && message.has_ended(asked, loss)
                 && message.sent.began > standing.began_by
                 && !self.may_be_read(user, *number)
         });
@@ -208,27 +231,27 @@ impl Conversation {
                 .deletion()
                 .is_some_and(|deletion| deletion.holds(asked, loss))
                 && !self.amended.contains(number);
-            let is_earlier = message.sent.ended < read_before && !loss.is_since(message.sent.began);
+            let is_earlier = message.sent.ended < read_before
+                && !message.is_open
+                && !loss.is_since(message.sent.began);
+            // An open message that has left its stream counts like a complete one: for good if it is dropped, and until the
+            // commit if it is erased.
+            let is_open = message.grows()
+                && !message.may_be_cancelled(now)
+                && !self.may_drop
+                && !self.may_be_erased(message);
             let was_stored = self
                 .versions
                 .range((*number, 0)..(number + 1, 0))
                 .next()
                 .is_some();
-            was_stored && !(is_deleted || is_earlier || self.is_read(user, *number, asked, loss))
+            was_stored
+                && !(is_deleted
+                    || is_earlier
+                    || is_open
+                    || self.is_read(user, *number, asked, loss))
         });
         surely.count()..=possibly.count()
-    }
-
-    /// Returns a time before which all accepted messages are read, because the membership or a message of the user followed.
-    pub fn read_before(&self, user: usize, standing: Standing, at: u64, loss: LastLoss) -> u64 {
-        let own = self.messages.iter().filter(|message| message.user == user);
-        let own = own
-            .map(|message| message.sent)
-            .filter(|sent| self.is_members(user, sent, at, loss));
-        let start = standing
-            .began_with
-            .filter(|call| !loss.is_since(call.began));
-        own.chain(start).map(|fact| fact.began).max().unwrap_or(0)
     }
 
     /// Returns whether a request of the user holds, and the user was a member while it was under way.
@@ -245,6 +268,10 @@ impl Conversation {
             };
             let was_dropped = message.sent.holds(order.began, loss);
             let offset = order.offsets.get(&number);
+            let offset = match order.endings.get(&number) {
+                None if message.is_open => offset.and(Some(&u64::MAX)),
+                ending => ending.or(offset),
+            };
             fact.holds(at, loss) && offset.map_or(was_dropped, |offset| *offset <= position.offset)
         };
         message.user == user && self.is_members(user, &message.sent, at, loss) || reads.any(covers)
@@ -253,19 +280,25 @@ impl Conversation {
     fn may_be_read(&self, user: usize, number: usize) -> bool {
         let message = &self.messages[number];
         let covers = |epoch: EpochId, through: u64, until: u64| {
-            let offset = self
-                .orders
-                .get(&epoch)
-                .and_then(|order| order.offsets.get(&number));
+            let order = self.orders.get(&epoch);
+            // Once a message that was open is dropped, its beginning counts in place of its end.
+            let is_by_end = message.is_open && !self.may_drop;
+            let offsets = order.map(|order| {
+                if is_by_end {
+                    &order.endings
+                } else {
+                    &order.offsets
+                }
+            });
+            let offset = offsets.and_then(|offsets| offsets.get(&number));
             // The order of an epoch lacks the messages that were dropped before it.
             offset.is_some_and(|offset| *offset <= through)
                 || self.may_drop && offset.is_none() && message.sent.began <= until
         };
         let mut reads = self.reads.iter().filter(|read| read.user == user);
-        let mut own = self
-            .acceptances
-            .iter()
-            .filter(|acceptance| acceptance.user == user);
+        // An own message passes only what is not unread, such as the beginning of an open message.
+        let mut own = (self.acceptances.iter())
+            .filter(|acceptance| acceptance.user == user && message.is_open && self.may_drop);
         message.user == user
             || own.any(|acceptance| covers(acceptance.epoch, acceptance.offset, acceptance.at))
             || reads.any(|Read { position, fact, .. }| {

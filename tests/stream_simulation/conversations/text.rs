@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::fact::{Fact, LastLoss};
 use crate::scenario::SECOND;
 
-/// An owner cancels an open message that has had no append for this long.
+/// An owner closes an open message that has had no append for this long.
 const IDLE: u64 = 60 * SECOND;
 /// Fills large bodies.
 pub const PADDING: char = '_';
@@ -105,12 +105,22 @@ impl Message {
                 .all(|revision| revision.0 == Revision::Append)
     }
 
+    /// Returns whether the message is certainly not open.
+    pub fn has_ended(&self, at: u64, loss: LastLoss) -> bool {
+        let closing = self
+            .revisions
+            .iter()
+            .filter(|revision| revision.0 != Revision::Append);
+        let mut facts = closing.map(|revision| &revision.1).chain(&self.cancel);
+        !self.is_open || facts.any(|fact| fact.holds(at, loss))
+    }
+
     /// Returns whether anybody but the author may have closed the message.
     pub fn may_be_cancelled(&self, now: u64) -> bool {
         self.is_open && (self.cancel.is_some_and(|cancel| !cancel.is_refused) || self.is_idle(now))
     }
 
-    /// Returns whether an owner may have cancelled the message by itself.
+    /// Returns whether the message may have timed out.
     pub fn is_idle(&self, now: u64) -> bool {
         self.sent.began + IDLE <= now
     }
@@ -189,7 +199,14 @@ impl Message {
         let (is_possible, is_right) = match text.state.as_str() {
             "" => (!self.is_open || is_finished, !is_cancelled),
             "open" => (self.is_open && !is_finished, !is_cancelled),
-            "cancelled" => (self.may_be_cancelled(now), !is_finished),
+            "cancelled" => (
+                self.is_open && self.cancel.is_some_and(|cancel| !cancel.is_refused),
+                !is_finished,
+            ),
+            "timed_out" => (
+                self.is_open && self.is_idle(now),
+                !is_finished && !is_cancelled,
+            ),
             _ => (false, false),
         };
         require(is_possible, WrongText::Impossible)?;

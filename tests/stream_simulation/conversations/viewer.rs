@@ -71,6 +71,7 @@ fn text_in(message: &client::Message) -> Text {
         None => "",
         Some(MessageState::Open) => "open",
         Some(MessageState::Cancelled) => "cancelled",
+        Some(MessageState::TimedOut) => "timed_out",
         Some(MessageState::Edited) => "edited",
         Some(MessageState::Deleted) => "deleted",
         Some(_) => "unknown",

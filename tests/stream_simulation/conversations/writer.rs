@@ -144,7 +144,10 @@ impl World {
         let message = &self.chat.rooms[write.room].messages[write.message];
         let part = Part::Send;
         let target = Write { part, ..write }.id();
-        let mut kind = RequestKind::AtLeastOnce;
+        let mut kind = match write.part {
+            Part::Send => RequestKind::AtLeastOnce,
+            Part::Revision(_) | Part::Cancel => RequestKind::Change,
+        };
         let mut request = match write.part {
             Part::Send => {
                 json!({"type": "send", "body": self.first_body(write.message), "open": message.is_open})

@@ -18,6 +18,12 @@ export const keyOf = ({ from, id }) => JSON.stringify([from, id]);
 export const targetOf = ({ message, from, target }) => keyOf(message ?? { from, id: target });
 
 /** Returns a message as it is after a change. @param {StoredMessage} before @param {Frame} change @returns {StoredMessage} */
-export function changed(before, { message, text }) {
-  return message ? untyped(message) : { ...before, body: before.body + text };
+export function changed(before, { message, parts = [], text = "" }) {
+  if (message) return untyped(message);
+  // The text belongs behind the part that was cut off.
+  if (before.truncated) return before;
+  if (typeof before.body === "string") return { ...before, body: before.body + text };
+  const body = [...before.body, ...parts];
+  if (text) body.push({ ...body.at(-1), text: body.pop().text + text });
+  return { ...before, body };
 }

@@ -11,14 +11,15 @@ import { View } from "./view.js";
 /**
  * A conversation and how its count came about.
  * - `top`: `shown` has all entries up to here. Missing while it cannot follow them
- * - `counted`: the offsets of the newest unread messages
+ * - `counted`: the newest unread messages, by their offsets. Each has the offset from which it is unread: that of its end if it was open
  * - `older`: the number of further unread messages, which are at `olderUpTo` or before
- * @typedef {{shown: Conversation, top?: Position, counted: number[], older: number, olderUpTo: number}} Row
+ * - `open`: the offsets of the last messages that were seen open
+ * @typedef {{shown: Conversation, top?: Position, counted: Map<number, number>, older: number, olderUpTo: number, open: number[]}} Row
  */
 
 /** The longest page that nodes allow. */
 const PAGE_ROOMS = 1000;
-/** Maximum length of `counted`. A read position before those messages needs the node's count. */
+/** Maximum size of `counted` and of `open`. A read position before those messages needs the node's count. */
 const COUNTED_MAX = 256;
 /** A room that this many loads have not found is no conversation. */
 const SEARCHES_MAX = 4;
@@ -67,7 +68,8 @@ export class List extends View {
       page = /** @type {import("../../index.d.ts").RoomList} */ (yield { type: "rooms", limit: PAGE_ROOMS, after: page?.next });
       for (const { top, start, last, ...fields } of page.rooms) {
         const shown = last ? { ...fields, last: untyped(last) } : fields;
-        rows.set(fields.room, { shown, top, counted: [], older: fields.unread, olderUpTo: (last ?? top).offset });
+        const open = last?.state === "open" ? [last.offset] : [];
+        rows.set(fields.room, { shown, top, counted: new Map(), older: fields.unread, olderUpTo: top.offset, open });
         this.#strangers.delete(fields.room);
       }
       for (const room of page.unavailable ?? []) unavailable.add(room);
@@ -123,27 +125,41 @@ export class List extends View {
     if (entry.type === "message") return this.#message(row, untyped(entry));
     let { last } = row.shown;
     if (last && keyOf(last) === targetOf(entry)) last = changed(last, entry);
-    if (entry.message?.state === "deleted") {
-      const { offset } = entry.message;
+    const { offset, state = "complete", from } = entry.message ?? { state: "open" };
+    if (state === "deleted") {
       if (row.older && offset <= row.olderUpTo) this.invalidate();
-      row.counted = row.counted.filter((counted) => counted !== offset);
+      row.counted.delete(offset);
+    } else if (state !== "open" && from !== this.host.user()) {
+      // An edit also ends an open message. Only the node knows whether it has, unless the message was seen open.
+      if (state !== "edited" || row.open.includes(offset)) this.#count(row, offset, entry.offset);
+      this.verify();
     }
+    if (state !== "open") row.open = row.open.filter((open) => open !== offset);
     this.#show(row, last && { last });
   }
 
   /** @param {Row} row @param {import("../../index.d.ts").StoredMessage} message */
   #message(row, message) {
+    const { epoch, offset, state } = message;
     let { read } = row.shown;
     this.verify();
-    if (message.offset <= read.offset) row.older = row.counted.length = 0;
-    else if (message.from === this.host.user()) {
-      row.older = row.counted.length = 0;
-      read = { epoch: message.epoch, offset: message.offset };
-    } else if (message.state !== "deleted" && row.counted.push(message.offset) > COUNTED_MAX) {
-      row.older += 1;
-      row.olderUpTo = /** @type {number} */ (row.counted.shift());
-    }
+    if (state === "open") row.open = [...row.open.slice(1 - COUNTED_MAX), offset];
+    if (message.from === this.host.user()) {
+      // It moves the read position without an event, if nothing is unread.
+      if (!row.shown.unread && offset > read.offset) read = { epoch, offset };
+    } else if (state !== "open" && state !== "deleted") this.#count(row, offset, offset);
     this.#show(row, { read, last: message });
+  }
+
+  /** Counts a message as unread, from an offset on. @param {Row} row @param {number} message its offset @param {number} from */
+  #count(row, message, from) {
+    row.counted.delete(message);
+    if (from > row.shown.read.offset) row.counted.set(message, from);
+    if (row.counted.size <= COUNTED_MAX) return;
+    const [[oldest, oldestFrom]] = row.counted;
+    row.counted.delete(oldest);
+    row.older += 1;
+    row.olderUpTo = oldestFrom;
   }
 
   /** @param {Row} row @param {Position} read */
@@ -154,13 +170,13 @@ export class List extends View {
     if (!isKnown || (row.older && read.offset < row.olderUpTo)) return this.invalidate();
     if (read.offset <= row.shown.read.offset) return;
     row.older = 0;
-    row.counted = row.counted.filter((offset) => offset > read.offset);
+    for (const [message, from] of row.counted) if (from <= read.offset) row.counted.delete(message);
     this.#show(row, { read });
   }
 
   /** Replaces what is shown of a conversation, if that changes. @param {Row} row @param {Partial<Conversation>} [fields] */
   #show(row, fields) {
-    const [before, now] = [row.shown, { ...row.shown, ...fields, unread: row.older + row.counted.length }];
+    const [before, now] = [row.shown, { ...row.shown, ...fields, unread: row.older + row.counted.size }];
     if (before.last === now.last && before.read === now.read && before.unread === now.unread) return;
     row.shown = now;
     this.version += 1;

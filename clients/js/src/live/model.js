@@ -142,14 +142,13 @@ export function createModel(host) {
         /** @param {import("../../index.d.ts").Position} [upTo] */
         markRead(upTo) {
           const [row, last] = [list.get(room), messages().at(-1)];
-          // Messages that have expired or were dropped still count. A read of the last message that is shown covers them only
-          // if that is the room's last one, and unread. A read of the top always does.
-          const isCovered = last && last.offset === row?.last?.offset && !isReached(row.read, last);
-          const needsTop = !upTo && (row ? row.unread > 0 && !isCovered : !last);
-          const position = needsTop ? timeline.top : (upTo ?? last);
-          if (position && (needsTop || !isReached(row?.read, position))) marker.mark(position);
+          const isRead = upTo ? isReached(row?.read, upTo) : row && !row.unread && (!last || isReached(row.read, last));
+          // The top also covers the end of an answer, and the messages that are no longer stored.
+          const position = upTo ?? timeline.top;
+          if (isRead || !position) return;
+          marker.mark(position);
           // A read that moves nothing causes no event, so a count that was wrong would stay.
-          if (position && needsTop) list.verify();
+          list.verify();
         },
         close: () => void (chat.isClosed = true),
       };

@@ -17,6 +17,8 @@ export class Readers extends View {
   /** @type {import("../../index.d.ts").Member[]} */
   members = [];
   count = 0;
+  /** The offset of the last message that has come. */
+  #last = 0;
   #room;
 
   /** @param {Host} host @param {string} room */
@@ -28,7 +30,7 @@ export class Readers extends View {
   /** Forgets all members. */
   clear() {
     this.members = [];
-    this.count = 0;
+    this.count = this.#last = 0;
     this.version += 1;
   }
 
@@ -42,9 +44,16 @@ export class Readers extends View {
     const { type } = frame;
     if (isLoss(frame) || type === "member") return this.invalidate();
     const read = positionOf(frame);
-    // A member's own message moves its read position without an event.
     const user = type === "message" ? frame.from : type === "read" && frame.user;
     const member = this.members.find((member) => member.user === user);
+    if (type === "message" && read) {
+      // A member's own message moves its read position without an event, if it has nothing unread. Only the node knows
+      // that, but it is nearly always so if the member has read as far as anybody could.
+      const end = Math.max(this.#last, ...this.members.map((other) => other.read.offset));
+      this.#last = Math.max(this.#last, read.offset);
+      if (member) this.verify();
+      if (member && member.read.offset < end) return;
+    }
     // Offsets grow across epochs. After a loss they may not, but then the view is loaded again.
     if (!read || !member || read.offset <= member.read.offset) return;
     this.members = this.members.map((other) => (other === member ? { ...member, read } : other));

@@ -22,7 +22,7 @@ const linesOf = ({ messages, top }) => messages.map((message) => ({ message: unt
 export class Timeline extends View {
   /** By key, the oldest first. @type {Map<string, Line>} */
   #lines = new Map();
-  /** All messages up to here have come. @type {Position | undefined} */
+  /** All messages and changes up to here have come. @type {Position | undefined} */
   top;
   #stream;
   #pageSize;
@@ -123,6 +123,7 @@ export class Timeline extends View {
     if (!isEntry(frame)) return;
     if (epoch !== this.top?.epoch) return this.lose();
     if (type === "message") return this.#add(untyped(frame));
+    if (!isReached(this.top, frame)) this.top = positionOf(frame);
     const line = this.#lines.get(targetOf(frame));
     if (!line || offset <= line.asOf) return;
     Object.assign(line, { message: changed(line.message, frame), asOf: offset });

@@ -9,8 +9,8 @@ export function scripted(options = {}) {
   const done = [];
   const note = (kind) => (...rest) => void done.push([kind, ...rest]);
   const names = ["locate", "open", "write", "close", "renewToken", "message", "tell", "end"];
-  const host = { ...Object.fromEntries(names.map((name) => [name, note(name)])), now: () => script.now, random: () => script.random };
-  const script = { now: 0, random: 1 };
+  const host = { ...Object.fromEntries(names.map((name) => [name, note(name)])), now: () => script.now, date: () => script.now + script.slept, random: () => script.random };
+  const script = { now: 0, slept: 0, random: 1 };
   const machine = createMachine(settings, host);
   const { connections } = machine;
   return Object.assign(script, {

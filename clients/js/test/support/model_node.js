@@ -16,7 +16,7 @@ const at = ({ epoch, offset }) => ({ epoch, offset });
 export class Room {
   epoch = "e0";
   offset = 0;
-  /** Each has `now`, the message as clients get it, and `changedAt`. */
+  /** Each has `now`, the message as clients get it, `changedAt`, and `unreadAt`, the offset from which it is unread. */
   stored = [];
   /** By user: `rights`, `read`, and `hiddenUpTo`, an offset. */
   members = new Map();
@@ -26,6 +26,8 @@ export class Room {
   start;
   /** Every body that a message has had, by id. */
   bodies = new Map();
+  /** An edit has ended an open message. A client cannot always tell that from another edit. */
+  isAmbiguous = false;
   /** Positions from which a client can resume have one of these epochs. */
   #epochs = new Set(["0", "e0"]);
   #clock;
@@ -89,9 +91,9 @@ export class Room {
     const ts = this.#clock();
     const now = { stream: this.stream, ...this.#next(), id: `m${ts}`, from, body: `${ts}`, ts };
     if (open) now.state = "open";
-    this.stored.push({ now });
+    this.stored.push({ now, unreadAt: open ? undefined : now.offset });
     this.bodies.set(now.id, new Set([now.body]));
-    if (this.members.has(from)) this.members.get(from).read = at(now);
+    if (this.members.has(from) && !this.#unread(from)) this.members.get(from).read = at(now);
     this.#emit({ type: "message", ...now });
   }
 
@@ -104,6 +106,8 @@ export class Room {
     const body = { append: before.body + text, finish: before.body + text, cancelled: before.body, edited: text, deleted: null }[how];
     message.now = { ...before, body, ...(how === "finish" ? {} : { state: grows ? "open" : how }) };
     message.changedAt = this.#next();
+    if (how !== "append") message.unreadAt ??= this.offset;
+    if (how === "edited" && state === "open") this.isAmbiguous = true;
     this.bodies.get(before.id).add(body);
     if (!this.#isVisible(message)) return;
     const appended = { type: "appended", stream: this.stream, ...at(this), from: before.from, target: before.id, text };
@@ -157,10 +161,16 @@ export class Room {
     this.#emit({ type: "error", code: "unknown", room: this.name, retry: true });
   }
 
+  #unread(user) {
+    const { read, hiddenUpTo } = this.members.get(user);
+    const isNews = ({ from, offset, state }) => from !== user && offset > hiddenUpTo && state !== "deleted";
+    return this.stored.filter(({ now, unreadAt }) => unreadAt > read.offset && isNews(now)).length;
+  }
+
   /** Returns the room's entry in the user's list. */
   summary() {
     const { rights, read } = this.members.get(this.user);
-    const unread = this.stored.filter(({ now }) => now.offset > read.offset && now.state !== "deleted").length;
+    const unread = this.#unread(this.user);
     const last = this.visible().at(-1);
     return { room: this.name, rights, unread, read, ...(last && { last }) };
   }

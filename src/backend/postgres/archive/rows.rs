@@ -243,7 +243,7 @@ pub(super) fn read_record(row: &Row) -> Result<MessageRecord, DatabaseError> {
         tags: &column.tags,
         is_unsigned: column.is_unsigned,
         state: (MessageState::ALL.into_iter()).find(|known| Some(known.as_str()) == state),
-        change: None,
+        ..Meta::default()
     };
     let is_json = |text: &str| serde_json::from_str::<&RawValue>(text).is_ok();
     let fits = |text: &str| text.is_empty() || text.len() <= Meta::TEXT_BYTES_MAX && is_json(text);

@@ -7,7 +7,7 @@ import { copyOf, find, write } from "./dom.js";
 /** @typedef {"edit" | "delete" | "cancel"} Action */
 
 /** @type {Record<string, string>} */
-const STATES = { edited: "edited", cancelled: "stopped" };
+const STATES = { edited: "edited", cancelled: "stopped", timed_out: "timed out" };
 
 export class Bubble {
   root = copyOf("bubble-template");

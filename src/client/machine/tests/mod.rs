@@ -243,7 +243,8 @@ impl Script {
 
     /// Makes a request whose text is its id.
     fn try_request(&mut self, id: &str, kind: RequestKind) -> Result<u64, SendError> {
-        self.ask(|machine, caller| machine.request(id, id.to_owned(), kind, caller))
+        let now = self.now;
+        self.ask(|machine, caller| machine.request(now, id, id.to_owned(), kind, caller))
     }
 
     /// Takes the outcomes of requests. Drops other outputs.

@@ -156,6 +156,29 @@ fn a_message_above_the_limit_of_the_node_is_not_sent() {
 }
 
 #[test]
+fn after_the_dedupe_window_a_message_is_repeated_and_a_change_is_not() {
+    for (window_ms, is_repeated) in [(1, false), (600_000, true)] {
+        let (mut script, first) = Script::welcomed(|_| {});
+        script
+            .try_request("message", RequestKind::AtLeastOnce)
+            .unwrap();
+        let change = script.try_request("change", RequestKind::Change).unwrap();
+        script.broken(first);
+        script.try_request("unsent", RequestKind::Change).unwrap();
+        script.pass_to_deadline();
+        let second = script.connects_to("a:1");
+        script.pass(Duration::from_millis(1));
+        let welcome = format!(r#"{{"type":"welcome","node":"n","dedupe_window_ms":{window_ms}}}"#);
+        script.text(second, &welcome);
+        let (failed, written): (Vec<_>, Vec<_>) =
+            (script.outputs().into_iter()).partition(|output| matches!(output, Output::Settle(..)));
+        assert_eq!(written.len(), 2 + usize::from(is_repeated), "{written:?}");
+        let is_in_doubt = matches!(&failed[..], [Output::Settle(number, Err(error))] if *number == change && !error.is_definite());
+        assert_eq!(is_in_doubt, !is_repeated, "{failed:?}");
+    }
+}
+
+#[test]
 fn the_end_fails_all_requests_and_tells_which_were_never_sent() {
     let (mut script, first) = Script::welcomed(|_| {});
     let written = script.request("1", true);
@@ -321,7 +344,7 @@ fn a_failed_append_holds_back_others_only_while_it_can_leave_a_hole() {
     assert!(is_written("too_large", "end", |_, _| {}));
     assert!(is_written("closed", "a2", |_, _| {}));
     assert!(is_written("unknown", "a2", |script, _| {
-        script.now += 120 * SECOND;
+        script.now += 3720 * SECOND;
     }));
     // The node has found that the first one was stored after all.
     assert!(is_written("unknown", "a3", |script, first| {

@@ -192,12 +192,14 @@ impl Side {
             .copy
             .stream(&room())
             .unwrap()
-            .target_of(&change, usize::MAX);
+            .target_of(&change, usize::MAX, usize::MAX);
         let refusal = match kind {
             Edit | Delete => {
                 (before.state == Some(MessageState::Deleted)).then_some(Outcome::NotFound)
             }
-            _ => (before.state != Some(MessageState::Open)).then_some(Outcome::Closed),
+            _ => {
+                (before.state != Some(MessageState::Open)).then_some(Outcome::Closed(before.state))
+            }
         };
         assert_eq!(found.err(), refusal);
         let Ok(entry) = found else { return };

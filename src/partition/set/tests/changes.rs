@@ -3,9 +3,10 @@
 use super::*;
 use crate::id::RoomName;
 use crate::partition::MemberUpdate;
-use crate::partition::set::upkeep::OPEN_MS;
 use crate::store::ChangeKind::{Append, Cancel, Delete, Edit, Finish};
-use crate::store::{ChangeKind, Entry, MessageChange, MessageState, Meta};
+use crate::store::{
+    ChangeKind, Entry, MessageChange, MessageState, Meta, OpenTimeout, SavedMessage, Summary,
+};
 
 fn room() -> StreamKey {
     StreamKey::Room(RoomName::new("r").unwrap())
@@ -95,22 +96,26 @@ impl Node {
 
 #[test]
 fn a_refused_change_changes_nothing_and_only_an_append_stops_those_behind_it() {
-    use Outcome::{Closed, Done, NotFound, OutOfOrder, Repeated, TooLarge};
+    use Outcome::{Closed, Done, NotFound, OutOfOrder, Repeated, TooLarge, WrongForm};
     let mut node = Node::new();
-    node.world.config.message_bytes_max = 6;
+    (
+        node.world.config.message_bytes_max,
+        node.world.config.open_bytes_max,
+    ) = (6, 4);
     let first = [
         (change("1", Edit, "m", "1"), NotFound),
         (open("m", r#""a""#), Done),
         (change("2", Append, "m", r#""b""#), Done),
         (change("2", Append, "m", r#""b""#), Repeated),
+        (change("p", Append, "m", r#"{"parts":[{}]}"#), WrongForm),
         (change("e", Edit, "m", "1234567"), TooLarge),
         (change("3", Append, "m", r#""cde""#), TooLarge),
         (change("4", Finish, "m", r#""cd""#), OutOfOrder),
     ];
     let second = [
         (change("4", Finish, "m", r#""cd""#), Done),
-        (change("5", Append, "m", r#""""#), Closed),
-        (change("6", Cancel, "m", "null"), Closed),
+        (change("5", Append, "m", r#""""#), Closed(None)),
+        (change("6", Cancel, "m", "null"), Closed(None)),
         (change("7", Delete, "2", "null"), NotFound),
     ];
     for batch in [&first[..], &second] {
@@ -124,19 +129,54 @@ fn a_refused_change_changes_nothing_and_only_an_append_stops_those_behind_it() {
 }
 
 #[test]
-fn an_open_message_is_cancelled_60_s_after_its_last_append() {
+fn an_open_message_times_out_after_its_last_append_and_says_so() {
+    for seconds in [60, 200] {
+        let mut node = Node::new();
+        let meta = Meta {
+            state: Some(MessageState::Open),
+            timeout: OpenTimeout::from_seconds(seconds).unwrap(),
+            ..Meta::default()
+        };
+        node.send(
+            &room(),
+            &[Message::joined("ann", "m", meta, r#""a""#, 0, false)],
+        );
+        node.pass(50);
+        node.send(&room(), &[change("1", Append, "m", r#""b""#)]);
+        node.pass(50);
+        node.send(&room(), &[change("2", Append, "m", r#""""#)]);
+        node.pass(seconds);
+        assert!(node.first().is_open());
+        node.pass(1);
+        let (message, timed_out) = (
+            node.first().as_of(Offset::MAX),
+            Some(MessageState::TimedOut),
+        );
+        assert_eq!((message.body(), message.state()), (r#""ab""#, timed_out));
+        let late = change("3", Append, "m", r#""c""#);
+        assert_eq!(node.send(&room(), &[late]), [Outcome::Closed(timed_out)]);
+    }
+}
+
+#[test]
+fn a_long_answer_is_not_copied_for_each_few_words() {
     let mut node = Node::new();
-    node.send(&room(), &[open("m", r#""a""#)]);
-    node.pass(50);
-    node.send(&room(), &[change("1", Append, "m", r#""b""#)]);
-    node.pass(OPEN_MS / 1000);
-    assert!(node.first().is_open());
-    node.pass(1);
-    let message = node.first().as_of(Offset::MAX);
-    assert_eq!(
-        (message.body(), message.state()),
-        (r#""ab""#, Some(MessageState::Cancelled))
-    );
+    let rooms = &mut node.world.config.rooms;
+    (rooms.ids_max, rooms.read_bytes_max) = (10_000, 1 << 20);
+    let text = "x".repeat(400_000);
+    node.send(&room(), &[open("m", &format!(r#"[{{"text":"{text}"}}]"#))]);
+    let mut folds = BTreeSet::new();
+    for number in 0..500 {
+        let append = change(&number.to_string(), Append, "m", r#""y""#);
+        assert_eq!(node.send(&room(), &[append]), [Outcome::Done]);
+        node.pass(1);
+        folds.insert(node.first().rewritten_at());
+    }
+    assert!((2..=4).contains(&folds.len()), "{folds:?}");
+    node.send(&room(), &[change("end", Finish, "m", r#"{"parts":[{}]}"#)]);
+    node.pass(3);
+    let whole = format!(r#"[{{"text":"{text}{}"}},{{}}]"#, "y".repeat(500));
+    assert!(node.first().message.body() == whole && !node.copy().is_changing());
 }
 
 #[test]
@@ -233,34 +273,147 @@ fn a_replica_that_lacks_an_append_takes_no_later_one() {
     assert_eq!((message.body(), replica.accepted(&key)), (r#""a""#, None));
 }
 
+/// A room of which ann and bob are members.
+struct Chat(Node);
+
+impl Chat {
+    fn new() -> Self {
+        let mut chat = Self(Node::new());
+        chat.0.world.config.rooms.ids_max = 1000;
+        chat.add("ann", false);
+        chat.add("bob", false);
+        chat
+    }
+
+    fn add(&mut self, user: &str, hides_history: bool) {
+        let mut update = MemberUpdate {
+            add: vec![UserId::new(user).unwrap()],
+            ..MemberUpdate::default()
+        };
+        update.grant.hides_history = Some(hides_history);
+        let (name, ctx) = (RoomName::new("r").unwrap(), self.0.world.context());
+        (self
+            .0
+            .partitions
+            .change_members(&ctx, &name, &update, |_| ()))
+        .unwrap();
+        effects(&mut self.0.partitions);
+    }
+
+    /// Sends a message or a change, and returns a position that is not before it.
+    fn send(&mut self, message: Message) -> Position {
+        assert_eq!(self.0.send(&room(), &[message]), [Outcome::Done]);
+        self.0.copy().history().position(self.0.copy().end())
+    }
+
+    fn say(&mut self, from: &str, id: &str) -> Position {
+        self.send(Message::new(&UserId::new(from).unwrap(), id, "1", 0, false))
+    }
+
+    fn read(&mut self, user: &str, position: Position) {
+        let (name, user) = (RoomName::new("r").unwrap(), UserId::new(user).unwrap());
+        (self.0.partitions)
+            .mark_read(&self.0.world.context(), &name, &user, position, |_| ())
+            .unwrap();
+        effects(&mut self.0.partitions);
+    }
+
+    fn summary(&self, user: &str) -> Summary {
+        let conversation =
+            (self.0.partitions).conversation(&self.0.world.context(), &RoomName::new("r").unwrap());
+        conversation
+            .unwrap()
+            .summary(&UserId::new(user).unwrap())
+            .unwrap()
+    }
+
+    fn unread<const N: usize>(&self, users: [&str; N]) -> [u64; N] {
+        users.map(|user| self.summary(user).unread)
+    }
+}
+
 #[test]
-fn changes_are_not_unread_and_a_deleted_message_stops_counting() {
-    let mut node = Node::new();
-    let (name, bob) = (RoomName::new("r").unwrap(), UserId::new("bob").unwrap());
-    let update = MemberUpdate {
-        add: vec![bob.clone()],
-        ..MemberUpdate::default()
-    };
-    (node
-        .partitions
-        .change_members(&node.world.context(), &name, &update, |_| ()))
-    .unwrap();
-    let mut after = |messages: &[Message]| {
-        node.send(&room(), messages);
-        let conversation = node.partitions.conversation(&node.world.context(), &name);
-        let summary = conversation.unwrap().summary(&bob).unwrap();
-        (summary.unread, summary.last.unwrap().1.body().to_owned())
-    };
-    let sent = [
-        open("m", r#""a""#),
-        open("n", r#""b""#),
-        change("1", Append, "n", r#""c""#),
-    ];
-    assert_eq!(after(&sent), (2, r#""bc""#.into()));
+fn a_message_moves_the_read_position_of_its_sender_only_if_nothing_before_it_is_unread() {
+    let mut chat = Chat::new();
+    let start = chat.summary("ann").read;
+    let [first, ..] = [("bob", "1"), ("ann", "2"), ("bob", "3"), ("ann", "4")]
+        .map(|(from, id)| chat.say(from, id));
+    assert_eq!(chat.unread(["ann", "bob"]), [2, 2]);
     assert_eq!(
-        after(&[change("2", Delete, "n", "null")]),
-        (1, "null".into())
+        [chat.summary("ann").read, chat.summary("bob").read],
+        [start, first]
     );
+    chat.send(change("d", Delete, "2", "null"));
+    assert_eq!(chat.unread(["ann", "bob"]), [2, 1]);
+    chat.read("ann", first);
+    assert_eq!(chat.unread(["ann"]), [1]);
+    // The own messages do not begin to count when they are dropped.
+    let last = chat.say("bob", "5");
+    chat.0.pass(1100);
+    assert_eq!(
+        (
+            chat.0.copy().messages(&room()).count(),
+            chat.unread(["ann", "bob"])
+        ),
+        (1, [2, 1])
+    );
+    chat.read("ann", last);
+    let own = chat.say("ann", "6");
+    assert_eq!((chat.summary("ann").read, chat.unread(["ann"])), (own, [0]));
+}
+
+#[test]
+fn an_open_message_is_unread_from_its_end_until_a_read_of_that() {
+    let mut chat = Chat::new();
+    chat.add("away", false);
+    let beginning = chat.send(open("m", r#""a""#));
+    chat.send(change("1", Append, "m", r#""b""#));
+    chat.read("bob", beginning);
+    chat.add("new", false);
+    chat.add("blind", true);
+    let all = ["ann", "bob", "away", "new", "blind"];
+    assert_eq!(chat.unread(all), [0; 5]);
+    let end = chat.send(change("2", Finish, "m", r#""c""#));
+    chat.add("late", false);
+    assert_eq!(
+        (chat.unread(all), chat.unread(["late"])),
+        ([0, 1, 1, 1, 0], [0])
+    );
+    chat.send(change("3", Edit, "m", "1"));
+    chat.0.pass(3);
+    chat.read("bob", end);
+    chat.read("away", beginning);
+    assert_eq!(chat.unread(all), [0, 0, 1, 1, 0]);
+    chat.send(change("4", Delete, "m", "null"));
+    assert_eq!(chat.unread(all), [0; 5]);
+}
+
+#[test]
+fn a_restore_keeps_own_messages_out_of_the_count_and_the_end_of_an_answer_in_it() {
+    let mut chat = Chat::new();
+    let _ = [("bob", "1"), ("ann", "2"), ("bob", "3")].map(|(from, id)| chat.say(from, id));
+    chat.add("cy", false);
+    let beginning = chat.send(open("m", r#""a""#));
+    chat.read("cy", beginning);
+    chat.send(change("end", Finish, "m", r#""b""#));
+    let cursor = Cursor {
+        backup: 1,
+        partition: chat.0.partition(),
+        place: Bookmark::Start,
+    };
+    let saved = chat
+        .0
+        .partitions
+        .save_unserved(&chat.0.world.context(), &cursor);
+    let mut restored = Chat(Node::new());
+    for part in saved.unwrap().streams {
+        let ctx = restored.0.world.context();
+        restored
+            .0
+            .partitions
+            .restore(&ctx, cursor.partition, vec![part], |_| ());
+    }
+    assert_eq!(restored.unread(["ann", "bob", "cy"]), [2, 2, 1]);
 }
 
 #[test]
@@ -293,14 +446,62 @@ fn the_top_in_a_list_is_the_last_message_or_change_of_the_room() {
     assert!(tops[0] < tops[1]);
 }
 
-/// Returns a node with two messages that have the id `m`.
+#[test]
+fn a_message_is_recognised_as_long_as_it_is_stored_and_a_change_only_within_the_window() {
+    // A short stream is searched in another way than a long one.
+    for others in [0, 40] {
+        let (mut node, ann) = (Node::new(), UserId::new("ann").unwrap());
+        (
+            node.world.config.rooms.waiting_max,
+            node.world.config.rooms.ids_max,
+        ) = (100, 100);
+        let message = |id: &str| Message::new(&ann, id, "1", 0, false);
+        let first = [
+            message("kept"),
+            message("deleted"),
+            change("1", Edit, "kept", "2"),
+            change("2", Delete, "deleted", "null"),
+        ];
+        assert_eq!(node.send(&room(), &first), [Outcome::Done; 4]);
+        for number in 0..others {
+            assert_eq!(
+                node.send(&room(), &[message(&format!("m{number}"))]),
+                [Outcome::Done]
+            );
+        }
+        node.pass(100);
+        let (repeated, done) = (Outcome::Repeated, Outcome::Done);
+        assert_eq!(
+            node.send(&room(), &first),
+            [repeated, repeated, done, Outcome::NotFound]
+        );
+        let of_bob = Message::new(&UserId::new("bob").unwrap(), "kept", "1", 0, false);
+        assert_eq!(node.send(&room(), &[of_bob]), [done]);
+        node.pass(1200);
+        assert_eq!(node.send(&room(), &first[..1]), [done]);
+    }
+}
+
+/// Returns a node with two messages that have the id `m`, as a backup can bring them.
 fn with_reused_id() -> Node {
     let (mut node, ann) = (Node::new(), UserId::new("ann").unwrap());
-    for body in [r#""first secret""#, r#""second secret""#] {
-        let message = Message::new(&ann, "m", body, 0, false);
-        assert_eq!(node.send(&room(), &[message]), [Outcome::Done]);
-        node.pass(60);
-    }
+    let (partition, ctx) = (node.partition(), node.world.context());
+    let saved = |(version, body)| SavedMessage {
+        message: Message::new(&ann, "m", body, 0, false),
+        version: Version(version),
+        accepted_ms: ctx.unix_ms(),
+        is_acked: false,
+        number: version,
+    };
+    let part = SavedStream {
+        stream: room(),
+        messages: [(1, r#""first secret""#), (2, r#""second secret""#)]
+            .map(saved)
+            .into(),
+        keyed: Vec::new(),
+    };
+    node.partitions.restore(&ctx, partition, vec![part], |_| ());
+    effects(&mut node.partitions);
     node
 }
 

@@ -367,9 +367,9 @@ fn many_streams_share_a_gap_that_counts_all_their_events() {
 }
 
 #[test]
-fn an_id_that_is_used_again_after_the_dedupe_window_gives_another_event_id() {
+fn an_id_that_is_used_again_after_its_message_is_forgotten_gives_another_event_id() {
     let mut node = Node::new(&OF_MESSAGES);
-    node.send(&room(), "a");
+    let _ = ["a", "b", "c", "d"].map(|id| node.send(&room(), id));
     node.pass(60);
     node.send(&room(), "a");
     let ids: Vec<_> = node
@@ -377,11 +377,11 @@ fn an_id_that_is_used_again_after_the_dedupe_window_gives_another_event_id() {
         .iter()
         .map(|event| event_id(event, 40_000))
         .collect();
-    assert_ne!(ids[0], ids[1]);
+    assert_ne!(ids[0], ids[4]);
 }
 
 #[test]
-fn an_inbox_is_reported_once_until_its_user_reads() {
+fn an_inbox_is_reported_with_its_newest_message_and_again_for_a_newer_one() {
     let (mut node, bob) = (
         Node::new(&[WebhookEvent::Unread]),
         StreamKey::Inbox(user("bob")),
@@ -389,51 +389,127 @@ fn an_inbox_is_reported_once_until_its_user_reads() {
     let read = node.send(&bob, "read");
     node.pass(5);
     node.set.ack(&node.world.context(), &bob, read);
-    let [first, _] = ["a", "b"].map(|id| node.send(&bob, id));
+    let first = node.send(&bob, "a");
     node.pass(9);
+    node.send(&bob, "b");
     assert_eq!(node.told(&bob), [""; 0]);
     node.pass(1);
-    assert_eq!(node.told(&bob), ["bob a 2"]);
-    node.send(&bob, "c");
+    assert_eq!(node.told(&bob), ["bob b 2"]);
     let ctx = node.world.context();
     node.set.await_all_reads(&ctx, ctx.partition(&bob));
     node.pass(20);
     node.set.ack(&node.world.context(), &bob, first);
     node.pass(20);
     assert_eq!(node.told(&bob), [""; 0]);
-    node.send(&bob, "d");
-    node.pass(10);
+    for id in ["replaced", "d"] {
+        node.send(&bob, id);
+        node.pass(10);
+    }
     assert_eq!(node.told(&bob), ["bob d 3"]);
 }
 
 #[test]
-fn each_member_is_reported_once_until_it_reads_or_has_nothing_left_to_read() {
-    let mut node = Node::new(&[WebhookEvent::Unread]);
-    node.add_members(["ann", "bob", "cy"].map(user));
-    let first = node.send(&room(), "a");
-    node.pass(10);
-    assert_eq!(node.told(&room()), ["bob a 1", "cy a 1"]);
-    node.set
-        .mark_read(&node.world.context(), &name(), &user("bob"), first, |_| ())
-        .unwrap();
-    node.send(&room(), "b");
-    node.pass(10);
-    assert_eq!(node.told(&room()), ["bob b 1"]);
-    node.change(Delete, "b", "null");
-    node.send(&room(), "c");
-    node.pass(10);
-    assert_eq!(node.told(&room()), ["bob c 1"]);
+fn a_member_gets_one_notice_in_each_period_as_long_as_messages_come() {
+    // Once the room has dropped each message before it is overdue.
+    for read_max in [3, 100] {
+        let mut node = Node::new(&[WebhookEvent::Unread]);
+        node.world.config.conversations.read_max = read_max;
+        node.add_members(["ann", "bob"].map(user));
+        let mut told = Vec::new();
+        for second in 0..60 {
+            if second < 25 {
+                node.send(&room(), &second.to_string());
+            }
+            node.pass(1);
+            told.extend(node.told(&room()).into_iter().map(|text| (second, text)));
+        }
+        assert!(
+            told.is_sorted_by(|one, next| one.0 + 10 <= next.0),
+            "{told:?}"
+        );
+        let texts: Vec<_> = told.iter().map(|(_, text)| text.as_str()).collect();
+        assert!(
+            matches!(texts[..], ["bob 9 10", .., "bob 24 25"]),
+            "{told:?}"
+        );
+    }
 }
 
 #[test]
-fn a_room_that_drops_its_messages_before_they_are_overdue_still_reports_them() {
+fn a_notice_replaces_the_waiting_one_of_its_user_and_costs_no_other_user_its_own() {
     let mut node = Node::new(&[WebhookEvent::Unread]);
-    node.add_members([user("bob")]);
-    for number in 0..30 {
-        node.send(&room(), &number.to_string());
+    node.add_members(["ann", "bob", "cy"].map(user));
+    node.send(&room(), "a");
+    node.pass(10);
+    node.append(&room(), Message::new(&user("cy"), "b", "1", 0, false));
+    node.pass(10);
+    let mut told = node.told(&room());
+    told.sort();
+    assert_eq!(told, ["ann b 1", "bob b 2", "cy a 1"]);
+}
+
+#[test]
+fn an_open_message_causes_its_notice_when_it_ends_also_for_one_who_has_read_its_beginning() {
+    let bob = user("bob");
+    for (to, is_finished) in [
+        (room(), true),
+        (room(), false),
+        (StreamKey::from(&bob), false),
+    ] {
+        let mut node = Node::new(&[WebhookEvent::Unread]);
+        node.add_members([bob.clone()]);
+        let open = Meta {
+            state: Some(MessageState::Open),
+            ..Meta::default()
+        };
+        let beginning = node.append(&to, Message::joined("ann", "m", open, r#""""#, 0, false));
+        let ctx = node.world.context();
+        if to.is_room() {
+            (node.set.mark_read(&ctx, &name(), &bob, beginning, |_| ())).unwrap();
+        } else {
+            node.set.ack(&ctx, &to, beginning);
+        }
+        node.pass(61 - u64::from(is_finished) * 30);
+        if is_finished {
+            node.change(ChangeKind::Finish, "m", r#""text""#);
+        }
+        node.pass(9);
+        assert_eq!(node.told(&to), [""; 0]);
         node.pass(1);
+        assert_eq!(node.told(&to), ["bob m 1"]);
     }
-    assert_eq!(node.told(&room()), ["bob 7 10"]);
+}
+
+#[test]
+fn the_notice_of_a_long_answer_has_its_beginning() {
+    let mut node = Node::new(&[WebhookEvent::Unread]);
+    node.world.config.message_bytes_max = 5000;
+    node.add_members([user("bob")]);
+    node.append(
+        &room(),
+        Message::new(
+            &user("ann"),
+            "m",
+            &format!("{:?}", "x".repeat(4999)),
+            0,
+            false,
+        ),
+    );
+    node.pass(10);
+    let events = node.take(Webhook, &room(), 1);
+    let body = String::from_utf8(crate::feed::feed_body(
+        &NodeId::new("n1").unwrap(),
+        &events,
+        1,
+    ))
+    .unwrap();
+    assert!(
+        body.contains(&format!(
+            r#""body":{:?},"truncated":true"#,
+            "x".repeat(4094)
+        )),
+        "{body}"
+    );
 }
 
 #[test]

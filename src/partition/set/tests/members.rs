@@ -454,6 +454,7 @@ fn a_message_counts_until_its_delete_is_committed() {
             room: stream(),
             copy: &copy,
             log: &log,
+            body_bytes_max: 1000,
             committed,
         };
         assert_eq!(conversation.summary(&user("ann")).unwrap().unread, unread);

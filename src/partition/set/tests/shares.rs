@@ -177,7 +177,14 @@ fn the_holes_of_a_flood_leave_a_bounded_tally_and_nothing_unread_after_a_removal
         .set
         .remove(&ctx, &chat, Key::Messages, MarkScope::ALL, |_, _| ()))
     .unwrap();
-    assert_eq!(node.copy(&chat).unread(&chat, 0, Offset::MAX), 0);
+    let tally = node.copy(&chat).tally(&chat).unwrap();
+    assert_eq!(
+        tally.uncounted,
+        [crate::store::Run {
+            first: 1,
+            last: tally.number
+        }]
+    );
 }
 
 #[test]

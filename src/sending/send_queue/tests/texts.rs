@@ -221,7 +221,9 @@ fn an_append_follows_those_that_have_expired_only_if_the_owner_has_them() {
 fn a_failed_append_is_forgotten_when_its_message_must_be_closed() {
     let mut writing = Writing::opened();
     writing.send("A");
-    writing.wait(120_000);
+    writing.wait(3_600_000);
+    assert_eq!(writing.failed_parts(), 1);
+    writing.wait(125_000);
     assert_eq!(writing.failed_parts(), 0);
     assert_eq!(writing.send("b"), [Done]);
 }

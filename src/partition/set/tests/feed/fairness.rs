@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use super::*;
-use crate::store::{Overdue, Payer};
+use crate::store::{NoticeContext, Overdue, Payer};
 
 /// The share of the feed, in bytes.
 const SHARE: usize = 100_000;
@@ -198,70 +198,59 @@ fn a_sender_loses_its_unread_after_its_other_events() {
 }
 
 #[test]
-fn recipients_whose_unread_is_given_up_are_notified_of_the_next_other_sender() {
+fn recipients_whose_unread_is_given_up_are_notified_of_another_sender_once() {
     for (stream, members) in [(room(), 2), (inbox(0), 1)] {
-        for is_sent_before_the_loss in [true, false] {
+        for losses in [1, 2] {
             let mut node = large(&[WebhookEvent::Unread], 100);
             add_members(&mut node, 2);
-            node.append(&stream, message("eve", "flood", 60_000));
-            node.append(&stream, message("eve", "more", 60_000));
-            if is_sent_before_the_loss {
-                node.send(&stream, "a");
+            for (from, id) in [
+                ("cy", "old"),
+                ("ann", "a"),
+                ("eve", "flood"),
+                ("eve", "more"),
+            ] {
+                node.append(&stream, message(from, id, 1));
             }
             node.pass(20);
-            node.trim();
-            if !is_sent_before_the_loss {
-                node.send(&stream, "a");
-            }
+            (0..losses).for_each(|_| node.trim());
             node.pass(20);
-            let mut expected = vec![format!("gap {members}")];
-            expected.extend((0..members).map(|number| format!("u{number} a 3")));
+            let mut expected = vec![format!("gap {}", losses * members)];
+            expected.extend(
+                (0..members)
+                    .map(|number| format!("u{number} a 4"))
+                    .filter(|_| losses == 1),
+            );
             assert_eq!(node.told(&stream), expected);
         }
     }
 }
 
 #[test]
-fn a_room_is_looked_at_again_from_the_first_of_several_lost_unread() {
-    let mut node = large(&[WebhookEvent::Unread], 100);
-    node.add_members(["ann", "bob"].map(user));
-    for (from, id) in [("eve", "m1"), ("ann", "m2"), ("eve", "m3")] {
-        node.append(&room(), message(from, id, 1));
-        node.pass(20);
-    }
-    node.trim();
-    node.pass(20);
-    assert_eq!(node.told(&room()), ["gap 3", "bob m2 3", "ann m3 1"]);
-}
-
-#[test]
-fn an_unread_that_the_receiver_refuses_does_not_come_again_with_each_message() {
+fn an_unread_that_the_receiver_refuses_has_no_substitute() {
     let mut node = large(&[WebhookEvent::Unread], 100);
     add_members(&mut node, 1);
     node.send(&room(), "a");
+    node.append(&room(), message("eve", "b", 1));
     node.pass(20);
     let lane = node.copy(&room()).feed.lane(Webhook, &room()).unwrap();
     let (part, ctx) = ((*lane.keys().next().unwrap(), 0), node.world.context());
     node.set.give_up_part(&ctx, Webhook, &room(), part, true);
-    node.append(&room(), message("eve", "b", 1));
     node.pass(20);
     assert_eq!(node.told(&room()), ["gap 1"]);
 }
 
 #[test]
-fn a_sender_who_deletes_its_messages_has_a_large_room_notified_at_a_bounded_rate() {
+fn a_large_room_is_notified_at_a_bounded_rate() {
     let mut node = large(&[WebhookEvent::Unread], 100);
+    node.world.config.feed.unread_after_ms = 1500;
     add_members(&mut node, 1000);
     let mut told = 0;
     for second in 0..22 {
         node.send(&room(), &second.to_string());
-        if second >= 10 {
-            node.change(Delete, &(second - 10).to_string(), "null");
-        }
         node.pass(1);
         told += node.told(&room()).len();
     }
-    assert!((3000..=13 * 500).contains(&told), "{told}");
+    assert!((3000..=22 * 500).contains(&told), "{told}");
 }
 
 /// Returns the shortest time of a look at a room. Each other one of its older messages is deleted,
@@ -284,12 +273,15 @@ fn time_of_look(members: usize, messages: usize) -> Duration {
         after,
         through,
         is_displaced: false,
-        committed: through,
-        clock: Version::default(),
+    };
+    let (clock, body_bytes_max) = (Version::default(), 1000);
+    let context = NoticeContext {
+        clock,
+        body_bytes_max,
     };
     let time = |_| {
         let start = Instant::now();
-        let look = node.copy(&room()).scan_unread(&room(), overdue);
+        let look = node.copy(&room()).scan_unread(&room(), overdue, context);
         assert_eq!(look.operations.len(), 1 + members);
         start.elapsed()
     };

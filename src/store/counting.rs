@@ -1,0 +1,195 @@
+//! What is unread for a member.
+//!
+//! The [`Tally`] knows how many messages follow a member's count. Three kinds of messages need a
+//! correction of that number:
+//!
+//! - The member's own messages are never unread. Its membership lists them, in [`OwnMessages`](super::OwnMessages).
+//! - An open message is not unread yet.
+//! - A message that was open is unread from its end on, also if the member has read its beginning.
+//!
+//! The last two are found in the stream. So once such a message is dropped, it counts by its first
+//! position like any other.
+
+use super::history::Offset;
+use super::log::PartitionLog;
+use super::member::MembershipRecord;
+use super::meta::MessageState;
+use super::stream::{Entry, Stream};
+use super::tally::{Number, Run, Tally};
+use crate::id::{StreamKey, UserId};
+
+/// A count looks at a room's last so many open messages, and at its last so many endings. Earlier ones
+/// count by their first position. It bounds the work of each count and each send.
+const CORRECTIONS_MAX: usize = 256;
+
+/// The point at which a message becomes unread: its own offset, or that of its end if it was open.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Arrival<'a> {
+    pub offset: Offset,
+    pub entry: &'a Entry,
+}
+
+impl Arrival<'_> {
+    /// Returns true if the message has arrived by its end.
+    pub fn is_ending(&self) -> bool {
+        self.offset != self.entry.offset
+    }
+
+    /// Returns true if the message is deleted by a change up to an offset.
+    pub(super) fn is_deleted(&self, through: Offset) -> bool {
+        self.entry.state_as_of(through) == Some(MessageState::Deleted)
+    }
+
+    /// Returns true if this is news for a member who has not read up to here.
+    pub(super) fn is_for(&self, user: &UserId, member: &MembershipRecord) -> bool {
+        let entry = self.entry;
+        let is_new = if self.is_ending() {
+            !member.hides_history || entry.version >= member.since
+        } else {
+            // Only a restore puts messages after the read position that are read, or older than the membership.
+            entry.number > member.count && entry.version >= member.since
+        };
+        is_new && entry.message.from() != user.as_str()
+    }
+}
+
+impl Stream {
+    /// Returns the ends of open messages after an offset, the oldest first.
+    pub(super) fn endings(&self, after: Offset) -> impl DoubleEndedIterator<Item = Arrival<'_>> {
+        let index = self.changes.iter();
+        let endings = index.flat_map(move |index| index.endings.range(after.saturating_add(1)..));
+        endings.filter_map(|(&offset, target)| {
+            Some(Arrival {
+                offset,
+                entry: self.entry(*target)?,
+            })
+        })
+    }
+
+    /// Returns the arrivals after an offset, the oldest first. Those of deleted messages are among them.
+    pub(crate) fn arrivals(&self, after: Offset) -> impl Iterator<Item = Arrival<'_>> {
+        let complete =
+            (self.after(after)).filter(|entry| !entry.is_open() && entry.ending().is_none());
+        let mut complete = complete
+            .map(|entry| Arrival {
+                offset: entry.offset,
+                entry,
+            })
+            .peekable();
+        let mut endings = self.endings(after).peekable();
+        std::iter::from_fn(move || match endings.peek() {
+            Some(&Arrival { offset, .. }) => complete
+                .next_if(|next| next.offset < offset)
+                .or_else(|| endings.next()),
+            None => complete.next(),
+        })
+    }
+}
+
+/// Counts the unread messages of a room's members at one offset.
+pub(super) struct Counter<'a, F> {
+    /// [`Tally::unread`], or an equal function.
+    counted: F,
+    last: Number,
+    /// The numbers of the open messages, falling.
+    open: Vec<Number>,
+    /// The ends of messages that are not deleted, the newest first.
+    endings: Vec<Arrival<'a>>,
+}
+
+impl<F: Fn(Number, Number) -> u64> Counter<'_, F> {
+    /// Returns the number of messages that a member has not read.
+    pub fn unread(&self, user: &UserId, member: &MembershipRecord) -> u64 {
+        let (count, own) = (member.count, &member.own);
+        let of_run = |run: &Run| (self.counted)(count.max(run.first - 1), run.last.min(self.last));
+        let open = &self.open[..self.open.partition_point(|number| *number > count)];
+        let open = match own.runs() {
+            [] => open.len(),
+            _ => open.iter().filter(|number| !own.contains(**number)).count(),
+        };
+        let not_news = own.runs().iter().map(of_run).sum::<u64>() + open as u64;
+        let later = self
+            .endings
+            .iter()
+            .take_while(|ending| ending.offset > member.read);
+        let begun =
+            later.filter(|ending| ending.entry.number <= count && ending.is_for(user, member));
+        (self.counted)(count, self.last).saturating_sub(not_news) + begun.count() as u64
+    }
+}
+
+impl PartitionLog {
+    /// Returns the counter for the messages and changes up to `through`. It is for members who have
+    /// read at least up to the offset `read` and the number `count`.
+    fn counter<F>(
+        &self,
+        counted: F,
+        last: Number,
+        room: &StreamKey,
+        (read, count): (Offset, Number),
+        through: Offset,
+    ) -> Counter<'_, F> {
+        let stream = self.stream(room);
+        let changing = stream.into_iter().flat_map(Stream::changing).rev();
+        let later = changing
+            .take_while(|entry| entry.number > count)
+            .take(CORRECTIONS_MAX);
+        let open = later.filter(|entry| {
+            entry.number <= last && entry.state_as_of(through) == Some(MessageState::Open)
+        });
+        let endings = stream
+            .into_iter()
+            .flat_map(|stream| stream.endings(read))
+            .rev();
+        let endings = endings
+            .skip_while(|ending| ending.offset > through)
+            .take(CORRECTIONS_MAX);
+        Counter {
+            counted,
+            last,
+            open: open.map(|entry| entry.number).collect(),
+            endings: endings
+                .filter(|ending| !ending.is_deleted(through))
+                .collect(),
+        }
+    }
+
+    /// Returns a member's count, or the number before the first message whose end it has not read, if that is lower.
+    pub(super) fn count_before_unread_endings(
+        &self,
+        room: &StreamKey,
+        user: &UserId,
+        member: &MembershipRecord,
+    ) -> Number {
+        let Counter { endings, .. } =
+            self.counter((), 0, room, (member.read, Number::MAX), Offset::MAX);
+        let unread = endings.iter().filter(|ending| ending.is_for(user, member));
+        unread.fold(member.count, |count, ending| {
+            count.min(ending.entry.number.saturating_sub(1))
+        })
+    }
+
+    /// Returns the counter for many members. It includes what is not committed.
+    pub(super) fn counter_for_all<'a>(
+        &'a self,
+        tally: &'a Tally,
+        room: &StreamKey,
+    ) -> Counter<'a, impl Fn(Number, Number) -> u64 + use<'a>> {
+        self.counter(tally.counter(), tally.number, room, (0, 0), Offset::MAX)
+    }
+
+    /// Returns the number of messages that a member has not read, by the messages and changes up to
+    /// `through`. `tally` is the room's tally as it was then or at any later time.
+    pub(crate) fn unread_of(
+        &self,
+        tally: &Tally,
+        room: &StreamKey,
+        (user, member): (&UserId, &MembershipRecord),
+        through: Offset,
+    ) -> u64 {
+        let last = self.committed_number(tally, room, through);
+        let counted = |after, last| tally.unread(after, last);
+        (self.counter(counted, last, room, (member.read, member.count), through))
+            .unread(user, member)
+    }
+}

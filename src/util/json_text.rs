@@ -1,0 +1,228 @@
+//! Works on JSON text without decoding its values: escapes, lengths and beginnings.
+//!
+//! These functions expect valid JSON. For other text their results mean nothing, but they do not panic.
+
+use std::borrow::Cow;
+
+use memchr::{memchr, memchr2};
+
+/// An escape in a JSON string. A surrogate pair is one escape.
+#[derive(Debug, Clone, Copy)]
+struct Escape {
+    start: usize,
+    end: usize,
+    /// `None` for half a surrogate pair. A short escape such as `\n` has a newline here whatever it stands for, except for `\/`.
+    character: Option<char>,
+}
+
+/// Returns the UTF-16 unit of the `\uXXXX` at this index.
+fn unit_at(json: &str, at: usize) -> Option<u16> {
+    let digits = json.get(at..at + 6)?.strip_prefix("\\u")?;
+    u16::from_str_radix(digits, 16).ok()
+}
+
+fn escape_at(json: &str, start: usize) -> Escape {
+    let Some(first) = unit_at(json, start) else {
+        let is_slash = json.as_bytes().get(start + 1) == Some(&b'/');
+        return Escape {
+            start,
+            end: json.len().min(start + 2),
+            character: Some(if is_slash { '/' } else { '\n' }),
+        };
+    };
+    let units = [first].into_iter().chain(unit_at(json, start + 6));
+    let character = char::decode_utf16(units).next().and_then(Result::ok);
+    Escape {
+        start,
+        end: start + 6 * character.map_or(1, char::len_utf16),
+        character,
+    }
+}
+
+/// Returns the escapes from an index on, which is not within an escape. Valid JSON has backslashes only in its strings.
+fn escapes(json: &str, mut at: usize) -> impl Iterator<Item = Escape> {
+    std::iter::from_fn(move || {
+        let escape = escape_at(json, at + memchr(b'\\', json.as_bytes().get(at..)?)?);
+        at = escape.end;
+        Some(escape)
+    })
+}
+
+/// Returns the same JSON value with UTF-8 in place of each escape that JSON does not require.
+pub fn unescaped(json: &str) -> Cow<'_, str> {
+    let (mut out, mut copied) = (String::new(), 0);
+    for escape in escapes(json, 0) {
+        if let Some(character) = escape.character
+            && !matches!(character, ..' ' | '"' | '\\')
+        {
+            out.push_str(&json[copied..escape.start]);
+            out.push(character);
+            copied = escape.end;
+        }
+    }
+    if copied == 0 {
+        return Cow::Borrowed(json);
+    }
+    out.push_str(&json[copied..]);
+    Cow::Owned(out)
+}
+
+/// Returns the length in bytes that the JSON would have if each escape were its character in UTF-8. Half a surrogate pair
+/// counts as half of its character.
+pub fn decoded_len(json: &str) -> usize {
+    let surplus =
+        |escape: Escape| escape.end - escape.start - escape.character.map_or(2, char::len_utf8);
+    json.len() - escapes(json, 0).map(surplus).sum::<usize>()
+}
+
+/// Returns the index after the quote that ends the string whose text begins at `at`.
+fn string_end(json: &[u8], mut at: usize) -> usize {
+    while let Some(next) = json.get(at..).and_then(|rest| memchr2(b'"', b'\\', rest)) {
+        at += next + 1;
+        if json[at - 1] == b'"' {
+            return at;
+        }
+        at += 1;
+    }
+    json.len()
+}
+
+/// Returns the last index up to `limit` at which the string whose text begins at `start` can be cut.
+fn string_cut(json: &str, start: usize, limit: usize) -> usize {
+    let cut_through = escapes(json, start).find(|escape| escape.end > limit);
+    let limit = cut_through.map_or(limit, |escape| escape.start.min(limit));
+    (start..=limit)
+        .rfind(|at| json.is_char_boundary(*at))
+        .unwrap_or(start)
+}
+
+/// Returns the beginning of a JSON value as valid JSON of at most `bytes_max` bytes. A string is cut between two characters,
+/// and the lists and objects around it are closed. Names and numbers are kept whole or left out. If nothing fits, the
+/// result is `null`.
+pub fn beginning(json: &str, bytes_max: usize) -> String {
+    // One byte more shows that a value does not fit.
+    let bytes = &json.as_bytes()[..json.len().min(bytes_max + 1)];
+    // `json[..cut]`, followed by the closers in reverse, is always valid.
+    let (mut at, mut cut, mut closers, mut is_name) = (0, 0, Vec::new(), false);
+    while let Some(&byte) = bytes.get(at) {
+        let limit = bytes_max.saturating_sub(closers.len());
+        at = match byte {
+            b',' | b':' => {
+                is_name = byte == b',' && closers.last() == Some(&'}');
+                at + 1
+            }
+            b'"' if is_name => string_end(bytes, at + 1),
+            _ if byte.is_ascii_whitespace() => at + 1,
+            b'[' | b'{' if at + 2 <= limit => {
+                is_name = byte == b'{';
+                closers.push(if is_name { '}' } else { ']' });
+                cut = at + 1;
+                cut
+            }
+            b']' | b'}' if at <= limit => {
+                closers.pop();
+                cut = at + 1;
+                cut
+            }
+            b'"' if at + 2 <= limit => {
+                cut = string_end(bytes, at + 1);
+                if cut > limit {
+                    cut = string_cut(json, at + 1, limit - 1);
+                    closers.push('"');
+                    break;
+                }
+                cut
+            }
+            b'[' | b'{' | b']' | b'}' | b'"' => break,
+            _ => {
+                let length = bytes[at..].iter().position(|byte| b",]}".contains(byte));
+                let end = length.map_or(bytes.len(), |length| at + length);
+                if end > limit {
+                    break;
+                }
+                cut = end;
+                cut
+            }
+        };
+    }
+    let kept = json.get(..cut).filter(|kept| !kept.is_empty());
+    kept.map_or("null".to_owned(), |kept| {
+        kept.chars().chain(closers.into_iter().rev()).collect()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use serde_json::Value;
+
+    use super::*;
+
+    #[test]
+    fn only_the_escapes_that_json_requires_stay() {
+        for (json, wanted, length) in [
+            (r#""plain""#, r#""plain""#, 7),
+            (r#""\u0441\u006c\/""#, r#""сl/""#, 6),
+            (r#""\ud83d\ude00""#, r#""😀""#, 6),
+            (r#""\ude00\ud83d""#, r#""\ude00\ud83d""#, 6),
+            (r#""\ud83d\u0041""#, r#""\ud83dA""#, 5),
+            (
+                r#""\n\u0000\u0022\\u0041""#,
+                r#""\n\u0000\u0022\\u0041""#,
+                11,
+            ),
+            (r#"[{"te\u0078t":"\u00e9"}]"#, r#"[{"text":"é"}]"#, 15),
+        ] {
+            assert_eq!(unescaped(json), wanted);
+            assert_eq!([json, wanted].map(decoded_len), [length; 2], "{json}");
+        }
+    }
+
+    #[test]
+    fn a_beginning_ends_between_characters_and_closes_what_is_open() {
+        let parts = r#"[{"a":[12,true],"text":"é\ud83d\ude00\n"}, {}]"#;
+        for (bytes_max, wanted) in [
+            (1, "null"),
+            (8, "[{}]"),
+            (12, r#"[{"a":[12]}]"#),
+            (26, r#"[{"a":[12,true]}]"#),
+            (28, r#"[{"a":[12,true],"text":""}]"#),
+            (40, r#"[{"a":[12,true],"text":"é"}]"#),
+            (42, r#"[{"a":[12,true],"text":"é\ud83d\ude00"}]"#),
+            (parts.len(), parts),
+        ] {
+            assert_eq!(beginning(parts, bytes_max), wanted, "{bytes_max}");
+        }
+    }
+
+    fn values() -> impl Strategy<Value = Value> {
+        let text = || "[a\"\\\\\n\u{1}é😀,:\\]}]{0,12}";
+        let leaf = prop_oneof![
+            any::<i32>().prop_map(Value::from),
+            text().prop_map(Value::from)
+        ];
+        leaf.prop_recursive(4, 24, 4, move |inner| {
+            let fields = prop::collection::vec((text(), inner.clone()), 0..4);
+            prop_oneof![
+                prop::collection::vec(inner, 0..4).prop_map(Value::from),
+                fields.prop_map(Value::from_iter),
+            ]
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn each_beginning_is_valid_and_within_its_bound(value in values(), bytes_max in 4..200_usize) {
+            for json in [value.to_string(), format!("{value:#}")] {
+                let cut = beginning(&json, bytes_max);
+                prop_assert!(cut.len() <= bytes_max && serde_json::from_str::<Value>(&cut).is_ok(), "{cut}");
+                prop_assert!(json.len() > bytes_max || cut == json, "{cut}");
+            }
+        }
+
+        #[test]
+        fn no_text_causes_a_panic(text in "[\"\\\\u0d8+é\\[\\]{},: ]{0,24}", bytes_max in 0..24_usize) {
+            let _ = (unescaped(&text), decoded_len(&text), beginning(&text, bytes_max));
+        }
+    }
+}
