@@ -15,7 +15,7 @@ struct Escape {
     character: Option<char>,
 }
 
-/// Returns the UTF-16 unit of the `\uXXXX` at this index.
+/// Returns the UTF-16 unit of an escape such as `\u00e9` at this index.
 fn unit_at(json: &str, at: usize) -> Option<u16> {
     let digits = json.get(at..at + 6)?.strip_prefix("\\u")?;
     u16::from_str_radix(digits, 16).ok()
