@@ -125,8 +125,8 @@ export class ChatAccount {
     this.#keep(message);
   }
 
-  /** @param {{target: string, text: string}} change */
-  appended({ target, text }) {
+  /** @param {{target: string, text?: string}} change */
+  appended({ target, text = "" }) {
     if (this.#texts.has(target)) this.#texts.set(target, this.#texts.get(target) + text);
   }
 
