@@ -39,6 +39,11 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".ringpost.store.v1.Message.meta")
         .boxed(".ringpost.store.v1.Entry.revision")
         .boxed(".ringpost.store.v1.Operation.feed")
+        .boxed(".ringpost.store.v1.Operation.Append.reactions")
+        .boxed(".ringpost.store.v1.Revision.reactions")
+        .boxed(".ringpost.store.v1.MessageRecord.reactions")
+        .boxed(".ringpost.store.v1.MessageRecord.cause")
+        .boxed(".ringpost.backup.v1.SavedMessage.reactions")
         .boxed(".ringpost.peer.v1.TransientMessages.Item.meta")
         .compile_fds(protox::compile(
             [PEER, JOURNAL, FILES, BACKUP, CONSENSUS],

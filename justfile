@@ -101,6 +101,10 @@ models:
 bench:
     .ci/run bench
 
+# Measures conversations against their targets: lists, members, reactions and answers. Words select parts.
+conversations *parts:
+    cargo bench --locked --profile checked --bench conversations -- {{parts}}
+
 # Measures restarts, scaling, overload and crowds on nodes with a quarter of a core each. Writes a table and plots.
 operations *scenarios:
     cargo bench --locked --profile checked --bench operations -- {{scenarios}}

@@ -215,6 +215,12 @@ pub enum Outcome {
     TooLarge,
     /// A change of the sender's membership has ended its right to send.
     NotAllowed,
+    /// A backend's patch is about a room without members, or about a user who is no member.
+    NoMember,
+    /// A patch would make its data larger than that may be.
+    DataTooLarge,
+    /// A message has as many reactions as it may have: of one user, with different names, or in all.
+    TooManyReactions,
 }
 
 impl Outcome {
@@ -222,7 +228,14 @@ impl Outcome {
     pub fn is_lasting_refusal(self) -> bool {
         matches!(
             self,
-            Self::NotFound | Self::Closed(_) | Self::WrongForm | Self::TooLarge | Self::NotAllowed
+            Self::NotFound
+                | Self::Closed(_)
+                | Self::WrongForm
+                | Self::TooLarge
+                | Self::NotAllowed
+                | Self::NoMember
+                | Self::DataTooLarge
+                | Self::TooManyReactions
         )
     }
 }

@@ -98,6 +98,12 @@ impl UserId {
         self.0.starts_with(ANONYMOUS_PREFIX)
     }
 
+    /// Returns [`BACKEND_USER`].
+    #[doc(hidden)]
+    pub fn backend() -> Self {
+        Self(BACKEND_USER.into())
+    }
+
     /// Returns whether no client may claim this id: it is that of an anonymous client, or [`BACKEND_USER`].
     pub(crate) fn is_reserved(&self) -> bool {
         self.is_anonymous() || self.0 == BACKEND_USER

@@ -22,8 +22,9 @@ static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 static ALONE: Mutex<()> = Mutex::new(());
 
 const PATIENCE: Duration = Duration::from_secs(60);
-const ROUNDS: usize = 40;
-const MESSAGES_OF_ROUND: usize = 32;
+const WRITES_OF_ROUND: usize = 40;
+/// A round that is over its bound is repeated, because a busy machine may have disturbed nearly all of its writes.
+const ROUNDS_MAX: usize = 10;
 
 /// A WebSocket client that allocates nothing after its handshake.
 struct Client(BufReader<TcpStream>);
@@ -75,33 +76,42 @@ fn frame(text: &str) -> Vec<u8> {
 }
 
 /// Returns the allocations and reallocations for each message, rounded down, if the sender writes `together` messages at
-/// once. Takes the best round, because gossip allocates, too.
-fn count([sender, receiver]: [&mut Client; 2], to: &str, qos: u8, together: usize) -> usize {
+/// once.
+///
+/// Ticks and gossip allocate, too, and a sum over many writes has the more of that the slower the machine is. So each write
+/// is counted alone. All that no timer interrupts have nearly the same count, and the others have more. The result is the
+/// count that a tenth of the writes keep to. The very lowest might be that of a write whose last work was counted for the next.
+fn count(
+    [sender, receiver]: [&mut Client; 2],
+    to: &str,
+    qos: u8,
+    together: usize,
+    round: usize,
+) -> usize {
     let body = "x".repeat(128);
-    let mut round = |round| {
+    let count_write = |write| {
         let send = |number| {
-            let id = format!(r#""id":"{together}.{round}.{number}","#);
+            let id = format!(r#""id":"{together}.{round}.{write}.{number}","#);
             let id = if qos == 0 { "" } else { &id };
             frame(&format!(
                 r#"{{"type":"send",{id}"to":{{"user":"{to}"}},"qos":{qos},"body":"{body}"}}"#
             ))
         };
-        let frames: Vec<_> = (0..MESSAGES_OF_ROUND).map(send).collect();
-        let writes: Vec<_> = frames.chunks(together).map(<[_]>::concat).collect();
+        let frames: Vec<_> = (0..together).flat_map(send).collect();
         let before = ALLOCATOR.stats();
-        for write in &writes {
-            (sender.0.get_mut().write_all(write)).expect("the node reads");
-            for _ in 0..together {
-                receiver.expect(&body);
-                if qos == 1 {
-                    sender.expect("accepted");
-                }
+        (sender.0.get_mut().write_all(&frames)).expect("the node reads");
+        for _ in 0..together {
+            receiver.expect(&body);
+            if qos == 1 {
+                sender.expect("accepted");
             }
         }
         let change = ALLOCATOR.stats() - before;
-        (change.allocations + change.reallocations) / MESSAGES_OF_ROUND
+        (change.allocations + change.reallocations) / together
     };
-    (0..ROUNDS).map(&mut round).min().expect("a round")
+    let mut counts: Vec<_> = (0..WRITES_OF_ROUND).map(count_write).collect();
+    counts.sort_unstable();
+    counts[WRITES_OF_ROUND / 10 - 1]
 }
 
 #[test]
@@ -115,7 +125,7 @@ fn a_message_between_two_nodes_needs_few_allocations() {
         (config.insecure_users, config.seeds, config.threads) = (true, seeds, Some(1));
         (config.limits.message_rate, config.limits.message_burst) = (1_000_000, 1_000_000);
         (config.inbox.messages_max, config.inbox.bytes_max) = (100_000, 1 << 24);
-        config.min_members = 2;
+        (config.inbox.dedupe_ids_max, config.min_members) = (100_000, 2);
         (runtime.block_on(Node::start(config))).expect("the node starts")
     };
     let first = start("n1", Vec::new());
@@ -133,9 +143,11 @@ fn a_message_between_two_nodes_needs_few_allocations() {
     let ((mut sender, _), (mut receiver, to)) = (at_home(&first), at_home(&second));
     let bounds = [(0, 1, 24), (0, 32, 3), (1, 1, 77), (1, 32, 13)];
     let within = bounds.map(|(qos, together, most)| {
-        let count = count([&mut sender, &mut receiver], &to, qos, together);
-        println!("qos {qos}, {together} at once: {count} allocations for each, at most {most}");
-        count <= most
+        (0..ROUNDS_MAX).any(|round| {
+            let count = count([&mut sender, &mut receiver], &to, qos, together, round);
+            println!("qos {qos}, {together} at once: {count} allocations for each, at most {most}");
+            count <= most
+        })
     });
     assert_eq!(within, [true; 4]);
 }
@@ -218,7 +230,7 @@ fn a_membership_and_its_index_entry_take_at_most_250_bytes_and_about_what_the_bu
             Vec::from_iter(copy.start_tally_operation(&room, version))
         });
         apply(number, &mut |copy| {
-            let add = |user| copy.add_member_operation(&room, user, Grant::default(), version);
+            let add = |user| copy.add_member_operation(&room, user, &Grant::default(), version);
             users.iter().map(add).collect()
         });
         let mut changes = Vec::new();

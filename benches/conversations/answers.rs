@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::support::{Client, Cluster, Node, PATIENCE};
-use crate::{Scale, backend, cpu_time_of};
+use crate::{Scale, backend, cpu_time_of, sleep_until};
 
 const WORDS_A_SECOND: u32 = 50;
 const WORKERS: usize = 4;
@@ -117,10 +117,6 @@ impl Load {
         let sent: String = (0..self.seconds * WORDS_A_SECOND).map(word).collect();
         assert!(readers.iter().all(|reader| reader.text == sent));
     }
-}
-
-fn sleep_until(time: Instant) {
-    thread::sleep(time.saturating_duration_since(Instant::now()));
 }
 
 /// A member's session, and all words that it has got.

@@ -1,7 +1,7 @@
 //! The costs of conversations on three nodes, each beside the nearest thing without members or changes.
 //!
 //! ```text
-//! cargo bench --bench conversations              # all parts, about five minutes
+//! cargo bench --bench conversations              # all parts, about eight minutes
 //! cargo bench --bench conversations -- answers   # the parts with this word in their name
 //! ```
 //!
@@ -13,24 +13,37 @@ mod support;
 
 mod answers;
 mod large_room;
+mod long_answers;
 mod many_rooms;
 mod memberships;
+mod plain_messages;
+mod reactions;
 
 use std::process::ExitCode;
-use std::time::Duration;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use support::{Cluster, Node, backend};
 
 /// Measures something and prints it. Returns true if the target is met.
 type Part = fn(Scale) -> bool;
 
-const PARTS: [(&str, Part); 5] = [
+const PARTS: [(&str, Part); 8] = [
     ("large room", large_room::measure),
     ("list", many_rooms::measure_list),
     ("connect", many_rooms::measure_connect),
     ("memberships", memberships::measure),
     ("answers", answers::measure),
+    ("parts", long_answers::measure),
+    ("reactions", reactions::measure),
+    ("plain", plain_messages::measure),
 ];
+
+/// The ratio of two CPU times up to which they count as equal. Two runs of the same load differ by about as much.
+const SAME_COST_MAX: f64 = 1.05;
+
+/// Flags for parts that read their clients one after the other. A client answers no ping while it waits for its turn.
+const RARE_PINGS: [&str; 2] = ["--heartbeat-interval", "10m"];
 
 /// The size of a run.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -76,6 +89,10 @@ fn cpu_time_of(cluster: &Cluster, work: impl FnOnce()) -> Duration {
     let before = total();
     work();
     total().saturating_sub(before)
+}
+
+fn sleep_until(time: Instant) {
+    thread::sleep(time.saturating_duration_since(Instant::now()));
 }
 
 fn median<T: PartialOrd + Copy>(mut values: Vec<T>) -> T {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::support::{Client, Cluster, PATIENCE};
+use crate::support::{Client, Cluster, Node, PATIENCE};
 use crate::{Scale, backend, median};
 
 const LIST_MAX: Duration = Duration::from_millis(10);
@@ -38,10 +38,30 @@ fn support_desk(rooms: usize) -> Cluster {
     cluster
 }
 
-/// The whole list with all last messages, against a `ping`.
+/// Gives each room the data of a usual chat, and the agent settings for it.
+fn add_data_and_settings(node: &Node, rooms: usize) {
+    for number in 0..rooms {
+        let room = format!("/v1/rooms/room-{number}");
+        let data = json!({
+            "title": format!("Where is my order {number}?"),
+            "avatar": format!("https://example.com/avatars/{number:032}.png"),
+            "pins": [{"from": format!("user-{number}"), "id": "first"}],
+        });
+        node.call_admin("PATCH", &format!("{room}/data"), &data.to_string());
+        let prefs = json!({"data": {"folder": "orders", "draft": "x".repeat(64)}});
+        node.call_admin(
+            "PATCH",
+            &format!("{room}/members/agent/prefs"),
+            &prefs.to_string(),
+        );
+    }
+}
+
+/// The whole list with all last messages, data and settings, against a `ping`.
 pub fn measure_list(scale: Scale) -> bool {
     let (rooms, rounds) = scale.pick((200, 500), (60, 3));
     let cluster = support_desk(rooms);
+    add_data_and_settings(&cluster.nodes[0], rooms);
     let (mut agent, _) = Client::welcomed(&cluster.nodes[0].url("agent"));
     let mut ask = |request: Value| {
         let start = Instant::now();
@@ -54,12 +74,17 @@ pub fn measure_list(scale: Scale) -> bool {
         let (time, reply) = ask(json!({"type": "rooms", "id": "l", "limit": rooms}));
         let list: Value = serde_json::from_str(&reply).expect("JSON");
         assert_eq!(list["unread"], rooms, "{list}");
-        assert_eq!(list["rooms"][rooms - 1]["last"]["id"], "first", "{list}");
+        let entry = &list["rooms"][rooms - 1];
+        assert_eq!(entry["last"]["id"], "first", "{list}");
+        assert!(entry["data"]["title"].is_string(), "{entry}");
+        assert_eq!(entry["prefs"]["data"]["folder"], "orders", "{entry}");
         lists.push(time);
         pings.push(ask(json!({"type": "ping", "id": "p"})).0);
     }
     let (list, ping) = (median(lists), median(pings));
-    println!("median time of a list of {rooms} conversations: {list:.2?} (at most {LIST_MAX:?})");
+    println!(
+        "median time of a list of {rooms} conversations with data and settings: {list:.2?} (at most {LIST_MAX:?})"
+    );
     println!("of a ping: {ping:.2?}");
     list <= LIST_MAX
 }

@@ -25,8 +25,8 @@ use crate::protocol::api::order::{Item, Refused, check_count, push_for_users, to
 use crate::protocol::api::{Fault, bad, body_bytes_max, room_name, user_id};
 use crate::protocol::json::objects::millis_rounded_up;
 use crate::protocol::{
-    self, Qos, REQUEST_ID_BYTES_MAX, Receipt, Recipient, SendKind, SendMeta, check_body, check_qos,
-    checked_target, is_request_id,
+    self, MentionList, Qos, REQUEST_ID_BYTES_MAX, Receipt, Recipient, SendKind, SendMeta,
+    check_body, check_qos, checked_target, is_request_id,
 };
 
 /// Answers a gRPC call of either service: the API or health.
@@ -172,6 +172,10 @@ fn checked(message: &SendRequest) -> Result<Item<'_>, Fault> {
         SendKind::Append { done: true, .. } if body.is_empty() => "\"\"",
         _ => check_body(body).map_err(|error| bad(error.to_string()))?,
     };
+    let mentions = message.mentions.as_ref().map(|users| {
+        let users = users.users.iter().map(|name| user_id(name));
+        Ok::<_, Fault>(MentionList::new(&users.collect::<Result<Vec<_>, _>>()?)?)
+    });
     let mut send = protocol::SendRequest {
         id: message.id.as_str().into(),
         to,
@@ -181,6 +185,8 @@ fn checked(message: &SendRequest) -> Result<Item<'_>, Fault> {
         echo: true,
         meta: SendMeta {
             kind,
+            mentions: mentions.transpose()?,
+            is_silent: message.silent,
             ..SendMeta::default()
         },
     };
@@ -220,9 +226,14 @@ fn kind_of(message: &SendRequest) -> Result<SendKind, Fault> {
         (Type::Delete, false, false, None) => Ok(SendKind::Delete { target }),
         (Type::Append, false, done, None) => Ok(SendKind::Append { target, done }),
         (Type::Cancel, false, false, author) => Ok(SendKind::Cancel { target, author }),
+        (kind @ (Type::React | Type::Unreact), false, false, author) => Ok(SendKind::React {
+            target,
+            author,
+            is_on: kind == Type::React,
+        }),
         (Type::Unspecified, ..) => Err(bad("the `type` of the change is missing or unknown")),
         _ => Err(bad(
-            "`open` is only for a new message, `done` for an append, and `author` for a cancel",
+            "`open` is only for a new message, `done` for an append, and `author` for a cancel or a reaction",
         )),
     }
 }

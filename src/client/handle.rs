@@ -11,14 +11,14 @@ use tokio::sync::oneshot;
 use tokio_util::sync::DropGuard;
 
 use super::address::Target;
-use super::conversations::{Conversations, Members};
+use super::conversations::{Conversations, Members, PrefsPatch};
 use super::driver::{Shared, now};
 use super::error::{Error, Failure, SendError};
 use super::machine::{Caller, Machine, OpenMessage, RequestKind, RequestResult};
 use super::messages::{Change, Event, History, Joined, Position, Receipt};
 use super::messages::{Recipient, RoomPage, Stats};
 use super::options::{ChangeOptions, Options, Qos, SendOptions};
-use super::requests::{ChangeHead, ID_BYTES, Request, id_from};
+use super::requests::{ChangeHead, ID_BYTES, MessageName, Request, id_from};
 
 /// A client of a cluster: a connection for one user, which moves between nodes as needed.
 ///
@@ -110,6 +110,8 @@ impl Client {
             echo: (!options.echo).then_some(false),
             open: options.open.then_some(true),
             timeout_s: options.timeout_s,
+            mentions: &options.mentions,
+            silent: options.silent.then_some(true),
         };
         let text = request.encode();
         let send = |machine: &mut Machine, caller| {
@@ -123,7 +125,8 @@ impl Client {
         Ok(PendingReceipt { id, reply })
     }
 
-    /// Replaces the body of the user's own message `target`, which was sent to `to`.
+    /// Replaces the body of the user's own message `target`, which was sent to `to`. It keeps its mentions;
+    /// [`Change::Edit`] can replace them.
     ///
     /// # Errors
     /// See [`Client::change`].
@@ -133,8 +136,9 @@ impl Client {
         target: &str,
         body: &(impl Serialize + ?Sized),
     ) -> Result<Receipt, SendError> {
-        let body = &*json_of(body)?;
-        self.change(to, target, Change::Edit { body }).await
+        let (body, mentions) = (&*json_of(body)?, None);
+        self.change(to, target, Change::Edit { body, mentions })
+            .await
     }
 
     /// Deletes the user's own message `target`, which was sent to `to`.
@@ -171,6 +175,34 @@ impl Client {
         author: &str,
     ) -> Result<Receipt, SendError> {
         self.change(to, target, Change::Cancel { author }).await
+    }
+
+    /// Puts the reaction `name` on the message `target` of `author`, or takes it off. Whoever may send to the room may do so.
+    ///
+    /// # Errors
+    /// See [`Client::change`]. The code is `too_large` if the message has 20 other names, or 5 reactions of this user.
+    pub async fn react(
+        &self,
+        room: &str,
+        target: &str,
+        author: &str,
+        name: &str,
+        on: bool,
+    ) -> Result<Receipt, SendError> {
+        let reaction = Change::React { author, name, on };
+        self.change(&Recipient::room(room), target, reaction).await
+    }
+
+    /// Changes the user's own settings for a room. All its devices get [`Event::Prefs`]. The request is ordered and repeated
+    /// like a [`Client::change`].
+    ///
+    /// # Errors
+    /// [`SendError`]. The code is `not_allowed` if the user is no member, and `too_large` if the data would exceed 1 KiB.
+    pub async fn prefs(&self, room: &str, patch: PrefsPatch<'_>) -> Result<Receipt, SendError> {
+        let reply = self.query(RequestKind::Change, |id| {
+            Request::Prefs { id, room, patch }.encode()
+        });
+        reply.await?.receipt().ok_or_else(unexpected_reply)
     }
 
     /// Changes the stored message with the id `target`, and waits for the receipt. A change is ordered with the client's
@@ -225,7 +257,9 @@ impl Client {
                     }
                 ),
             },
-            Change::Edit { .. } | Change::Delete | Change::Cancel { .. } => RequestKind::Change,
+            Change::Edit { .. } | Change::Delete | Change::Cancel { .. } | Change::React { .. } => {
+                RequestKind::Change
+            }
         };
         let send = |machine: &mut Machine, caller| machine.request(now(), &id, text, kind, caller);
         let reply = self.request(send).await?;
@@ -284,6 +318,25 @@ impl Client {
     pub async fn presence(&self, users: &[&str]) -> Result<HashMap<String, bool>, SendError> {
         let reply = self.query(RequestKind::Other, |id| {
             Request::UserPresence { id, users }.encode()
+        });
+        reply.await?.online.ok_or_else(unexpected_reply)
+    }
+
+    /// Asks which members of a room are online. The user has to be one.
+    ///
+    /// # Errors
+    /// [`SendError`]. The code is `too_large` for a room of more than 100 members. The request is repeated after a reconnect.
+    pub async fn presence_of_members(
+        &self,
+        room: &str,
+    ) -> Result<HashMap<String, bool>, SendError> {
+        let reply = self.query(RequestKind::Other, |id| {
+            Request::MemberPresence {
+                id,
+                room,
+                members: true,
+            }
+            .encode()
         });
         reply.await?.online.ok_or_else(unexpected_reply)
     }
@@ -380,6 +433,34 @@ impl Client {
                 before,
                 since: None,
                 changes: None,
+                limit,
+            }
+            .encode()
+        });
+        reply.await?.history().ok_or_else(unexpected_reply)
+    }
+
+    /// Returns the page of a stream that has the message `target` of `author` in about its middle. If [`History::newer`] is
+    /// true, read on with the page around its last message.
+    ///
+    /// # Errors
+    /// [`SendError`]. The code is `not_found` if the user may see no such message. The request is repeated after a reconnect.
+    pub async fn history_around(
+        &self,
+        stream: &str,
+        target: &str,
+        author: &str,
+        limit: u32,
+    ) -> Result<History, SendError> {
+        let around = MessageName {
+            from: author,
+            id: target,
+        };
+        let reply = self.query(RequestKind::Other, |id| {
+            Request::HistoryAround {
+                id,
+                stream,
+                around,
                 limit,
             }
             .encode()

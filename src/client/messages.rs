@@ -1,6 +1,6 @@
 //! The messages that nodes send, and the events, messages and receipts that the client makes of them for the program.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
+use super::conversations::Prefs;
 use super::error::{Error, Failure};
 use super::text::{LoneSurrogates, TextPiece, joined};
 
@@ -18,11 +19,22 @@ use super::text::{LoneSurrogates, TextPiece, joined};
 pub enum Event {
     /// A message has arrived. Repeats are dropped.
     Message(Message),
-    /// A message was edited, deleted or closed, or has grown. The program may never have received the original.
+    /// A message was edited, deleted or closed, has grown, or has other reactions. The program may never have received the original.
     Changed(Changed),
     /// An open message has grown.
     Appended(Appended),
-    /// A user has become a member of a room, or is one no longer. Rooms of more than 100 members report
+    /// A user has put a reaction on a message, or has taken one off.
+    Reacted(Reacted),
+    /// The data of a room has changed. The event may come twice. Changes while the client is
+    /// disconnected are not reported: ask for the list of rooms again after [`Event::Connected`].
+    RoomData {
+        room: String,
+        /// All the data: a JSON object as text.
+        data: String,
+    },
+    /// The user's own settings for a room have changed, on any device. It is reported like [`Event::RoomData`].
+    Prefs { room: String, prefs: Prefs },
+    /// A user has become a member of a room, has other data, or is a member no longer. Rooms of more than 100 members report
     /// only the client's own user, who also gets this event when its rights change. Changes while the
     /// client is disconnected are not reported: ask for the list again after [`Event::Connected`].
     Member {
@@ -96,6 +108,7 @@ impl Event {
             Self::Message(message) => Some((&message.stream, message.position.as_ref())),
             Self::Changed(changed) => Some((&changed.stream, Some(&changed.position))),
             Self::Appended(appended) => Some((&appended.stream, Some(&appended.position))),
+            Self::Reacted(reacted) => Some((&reacted.stream, Some(&reacted.position))),
             _ => None,
         }
     }
@@ -131,6 +144,48 @@ pub struct Message {
     /// Only for the last message in a list of conversations: the body is very long, and this is its beginning.
     #[serde(default)]
     pub truncated: bool,
+    /// The users whom it mentions.
+    #[serde(default)]
+    pub mentions: Vec<String>,
+    /// It is never unread, never the last message of its room, and causes no push.
+    #[serde(default)]
+    pub silent: bool,
+    /// Its reactions, by their names.
+    #[serde(default)]
+    pub reactions: BTreeMap<String, Reaction>,
+}
+
+/// The users who have put one reaction on a message.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[non_exhaustive]
+pub struct Reaction {
+    /// Number of all of them.
+    pub count: u64,
+    /// The first 20. In a page the client's own user follows, if it is a later one. In a live [`Event::Changed`] it may be missing.
+    pub users: Vec<String>,
+}
+
+/// A change of one user's reaction. Each comes once and in order, unless an [`Event::Changed`] replaces it.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[non_exhaustive]
+pub struct Reacted {
+    /// `room:NAME`.
+    pub stream: String,
+    /// Position of the change.
+    #[serde(flatten)]
+    pub position: Position,
+    /// The sender of the message.
+    pub author: String,
+    /// The id of the message.
+    pub target: String,
+    /// The user who has reacted.
+    pub from: String,
+    /// The name of the reaction.
+    pub name: String,
+    /// `false` if the user has taken it off.
+    pub on: bool,
+    /// Number of users who have this reaction on the message now.
+    pub count: u64,
 }
 
 /// The state of a message that is open or was changed.
@@ -157,8 +212,11 @@ pub enum MessageState {
 #[derive(Debug, Clone, Copy)]
 #[expect(missing_docs, reason = "the names of the fields say it")]
 pub enum Change<'a> {
-    /// Replaces the body.
-    Edit { body: &'a RawValue },
+    /// Replaces the body, and the mentions unless they are `None`.
+    Edit {
+        body: &'a RawValue,
+        mentions: Option<&'a [&'a str]>,
+    },
     /// Deletes the body for good.
     Delete,
     /// Extends the text of an open message. `done` closes the message.
@@ -167,6 +225,12 @@ pub enum Change<'a> {
     AppendParts { parts: &'a RawValue },
     /// Closes an open message of `author`, who may be another user.
     Cancel { author: &'a str },
+    /// Puts a reaction on a message of `author` in a room, or takes it off. A name has 1 to 64 bytes.
+    React {
+        author: &'a str,
+        name: &'a str,
+        on: bool,
+    },
 }
 
 /// A message in its new state.
@@ -236,6 +300,7 @@ pub enum Entry {
     Changed(Changed),
     /// The text lacks the lone surrogates at its two ends. They are kept beside it, to be joined with those of its neighbours.
     Appended(Appended, LoneSurrogates),
+    Reacted(Reacted),
 }
 
 impl Entry {
@@ -245,6 +310,7 @@ impl Entry {
             Self::Message(message) => (&message.stream, message.position.as_ref()),
             Self::Changed(changed) => (&changed.stream, Some(&changed.position)),
             Self::Appended(appended, _) => (&appended.stream, Some(&appended.position)),
+            Self::Reacted(reacted) => (&reacted.stream, Some(&reacted.position)),
         }
     }
 
@@ -252,6 +318,7 @@ impl Entry {
         match r#type {
             "changed" => serde_json::from_str(text).map(Self::Changed),
             "appended" => serde_json::from_str::<RawAppended>(text).map(Self::from),
+            "reacted" => serde_json::from_str(text).map(Self::Reacted),
             _ => serde_json::from_str(text).map(Self::Message),
         }
     }
@@ -272,6 +339,7 @@ impl From<Entry> for Event {
             Entry::Message(message) => Self::Message(message),
             Entry::Changed(changed) => Self::Changed(changed),
             Entry::Appended(appended, _) => Self::Appended(appended),
+            Entry::Reacted(reacted) => Self::Reacted(reacted),
         }
     }
 }
@@ -304,7 +372,9 @@ impl Message {
 }
 
 /// Deserializes any JSON value as its original text.
-fn unchanged<'de, D: Deserializer<'de>, T: From<String>>(body: D) -> Result<T, D::Error> {
+pub(super) fn unchanged<'de, D: Deserializer<'de>, T: From<String>>(
+    body: D,
+) -> Result<T, D::Error> {
     Box::<RawValue>::deserialize(body).map(|body| String::from(Box::<str>::from(body)).into())
 }
 
@@ -368,6 +438,8 @@ pub struct History {
     pub messages: Vec<Message>,
     /// True if there are older ones.
     pub more: bool,
+    /// Only for a page around a message: true if there are later ones.
+    pub newer: bool,
     /// The page shows all changes up to this position. So it already contains the text of any [`Appended`] up to here.
     pub top: Position,
 }
@@ -458,6 +530,16 @@ pub enum ServerMessage {
         #[serde(flatten)]
         position: Position,
     },
+    #[serde(skip)]
+    RoomData {
+        room: String,
+        data: String,
+    },
+    #[serde(skip)]
+    Prefs {
+        room: String,
+        prefs: Prefs,
+    },
     /// A backend has added the session to a room.
     Subscribed {
         room: String,
@@ -528,6 +610,7 @@ pub struct Reply {
     /// A page of history. It has changes only if they were asked for.
     pub messages: Option<Vec<Entry>>,
     pub more: bool,
+    newer: bool,
     pub top: Option<Position>,
     /// The result of a call: a JSON value as text, unchanged.
     #[serde(deserialize_with = "unchanged")]
@@ -542,11 +625,12 @@ impl Reply {
     pub fn history(self) -> Option<History> {
         let messages = self.messages?.into_iter().filter_map(|entry| match entry {
             Entry::Message(message) => Some(message),
-            Entry::Changed(_) | Entry::Appended(..) => None,
+            Entry::Changed(_) | Entry::Appended(..) | Entry::Reacted(_) => None,
         });
         Some(History {
             messages: messages.collect(),
             more: self.more,
+            newer: self.newer,
             top: self.top?,
         })
     }
@@ -586,10 +670,25 @@ pub(super) fn parse(text: &str) -> serde_json::Result<ServerMessage> {
     struct List {
         id: String,
     }
+    #[derive(Deserialize)]
+    struct WithData {
+        room: String,
+        #[serde(deserialize_with = "unchanged")]
+        data: String,
+    }
     match type_of(text)?.as_str() {
-        r#type @ ("message" | "changed" | "appended") => {
+        r#type @ ("message" | "changed" | "appended" | "reacted") => {
             Entry::parse(r#type, text).map(ServerMessage::Entry)
         }
+        // These two are not derived, so that their data keeps its text, as a body does.
+        "room" => {
+            let WithData { room, data } = serde_json::from_str(text)?;
+            Ok(ServerMessage::RoomData { room, data })
+        }
+        "prefs" => Ok(ServerMessage::Prefs {
+            room: serde_json::from_str::<WithData>(text)?.room,
+            prefs: serde_json::from_str(text)?,
+        }),
         // Only the id is parsed here. The caller knows the type of the page, and parses it with `Reply::page`.
         "rooms" | "members" => Ok(ServerMessage::Reply(Box::new(Reply {
             id: serde_json::from_str::<List>(text)?.id,
@@ -669,6 +768,43 @@ mod tests {
         ));
         let list: crate::client::Conversations = list.page().unwrap();
         assert_eq!(list.rooms[0].last.as_ref(), Some(first));
+    }
+
+    #[test]
+    fn a_page_around_a_message_has_mentions_and_reactions() {
+        let page = reply(
+            r#"{"type":"history","id":"h","more":false,"newer":true,"top":{"epoch":"e","offset":9},"messages":[
+            {"type":"message","stream":"room:r","epoch":"e","offset":3,"id":"m","from":"a","to":{"room":"r"},"body":1,
+            "mentions":["b"],"silent":true,"reactions":{"👍":{"count":30,"users":["c"]}}}]}"#,
+        );
+        let page = page.history().unwrap();
+        let (message, users) = (&page.messages[0], vec!["c".to_owned()]);
+        assert!(page.newer && !page.more && message.silent);
+        assert_eq!(message.mentions, ["b"]);
+        assert_eq!(message.reactions["👍"], Reaction { count: 30, users });
+    }
+
+    #[test]
+    fn lists_have_data_settings_and_mentions() {
+        use crate::client::{Alerts, Conversations, Members};
+        let at = r#"{"epoch":"e","offset":3}"#;
+        let list = reply(&format!(
+            r#"{{"type":"rooms","id":"l","unread":1,"rooms":[{{"room":"r","rights":"r","unread":2,"mentions":1,
+            "read":{at},"top":{at},"data":{{"n":1.50}},"prefs":{{"alerts":"mentions","data":{{"pin":1}}}}}}]}}"#
+        ));
+        let room = list.page::<Conversations>().unwrap().rooms.remove(0);
+        assert_eq!((room.mentions, &*room.data), (1, r#"{"n":1.50}"#));
+        assert_eq!(
+            (room.prefs.alerts, &*room.prefs.data),
+            (Alerts::Mentions, r#"{"pin":1}"#)
+        );
+        let list = reply(&format!(
+            r#"{{"type":"members","id":"l","count":1,"members":[{{"user":"a","rights":"r","read":{at},"data":{{"n":1}}}}]}}"#
+        ));
+        assert_eq!(
+            list.page::<Members>().unwrap().members[0].data,
+            r#"{"n":1}"#
+        );
     }
 
     #[test]

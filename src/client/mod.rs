@@ -50,11 +50,13 @@ pub use crate::net::tls::{InvalidCertificates, RootCertificates};
 #[doc(hidden)]
 pub use address::encoded;
 pub use address::{InvalidTarget, Target};
-pub use conversations::{Conversation, Conversations, Member, Members, Rights};
+pub use conversations::{
+    Alerts, Conversation, Conversations, Member, Members, Prefs, PrefsPatch, Rights,
+};
 pub use error::{Error, Failure, SendError};
 pub use handle::{Client, PendingReceipt};
 pub use messages::{
-    Appended, Change, Changed, Event, History, Joined, Message, MessageState, Position, Receipt,
-    Recipient, RoomPage, Stats,
+    Appended, Change, Changed, Event, History, Joined, Message, MessageState, Position, Reacted,
+    Reaction, Receipt, Recipient, RoomPage, Stats,
 };
 pub use options::{ChangeOptions, Options, Qos, SendOptions, Token};

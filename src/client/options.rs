@@ -163,6 +163,10 @@ pub enum Qos {
 /// Options of a message.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "they are independent options"
+)]
 pub struct SendOptions {
     /// Delivery guarantee. Messages to everyone always have qos 0.
     pub qos: Qos,
@@ -174,6 +178,10 @@ pub struct SendOptions {
     pub open: bool,
     /// With `open`: the seconds for which the message may be without an append, 1 to 3,600. `None`: 60.
     pub timeout_s: Option<u16>,
+    /// The users whom the message mentions, at most 50.
+    pub mentions: Vec<String>,
+    /// The message is stored and delivered, but is never unread, never the last one of its room, and causes no push.
+    pub silent: bool,
     /// Message id of 1 to 64 bytes, unique for ever. `None`: 128 random bits.
     pub id: Option<String>,
 }
@@ -186,6 +194,8 @@ impl Default for SendOptions {
             echo: true,
             open: false,
             timeout_s: None,
+            mentions: Vec::new(),
+            silent: false,
             id: None,
         }
     }
@@ -211,6 +221,20 @@ impl SendOptions {
     #[must_use]
     pub fn open(mut self) -> Self {
         self.open = true;
+        self
+    }
+
+    /// Sets [`Self::mentions`].
+    #[must_use]
+    pub fn mentions(mut self, users: &[&str]) -> Self {
+        self.mentions = users.iter().map(|&user| user.to_owned()).collect();
+        self
+    }
+
+    /// Turns [`Self::silent`] on.
+    #[must_use]
+    pub fn silent(mut self) -> Self {
+        self.silent = true;
         self
     }
 

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
+use super::conversations::PrefsPatch;
 use super::messages::{Change, Position, Recipient};
 
 /// The lengths of an id that nodes accept.
@@ -32,11 +33,17 @@ pub(super) enum Request<'a> {
         open: Option<bool>,
         #[serde(skip_serializing_if = "Option::is_none")]
         timeout_s: Option<u16>,
+        #[serde(skip_serializing_if = "<[String]>::is_empty")]
+        mentions: &'a [String],
+        #[serde(skip_serializing_if = "Option::is_none")]
+        silent: Option<bool>,
     },
     Edit {
         #[serde(flatten)]
         head: ChangeHead<'a>,
         body: &'a RawValue,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        mentions: Option<&'a [&'a str]>,
     },
     Delete(ChangeHead<'a>),
     Append {
@@ -55,6 +62,19 @@ pub(super) enum Request<'a> {
         #[serde(flatten)]
         head: ChangeHead<'a>,
         author: &'a str,
+    },
+    React {
+        #[serde(flatten)]
+        head: ChangeHead<'a>,
+        author: &'a str,
+        name: &'a str,
+        on: bool,
+    },
+    Prefs {
+        id: &'a str,
+        room: &'a str,
+        #[serde(flatten)]
+        patch: PrefsPatch<'a>,
     },
     Ack {
         stream: &'a str,
@@ -87,6 +107,20 @@ pub(super) enum Request<'a> {
         room: &'a str,
         #[serde(skip_serializing_if = "Option::is_none")]
         after: Option<&'a str>,
+    },
+    #[serde(rename = "presence")]
+    MemberPresence {
+        id: &'a str,
+        room: &'a str,
+        /// Always true.
+        members: bool,
+    },
+    #[serde(rename = "history")]
+    HistoryAround {
+        id: &'a str,
+        stream: &'a str,
+        around: MessageName<'a>,
+        limit: u32,
     },
     History {
         id: &'a str,
@@ -134,6 +168,13 @@ pub(super) struct RoomToJoin<'a> {
     pub since: Option<&'a Position>,
 }
 
+/// A message, named by its sender and its id.
+#[derive(Debug, Clone, Copy, Serialize)]
+pub(super) struct MessageName<'a> {
+    pub from: &'a str,
+    pub id: &'a str,
+}
+
 /// The fields that all changes have.
 #[derive(Debug, Serialize)]
 pub(super) struct ChangeHead<'a> {
@@ -148,11 +189,21 @@ impl<'a> Request<'a> {
     /// Returns the request that makes a change.
     pub fn change(head: ChangeHead<'a>, change: Change<'a>) -> Self {
         match change {
-            Change::Edit { body } => Self::Edit { head, body },
+            Change::Edit { body, mentions } => Self::Edit {
+                head,
+                body,
+                mentions,
+            },
             Change::Delete => Self::Delete(head),
             Change::Append { text, done } => Self::Append { head, text, done },
             Change::AppendParts { parts } => Self::AppendParts { head, parts },
             Change::Cancel { author } => Self::Cancel { head, author },
+            Change::React { author, name, on } => Self::React {
+                head,
+                author,
+                name,
+                on,
+            },
         }
     }
 
@@ -181,7 +232,31 @@ mod tests {
         let body = &*RawValue::from_string("1e400".to_owned()).unwrap();
         let (text, done) = ("a\"b", true);
         for (change, kind, rest) in [
-            (Change::Edit { body }, "edit", r#","body":1e400"#),
+            (
+                Change::Edit {
+                    body,
+                    mentions: None,
+                },
+                "edit",
+                r#","body":1e400"#,
+            ),
+            (
+                Change::Edit {
+                    body,
+                    mentions: Some(&[]),
+                },
+                "edit",
+                r#","body":1e400,"mentions":[]"#,
+            ),
+            (
+                Change::React {
+                    author: "bot",
+                    name: "👍",
+                    on: false,
+                },
+                "react",
+                r#","author":"bot","name":"👍","on":false"#,
+            ),
             (Change::Delete, "delete", ""),
             (
                 Change::AppendParts { parts: body },
@@ -208,6 +283,26 @@ mod tests {
             let request = String::from_utf8(Request::change(head, change).encode()).unwrap();
             let head = r#""id":"c","to":{"room":"r"},"target":"m""#;
             assert_eq!(request, format!(r#"{{"type":"{kind}",{head}{rest}}}"#));
+        }
+    }
+
+    #[test]
+    fn a_patch_of_settings_has_only_what_it_changes() {
+        let data = &*RawValue::from_string(r#"{"n":1.50,"pin":null}"#.to_owned()).unwrap();
+        for (alerts, data, rest) in [
+            (
+                Some(crate::client::Alerts::None),
+                None,
+                r#""alerts":"none""#,
+            ),
+            (None, Some(data), r#""data":{"n":1.50,"pin":null}"#),
+        ] {
+            let (id, room, patch) = ("p", "r", PrefsPatch { alerts, data });
+            let request = String::from_utf8(Request::Prefs { id, room, patch }.encode()).unwrap();
+            assert_eq!(
+                request,
+                format!(r#"{{"type":"prefs","id":"p","room":"r",{rest}}}"#)
+            );
         }
     }
 

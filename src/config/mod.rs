@@ -640,7 +640,8 @@ pub struct WebhookConfig {
 
     /// Events to send. Default: `connected,disconnected,inbox_full,node_down,unread`
     ///
-    /// There are also message, changed, member, read and removed. These and unread come from the feed, and survive crashes.
+    /// There are also message, changed, reacted, member, read and removed. These and unread come from the feed, and survive
+    /// crashes.
     #[arg(id = "webhook_events", value_name = "EVENT,...", value_parser = list::<WebhookEvent>,
           default_value = "connected,disconnected,inbox_full,node_down,unread")]
     pub events: std::vec::Vec<WebhookEvent>,

@@ -58,6 +58,8 @@ pub enum WebhookEvent {
     Message,
     /// A message was edited, deleted, completed, cancelled or has timed out.
     Changed,
+    /// A reaction was turned on or off.
+    Reacted,
     /// A membership has begun, changed or ended.
     Member,
     /// A member has read.
@@ -79,6 +81,7 @@ impl WebhookEvent {
             Self::Unread => "unread",
             Self::Message => "message",
             Self::Changed => "changed",
+            Self::Reacted => "reacted",
             Self::Member => "member",
             Self::Read => "read",
             Self::Removed => "removed",
@@ -93,7 +96,7 @@ impl FromStr for WebhookEvent {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut events = Self::value_variants().iter().copied();
         let event = events.find(|event| event.as_str() == text);
-        event.ok_or("there are connected, disconnected, inbox_full, node_down, unread, message, changed, member, read and removed")
+        event.ok_or("there are connected, disconnected, inbox_full, node_down, unread, message, changed, reacted, member, read and removed")
     }
 }
 

@@ -12,7 +12,7 @@ use crate::link::conversations::{Step, StepAnswer, StepResult};
 use crate::protocol::conversation::{
     Conversations, MemberPage, MemberUpdate, MembersQuery, RoomsQuery,
 };
-use crate::store::{MessageKey, Position, Version};
+use crate::store::{Data, MessageKey, Position, Prefs, Version};
 use crate::subject::{Caller, Context};
 
 /// Time for a round whose caller can do without some of the results.
@@ -42,6 +42,10 @@ pub enum Call {
     ListMembers(RoomName, MembersQuery, Option<Asker>, Done<MemberPage>),
     /// Lists the rooms of a user. A client sees only the last messages that the rules let it read.
     ListRooms(UserId, RoomsQuery, Option<Asker>, Done<Listed>),
+    /// Reads the data of a room that has members.
+    ReadData(RoomName, Done<Data>),
+    /// Reads the settings of a member.
+    ReadPrefs(RoomName, UserId, Done<Prefs>),
     /// Moves the read position of a member. The result is the number of its copies.
     MarkRead(RoomName, Option<Position>, Asker, Done<u8>),
 }
@@ -106,6 +110,8 @@ pub(crate) enum Stage {
     Summarising(RoomList, Vec<RoomName>),
     /// The rooms that were chosen for the page are summarised with theirs.
     Filling(Listed, Vec<Chosen>, Done<Listed>),
+    ReadingData(Done<Data>),
+    ReadingPrefs(Done<Prefs>),
     MarkingRead(Done<u8>),
 }
 
@@ -165,6 +171,16 @@ impl Call {
                         done,
                     }),
                 )
+            }
+            Self::ReadData(room, done) => (vec![Step::Data(room)], Stage::ReadingData(done)),
+            Self::ReadPrefs(room, user, done) => {
+                let step = Step::Summary {
+                    room,
+                    user,
+                    wants_last: false,
+                    wants_data: true,
+                };
+                (vec![step], Stage::ReadingPrefs(done))
             }
             Self::MarkRead(room, position, asker, done) => {
                 if let Some(refusal) = asker.closed(ctx, &[Action::Join(&room)]) {
@@ -234,10 +250,7 @@ impl Stage {
             },
             Self::ReadingIndex(list) => match only() {
                 Ok(StepAnswer::Rooms(rooms)) => Some(NextRound {
-                    steps: (rooms
-                        .iter()
-                        .map(|room| lists::summary(room, &list.user, false)))
-                    .collect(),
+                    steps: (rooms.iter().map(|room| lists::summary(room, &list.user))).collect(),
                     deadline: deadline_within(ctx, SUMMARY_TIME),
                     stage: Self::Summarising(list, rooms),
                 }),
@@ -249,6 +262,17 @@ impl Stage {
                 (ctx.counters.rooms_unavailable).add_many(page.unavailable.len() as u64);
                 end(done, Ok(Listed { page, asked }))
             }
+            Self::ReadingData(done) => match only() {
+                Ok(StepAnswer::Data(data)) => end(done, Ok(data)),
+                result => end(done, Err(read_refused(&result, "the room has no members"))),
+            },
+            Self::ReadingPrefs(done) => match only() {
+                Ok(StepAnswer::Summary(summary)) => end(done, Ok(summary.prefs)),
+                result => end(
+                    done,
+                    Err(read_refused(&result, "the user is no member of the room")),
+                ),
+            },
             Self::MarkingRead(done) => end(done, copies_of_read(ctx, &only())),
         }
     }
@@ -407,6 +431,14 @@ fn change_refused(ctx: &Context<'_>, result: &StepResult) -> Refusal {
 fn not_a_member(ctx: &Context<'_>) -> Refusal {
     ctx.counters.not_allowed.add();
     Refusal::new(ErrorCode::NotAllowed, "you are not a member of this room")
+}
+
+/// Returns the refusal of a call that reads what only members have. `missing` says who is no member.
+fn read_refused(result: &StepResult, missing: &'static str) -> Refusal {
+    match result {
+        Ok(_) => Refusal::new(ErrorCode::NotFound, missing),
+        Err(_) => unanswered("the room's node did not answer"),
+    }
 }
 
 fn unanswered(message: &'static str) -> Refusal {

@@ -1,34 +1,42 @@
 //! Makes a page of the rooms of a user from the answers of their owners.
 //!
-//! A list takes three rounds: the user's index, a summary of each room without its last message, and the summaries of one page
-//! with their last messages. So a page costs the same bytes whatever the other rooms hold.
+//! A list takes three rounds: the user's index, a summary of each room without its last message and its data, and the summaries of
+//! one page with these. So a page costs the same bytes whatever the other rooms hold.
 
 use crate::id::{RoomName, UserId};
 use crate::link::conversations::{RoomSummary, Step, StepAnswer, StepResult};
-use crate::protocol::conversation::{Conversations, LAST_MESSAGES_BYTES, RoomCursor, RoomsQuery};
+use crate::protocol::conversation::{Conversations, LIST_BYTES, RoomCursor, RoomsQuery};
 
 /// A room of the page, as the second round has found it.
 #[derive(Debug)]
 pub struct Chosen {
     place: RoomCursor,
+    /// See [`RoomSummary::alerting`].
     unread: u64,
-    last_bytes: usize,
+    /// The size of its last message and its data.
+    bytes: usize,
     shows_last: bool,
 }
 
 impl Chosen {
     /// Returns the step of the third round.
     pub fn summary(&self, user: &UserId) -> Step {
-        summary(self.place.room(), user, self.shows_last)
+        Step::Summary {
+            room: self.place.room().clone(),
+            user: user.clone(),
+            wants_last: self.shows_last,
+            wants_data: true,
+        }
     }
 }
 
-/// Returns the step that asks how a user sees a room.
-pub fn summary(room: &RoomName, user: &UserId, wants_last: bool) -> Step {
+/// Returns the step of the second round.
+pub fn summary(room: &RoomName, user: &UserId) -> Step {
     Step::Summary {
         room: room.clone(),
         user: user.clone(),
-        wants_last,
+        wants_last: false,
+        wants_data: false,
     }
 }
 
@@ -61,17 +69,14 @@ pub fn choose(
         let shows_last = shows_last(&room);
         let place = RoomCursor::new(room, summary.recency.filter(|_| shows_last));
         if query.after.as_ref().is_some_and(|after| place <= *after) {
-            page.unread = page.unread.saturating_add(summary.unread);
+            page.unread = page.unread.saturating_add(summary.alerting());
             continue;
         }
         chosen.push(Chosen {
             place,
-            unread: summary.unread,
-            last_bytes: if shows_last {
-                summary.last_bytes as usize
-            } else {
-                0
-            },
+            unread: summary.alerting(),
+            bytes: summary.data_bytes as usize
+                + usize::from(shows_last) * summary.last_bytes as usize,
             shows_last,
         });
     }
@@ -81,8 +86,8 @@ pub fn choose(
         .iter()
         .take(query.limit as usize)
         .take_while(|entry| {
-            let fits = bytes < LAST_MESSAGES_BYTES;
-            bytes += entry.last_bytes;
+            let fits = bytes < LIST_BYTES;
+            bytes += entry.bytes;
             fits
         });
     let later = chosen.split_off(fitting.count());
@@ -105,7 +110,7 @@ pub fn fill(
     for (chosen, result) in summaries {
         let room = chosen.place.room();
         if let Some(summary) = summary_in(result, room, &mut page.unavailable) {
-            page.unread = page.unread.saturating_add(summary.unread);
+            page.unread = page.unread.saturating_add(summary.alerting());
             let recency = summary.recency.filter(|_| chosen.shows_last);
             let place = RoomCursor::new(room.clone(), recency);
             rooms.push((place, summary.into_conversation(room.clone())));
@@ -122,12 +127,16 @@ mod tests {
     use super::*;
     use crate::error::Outcome;
     use crate::protocol::conversation::Recency;
-    use crate::store::{Position, Rights};
+    use crate::store::{Data, Position, Prefs, Rights};
 
     fn found(ts_ms: u64, last_bytes: u32) -> StepAnswer {
         StepAnswer::Summary(Box::new(RoomSummary {
             rights: Rights::ReadWrite,
             unread: 1,
+            mentions: 0,
+            data: Data::default(),
+            prefs: Prefs::default(),
+            data_bytes: 0,
             read: Position::START,
             top: Position::START,
             recency: (ts_ms > 0).then(|| Recency {

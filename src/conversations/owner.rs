@@ -8,7 +8,9 @@ use crate::link::conversations::{IndexWrite, RoomSummary, Step, StepAnswer, Step
 use crate::link::{Announcement, Answer};
 use crate::partition::{Conversation, MemberUpdate, PartitionSet, ReadError};
 use crate::protocol::StoredMessage;
-use crate::protocol::conversation::{ENTRIES_MAX, Member, MemberPage, MembersQuery, Recency};
+use crate::protocol::conversation::{
+    ENTRIES_MAX, LIST_BYTES, Member, MemberPage, MembersQuery, Recency,
+};
 use crate::ring::PartitionId;
 use crate::store::{Grant, IndexChange, Rights};
 use crate::subject::{Context, Effects, Response};
@@ -165,6 +167,7 @@ impl<C> Owner<C> {
     }
 
     /// Begins a step. Returns its answer, or `None` if it has written something, and has called `wait`.
+    #[expect(clippy::too_many_lines, reason = "one arm for each kind of step")]
     fn begin<W>(
         &mut self,
         ctx: &Context<'_>,
@@ -184,6 +187,7 @@ impl<C> Owner<C> {
                     grant: Grant {
                         rights: options.rights,
                         hides_history: options.history.map(|shows| !shows),
+                        data: options.data.clone(),
                     },
                     remove: update.removed().to_vec(),
                     above,
@@ -252,10 +256,21 @@ impl<C> Owner<C> {
                 room,
                 user,
                 wants_last,
+                wants_data,
             } => {
-                let summary = summary_of(&streams.conversation(ctx, &room)?, &user, wants_last);
+                let summary = summary_of(
+                    &streams.conversation(ctx, &room)?,
+                    &user,
+                    wants_last,
+                    wants_data,
+                );
                 let answer = summary.map(|summary| StepAnswer::Summary(Box::new(summary)));
                 Ok(Some(answer.unwrap_or(StepAnswer::NotMember)))
+            }
+            Step::Data(room) => {
+                let conversation = streams.conversation(ctx, &room)?;
+                let data = (conversation.count() > 0).then(|| conversation.data());
+                Ok(Some(data.map_or(StepAnswer::NotMember, StepAnswer::Data)))
             }
             Step::Rooms(user) => {
                 let rooms = streams.user_index(ctx, &user)?.rooms();
@@ -427,17 +442,26 @@ pub(super) fn response(result: StepResult) -> Response {
 
 fn page_of(conversation: &Conversation<'_>, query: &MembersQuery) -> MemberPage {
     let mut all = conversation.members(query.after.as_ref());
-    let members = all
-        .by_ref()
-        .take(query.limit as usize)
-        .map(|(user, member)| Member {
+    let (mut members, mut bytes) = (Vec::new(), 0);
+    while members.len() < query.limit as usize
+        && bytes < LIST_BYTES
+        && let Some((user, member)) = all.next()
+    {
+        let data = conversation
+            .details(user)
+            .map(|details| details.data.clone())
+            .unwrap_or_default();
+        bytes += data.size();
+        members.push(Member {
             user: user.clone(),
             rights: member.rights,
             read: conversation.position(member.read),
+            data,
         });
+    }
     MemberPage {
         count: conversation.count() as u64,
-        members: members.collect(),
+        members,
         more: all.next().is_some(),
     }
 }
@@ -446,12 +470,21 @@ fn summary_of(
     conversation: &Conversation<'_>,
     user: &UserId,
     wants_last: bool,
+    wants_data: bool,
 ) -> Option<RoomSummary> {
-    let summary = conversation.summary(user)?;
+    let mut summary = conversation.summary(user)?;
+    let data_bytes = summary.data.size() + summary.prefs.data.size();
+    if !wants_data {
+        (summary.data, summary.prefs.data) = Default::default();
+    }
     let last = summary.last.as_ref();
     Some(RoomSummary {
         rights: summary.rights,
         unread: summary.unread,
+        mentions: summary.mentions,
+        data: summary.data,
+        prefs: summary.prefs,
+        data_bytes: u32::try_from(data_bytes).unwrap_or(u32::MAX),
         read: summary.read,
         top: summary.top,
         recency: last.map(|(position, message)| Recency {

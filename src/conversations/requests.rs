@@ -4,14 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::calls::{Asker, Call, Listed};
-use crate::error::Refusal;
-use crate::id::{RoomName, StreamKey};
+use crate::error::{ErrorCode, Refusal};
+use crate::id::{RoomName, StreamKey, UserId};
 use crate::limits::work;
 use crate::protocol::conversation::{MemberPage, MembersQuery, RoomsQuery};
 use crate::protocol::room::PAGE_BYTES;
 use crate::protocol::{Receipt, Reply};
 use crate::store::Position;
 use crate::subject::{Caller, OpenRequest, SessionHandle, Subscriptions};
+
+/// Maximum number of members of a room for which a client may ask who of them is online.
+const PRESENCE_MEMBERS_MAX: u32 = 100;
 
 /// Books the work of [`rooms`], which asks the owners of all the user's rooms. Returns the time until its turn. A session books
 /// nothing else meanwhile, so the number of the user's sessions bounds that time.
@@ -65,6 +68,27 @@ pub fn members<S: SessionHandle>(
         Err(refusal) => request.fail(refusal, 0),
     };
     Call::ListMembers(asked, query, Some(asker(&**session)), Caller::new(answer))
+}
+
+/// Returns the call for the members whose presence a client asks for. It is refused like [`members`].
+pub fn members_for_presence(
+    session: &impl SessionHandle,
+    room: RoomName,
+    done: impl FnOnce(Result<Vec<UserId>, Refusal>) + Send + Sync + 'static,
+) -> Call {
+    let query = MembersQuery {
+        after: None,
+        limit: PRESENCE_MEMBERS_MAX,
+    };
+    let users = |page: MemberPage| {
+        if page.more {
+            let message = format!("the room has more than {PRESENCE_MEMBERS_MAX} members");
+            return Err(Refusal::new(ErrorCode::TooLarge, message));
+        }
+        Ok(page.members.into_iter().map(|member| member.user).collect())
+    };
+    let answer = move |page: Result<MemberPage, Refusal>| done(page.and_then(users));
+    Call::ListMembers(room, query, Some(asker(session)), Caller::new(answer))
 }
 
 /// Returns a client's call that moves its user's read position in a room. The receipt comes when that is committed.

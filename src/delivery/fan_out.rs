@@ -57,7 +57,8 @@ impl<'a> Giver<'a> {
         }
     }
 
-    /// Gives a listener an event about another `user`, unless a rule hides the users of the room from it.
+    /// Gives a listener an event about another `user`, unless a rule hides the users of the room from it. The data of the room
+    /// is only for members.
     pub fn offer_member_event(
         &self,
         session: &impl SessionHandle,
@@ -66,7 +67,11 @@ impl<'a> Giver<'a> {
     ) {
         let claims = session.claims();
         let subject = Subject::new(session.user(), claims.as_deref());
-        if session.user() != user && !self.ctx.access.load().hides_users(&subject, self.room) {
+        let may_know = match **event {
+            Event::RoomData { .. } => session.member_status(self.room).grant().is_some(),
+            _ => session.user() != user && !self.ctx.access.load().hides_users(&subject, self.room),
+        };
+        if may_know {
             session.offer_event(event.clone());
         }
     }

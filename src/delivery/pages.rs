@@ -6,15 +6,25 @@ use std::sync::Arc;
 use crate::error::{ErrorCode, Outcome, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::limits::work;
-use crate::link::{Answer, IndexPage, MemberCheck, MemberGrant, PageReader};
+use crate::link::{Answer, ChangedData, IndexPage, MemberCheck, MemberGrant, PageReader};
 use crate::partition::PartitionSet;
 use crate::protocol::room::PAGE_BYTES;
 use crate::protocol::{Messages, PAGE_MESSAGES_MAX, Page, Reply};
-use crate::store::{ArchivePage, Coverage, PageQuery, Position, Resume, Version};
+use crate::store::{
+    ArchivePage, Coverage, MessageName, PageQuery, Position, Resume, Version, Viewer,
+};
 use crate::subject::{Caller, Context, OpenRequest, Response, SessionHandle};
 
 /// Maximum number of rooms in a page of a user's index.
 const INDEX_PAGE_ROOMS: usize = 500;
+
+/// What a [`Question::History`](crate::link::Question::History) asks for. The fields mean the same as there.
+#[derive(Debug)]
+pub struct Wanted {
+    pub at: Option<Position>,
+    pub around: Option<MessageName>,
+    pub latest: u32,
+}
 
 /// Begins a client's request for a page of a stream. Returns the caller that passes the owner's response on to the client.
 pub fn request_of<S: SessionHandle>(
@@ -24,34 +34,36 @@ pub fn request_of<S: SessionHandle>(
     has_archive: bool,
 ) -> Caller<Response> {
     // After a position the owner sends a whole page, whatever the limit is.
-    let messages = if page.is_latest {
-        page.limit
-    } else {
-        PAGE_MESSAGES_MAX
-    };
+    let messages = page.latest().unwrap_or(PAGE_MESSAGES_MAX);
     let mut estimate = work::of_stored(messages as usize, PAGE_BYTES);
-    if page.is_latest && has_archive {
-        estimate = estimate.max(work::ARCHIVE);
+    // A page around a message reads the archive for that message, and then in both directions.
+    let of_archive = work::ARCHIVE * if page.around.is_some() { 2 } else { 1 };
+    if page.latest().is_some() && has_archive {
+        estimate = estimate.max(of_archive);
     }
     let request = OpenRequest::begin(session, id, estimate);
     Caller::new(move |Response { outcome, answer }| {
-        let Some(page) = answer.page(page) else {
+        let Some(page) = answer.page(&page) else {
             return match (answer, key) {
                 (Answer::Membership(check), StreamKey::Room(room)) => match *check {
                     MemberCheck::Removed => request.fail(no_member(&room), 0),
                     _ => request.unanswered("the membership has just changed"),
                 },
+                _ if outcome == Outcome::NotFound => {
+                    let cost = if has_archive { of_archive } else { 0 };
+                    request.fail(ErrorCode::NotFound.into(), cost);
+                }
                 _ if outcome == Outcome::Done => {
                     let refusal =
                         Refusal::new(ErrorCode::Unreachable, "the archive did not answer");
-                    request.fail(refusal, work::ARCHIVE);
+                    request.fail(refusal, of_archive);
                 }
                 _ => request.unanswered("the node that owns the messages did not answer"),
             };
         };
         let least = match &answer {
             Answer::History(history) => work::of_history(history),
-            _ => work::ARCHIVE,
+            _ => of_archive,
         };
         let (id, stream, messages) = (request.id.clone(), key, page.messages.len());
         let reply = Reply::History { id, stream, page };
@@ -67,24 +79,28 @@ pub(super) fn no_member(room: &RoomName) -> Refusal {
     Refusal::new(ErrorCode::NotAllowed, message)
 }
 
-/// Returns the messages after a position, or the `latest` ones before it, without those that are hidden from `reader`. Returns
+/// Returns the messages after a position, the `latest` ones before it or those around a message, without those that are hidden from `reader`. Returns
 /// a [`MemberCheck`] instead if the reader relies on a membership that has changed.
 pub fn read<W>(
     ctx: &Context<'_>,
     streams: &PartitionSet<W>,
     key: &StreamKey,
-    (at, latest): (Option<Position>, u32),
+    Wanted { at, around, latest }: Wanted,
     reader: Option<&PageReader>,
 ) -> Result<Answer, Outcome> {
     let visible_from = match visible_from(ctx, streams, key, reader)? {
         ControlFlow::Continue(version) => version,
         ControlFlow::Break(check) => return Ok(check),
     };
+    let user = reader.map(|reader| &reader.user);
+    let viewer = Viewer { visible_from, user };
     let page = if latest == 0 {
         let resume = at.map_or(Resume::Unknown, Resume::After);
-        streams.history(ctx, key, resume, PAGE_BYTES, visible_from)
+        streams.history(ctx, key, resume, PAGE_BYTES, viewer)
+    } else if let Some(name) = &around {
+        streams.around(ctx, key, name, (latest as usize, PAGE_BYTES), viewer)
     } else {
-        streams.latest(ctx, key, at, (latest as usize, PAGE_BYTES), visible_from)
+        streams.latest(ctx, key, at, (latest as usize, PAGE_BYTES), viewer)
     };
     Ok(Answer::History(Box::new(page?)))
 }
@@ -94,17 +110,19 @@ pub fn begin_archive_page<W>(
     ctx: &Context<'_>,
     streams: &PartitionSet<W>,
     key: &StreamKey,
-    (before, count): (Option<Position>, u32),
+    Wanted { at, around, latest }: Wanted,
     reader: Option<&PageReader>,
 ) -> Result<ControlFlow<Answer, (Box<ArchivePage>, Coverage)>, Outcome> {
     let served = streams.served_or_refusal(ctx, key)?;
     let begin = |visible_from| {
         let query = PageQuery {
             stream: key.clone(),
-            before,
-            count: count.min(PAGE_MESSAGES_MAX) as usize,
+            before: at,
+            around,
+            count: latest.min(PAGE_MESSAGES_MAX) as usize,
             bytes_max: PAGE_BYTES,
             visible_from,
+            user: reader.map(|reader| reader.user.clone()),
             dedupe_ms: ctx.config.ids_ms,
         };
         let mut page = Box::new(ArchivePage::new(query, &served));
@@ -115,13 +133,19 @@ pub fn begin_archive_page<W>(
 }
 
 /// Returns the answer for such a page as it is. [`Answer::None`] with [`Outcome::Done`] says that only the archive is missing.
-pub fn archive_answer(page: &ArchivePage, coverage: Coverage) -> Answer {
+///
+/// # Errors
+/// [`Outcome::NotFound`] if the page lacks the message that it should be around.
+pub fn archive_answer(page: &ArchivePage, coverage: Coverage) -> Result<Answer, Outcome> {
     if coverage == Coverage::Lacking {
-        return Answer::None;
+        return Ok(Answer::None);
+    }
+    if page.lacks_target() {
+        return Err(Outcome::NotFound);
     }
     let mut messages = Box::new(Messages::from(page));
     messages.more |= coverage == Coverage::Usable;
-    Answer::Page(messages)
+    Ok(Answer::Page(messages))
 }
 
 /// Returns the lowest version that a reader may see, or the answer for a reader that is wrong about its membership.
@@ -162,6 +186,13 @@ pub fn check_member<W>(
                 start: conversation.start_after(from),
                 has_gap: conversation.may_have_dropped_after(from),
                 now: conversation.position(conversation.committed),
+                changed: ChangedData {
+                    room: conversation.data_after(from),
+                    prefs: (conversation
+                        .details(user)
+                        .filter(|details| details.prefs_version > from))
+                    .map(|details| details.prefs.clone()),
+                },
             }
         }
         None if conversation.is_removed(user) => MemberCheck::Removed,

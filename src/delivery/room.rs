@@ -336,6 +336,11 @@ impl<H: Clone, J, R> Room<H, J, R> {
         subscribers.map(|(id, _)| *id)
     }
 
+    /// Returns all listeners.
+    pub fn listeners(&self) -> impl Iterator<Item = &H> {
+        self.listeners.values().map(|listener| &listener.handle)
+    }
+
     /// Returns the subscribers whose `join` is answered.
     pub fn joined(&self, let_in: impl Fn(&J, Option<Start>) -> bool) -> impl Iterator<Item = &H> {
         let all = self

@@ -25,8 +25,8 @@ use crate::error::{ErrorCode, Outcome, Refusal};
 use crate::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::limits::work;
 use crate::link::{
-    Answer, Contents, Delivery, Envelope, MemberCheck, MemberEvent, MemberNews, PageReader,
-    PresenceState, Question, Request, UpdateKind,
+    Answer, ChangedData, Contents, Delivery, Envelope, MemberCheck, MemberEvent, MemberNews,
+    PageReader, PresenceState, Question, Request, UpdateKind,
 };
 use crate::protocol::room::Start;
 use crate::protocol::{Event, Outgoing, Shared, StoredMessages, TransientMessages};
@@ -106,7 +106,7 @@ pub(crate) enum Effect<S, C> {
     PageArrived(Arc<S>),
     /// Join a room for a session whose protocol knows only subscriptions.
     Subscribe(NewConversation<S>),
-    /// End the rights that a session had by a membership.
+    /// End the rights that a session had by a membership: its own, or that of a member whose presence it watches.
     MembershipEnded(Arc<S>, RoomName),
     /// Listeners were told that messages may be missing.
     Gap(RoomName),
@@ -524,6 +524,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 at: fetch.from.position(),
                 latest: 0,
                 reads_archive: false,
+                around: None,
                 reader: Some(Box::new(PageReader { user, grant })),
             }
         };
@@ -968,7 +969,8 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         post_until(self, last);
     }
 
-    /// Applies one change of a membership, and tells the listeners if it `is_for_all`.
+    /// Applies one change of a membership, and tells the listeners if it `is_for_all`. All members hear of the room's data, and
+    /// only their user of settings.
     fn apply_change(
         &mut self,
         ctx: &Context<'_>,
@@ -976,21 +978,49 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         change: &MemberEvent,
         is_for_all: bool,
     ) {
-        let own = self
-            .by_name
-            .get(name)
-            .map(|room| room.sessions_of(&change.user).to_vec());
-        let Some(own) = own.filter(|own| is_for_all || !own.is_empty()) else {
+        let Some(room) = self.by_name.get(name) else {
             return;
         };
+        if change.kind == UpdateKind::Removed && is_for_all {
+            for session in room
+                .listeners()
+                .filter(|session| *session.user() != change.user)
+            {
+                if session
+                    .change_subscriptions(|all| all.unwatch_member(&change.user, |of| of == name))
+                {
+                    (self.effects).push(Effect::MembershipEnded(Arc::clone(session), name.clone()));
+                }
+            }
+        }
+        let (own, is_for_all): (Vec<_>, _) = match change.kind {
+            UpdateKind::RoomData(_) => (
+                room.waiting().filter(|id| room.needs_check(*id)).collect(),
+                true,
+            ),
+            UpdateKind::Prefs(_) => (room.sessions_of(&change.user).to_vec(), false),
+            _ => (room.sessions_of(&change.user).to_vec(), is_for_all),
+        };
+        if own.is_empty() && !is_for_all {
+            return;
+        }
         let event = event_of(name, change, epoch).map(Shared::new);
         for id in own {
             let room = &self.by_name[name];
-            match (change.kind, &event, room.listener(id).cloned()) {
+            match (&change.kind, &event, room.listener(id).cloned()) {
                 (UpdateKind::Read(_), Some(event), Some(session)) => {
                     if room.grant(id).is_some() {
                         self.flush_member(ctx, name, id);
                         session.offer_event(event.clone());
+                    }
+                }
+                // A session in doubt gets data from its check. That begins again below, or its answer could be older than this change.
+                (UpdateKind::Prefs(_), Some(event), Some(session)) if !room.needs_check(id) => {
+                    session.offer_event(event.clone());
+                }
+                (UpdateKind::Data, _, Some(session)) => {
+                    if room.grant(id).is_some() {
+                        tell_of_membership(&*session, name, true);
                     }
                 }
                 // The session has had this news from a check. It would have heard of a removal in between.
@@ -1027,7 +1057,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             return false;
         };
         let before = room.grant(fetch.session);
-        let Some(checked) = room.checked(fetch, answer, is_welcomed, has_own_right) else {
+        let Some(checked) = room.checked(fetch, answer.clone(), is_welcomed, has_own_right) else {
             return false;
         };
         self.record_check(&**session, name, &checked);
@@ -1044,7 +1074,18 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             tell_of_membership(&**session, name, true);
         }
         let (start, has_gap) = match answer {
-            Some(MemberCheck::Member { start, has_gap, .. }) => (Some(start), has_gap),
+            Some(MemberCheck::Member {
+                start,
+                has_gap,
+                changed,
+                ..
+            }) => {
+                // A client that hears of a membership only now asks for its list.
+                if is_welcomed && checked.news.is_none() {
+                    tell_of_data(&**session, name, changed);
+                }
+                (Some(start), has_gap)
+            }
             _ => (None, false),
         };
         // A protocol that knows only subscriptions cannot say this before the subscription has begun.
@@ -1135,11 +1176,28 @@ fn tell_of_membership(session: &impl SessionHandle, room: &RoomName, is_member: 
     }));
 }
 
-/// Returns the event that tells all listeners of a change. Only the user hears of its new rights, from the check.
+/// Tells a client of the data that has changed during its session.
+fn tell_of_data(session: &impl SessionHandle, name: &RoomName, changed: ChangedData) {
+    let room = || name.clone();
+    let data = changed
+        .room
+        .map(|data| Event::RoomData { room: room(), data });
+    let prefs = changed.prefs.map(|prefs| Event::Prefs {
+        room: room(),
+        prefs,
+    });
+    for event in data.into_iter().chain(prefs) {
+        session.offer_event(Shared::new(event));
+    }
+}
+
+/// Returns the event that tells listeners of a change. Only the user hears of its new rights, from the check.
 fn event_of(room: &RoomName, change: &MemberEvent, epoch: EpochId) -> Option<Event> {
     let (room, user) = (room.clone(), change.user.clone());
-    let is_member = match change.kind {
-        UpdateKind::Added => true,
+    let is_member = match change.kind.clone() {
+        UpdateKind::Added | UpdateKind::Data => true,
+        UpdateKind::Prefs(prefs) => return Some(Event::Prefs { room, prefs }),
+        UpdateKind::RoomData(data) => return Some(Event::RoomData { room, data }),
         UpdateKind::Removed => false,
         UpdateKind::Terms | UpdateKind::RemovedLater => return None,
         UpdateKind::Read(offset) => {

@@ -228,7 +228,13 @@ impl Subscriber {
                     ahead.extend(is_ahead.then_some(entry.offset..=last));
                 }
             };
-            next_messages(served, cursor, progress.exact_after, DELIVERY_BYTES, taken)
+            next_messages(
+                served,
+                cursor,
+                Some(progress.exact_after),
+                DELIVERY_BYTES,
+                taken,
+            )
         };
         if upto < served.committed {
             progress.exact_after = served.committed;

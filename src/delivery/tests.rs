@@ -537,6 +537,7 @@ fn member_since(version: u64) -> MemberCheck {
         hides_history: false,
     };
     MemberCheck::Member {
+        changed: crate::link::ChangedData::default(),
         grant,
         start: at(0),
         has_gap: false,

@@ -8,7 +8,8 @@ use serde::Serialize;
 use crate::id::{NodeId, StreamKey};
 use crate::protocol::conversation::name_of;
 use crate::store::{
-    EpochId, EventKind, FeedEvent, MessageName, MessageRecord, MessageState, Millis,
+    ChangeKind, EpochId, EventKind, FeedEvent, Mentions, MessageName, MessageRecord, MessageState,
+    Millis,
 };
 use crate::util::json::{self, AsText, Verbatim};
 
@@ -23,7 +24,7 @@ pub fn event_id(event: &FeedEvent, dedupe_ms: Millis) -> String {
         (record.message.from(), record.message.id(), period)
     });
     let (user, numbers) = match &event.kind {
-        EventKind::Message(_) => (None, [0; 2]),
+        EventKind::Message(_) | EventKind::Reacted(_) => (None, [0; 2]),
         EventKind::Changed(record) => (None, [record.revision.0, 0]),
         EventKind::Unread { users, .. } => (Some(users[0].user.as_str()), [0; 2]),
         EventKind::Member {
@@ -77,6 +78,10 @@ struct MessageJson<'a> {
     state: Option<&'static str>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     truncated: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mentions: Option<Mentions<'a>>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    silent: bool,
 }
 
 impl<'a> From<&'a MessageRecord> for MessageJson<'a> {
@@ -89,6 +94,8 @@ impl<'a> From<&'a MessageRecord> for MessageJson<'a> {
             body: Verbatim(record.message.body()),
             state: record.message.state().map(MessageState::as_str),
             truncated: record.message.meta_and_body().0.is_truncated,
+            mentions: record.message.mentions(),
+            silent: record.message.is_silent(),
         }
     }
 }
@@ -101,7 +108,19 @@ enum Details<'a> {
     },
     Unread {
         user: &'a str,
-        count: u64,
+        count: u32,
+        mentioned: bool,
+    },
+    Reacted {
+        epoch: AsText<EpochId>,
+        offset: u64,
+        from: &'a str,
+        author: &'a str,
+        target: &'a str,
+        name: Verbatim<'a>,
+        on: bool,
+        count: u32,
+        version: u64,
     },
     Member {
         room: &'a str,
@@ -140,7 +159,22 @@ fn details(event: &FeedEvent) -> Details<'_> {
         EventKind::Unread { users, .. } => Details::Unread {
             user: users[0].user.as_str(),
             count: users[0].count,
+            mentioned: users[0].is_mentioned,
         },
+        EventKind::Reacted(record) => {
+            let change = record.message.change();
+            Details::Reacted {
+                epoch: AsText(record.position.epoch),
+                offset: record.position.offset,
+                from: record.message.from(),
+                author: change.map_or("", |change| change.author),
+                target: change.map_or("", |change| change.target),
+                name: Verbatim(record.message.body()),
+                on: change.is_some_and(|change| change.kind == ChangeKind::React),
+                count: change.map_or(0, |change| change.count),
+                version: record.version.0,
+            }
+        }
         EventKind::Member {
             user,
             rights,
@@ -186,7 +220,8 @@ pub fn feed_body(node: &NodeId, events: &[Arc<FeedEvent>], dedupe_ms: Millis) ->
         },
         node: node.as_str(),
         stream: event.only_stream().map(StreamKey::full_name),
-        message: event.record().map(MessageJson::from),
+        message: (event.record().filter(|record| !record.message.is_change()))
+            .map(MessageJson::from),
         details: details(event),
     });
     let events = events.collect();

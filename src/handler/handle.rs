@@ -17,13 +17,13 @@ use crate::protocol::conversation::{
 };
 use crate::protocol::room::RosterPage;
 use crate::protocol::{
-    Messages, Page, Qos, Receipt, Recipient, SendKind, SendMeta, SendRequest, check_qos,
-    checked_target, checked_timeout, is_request_id,
+    MentionList, Messages, Page, Qos, Receipt, Recipient, SendKind, SendMeta, SendRequest,
+    check_qos, checked_reaction, checked_target, checked_timeout, is_request_id,
 };
 use crate::router::{BackendReceipt, Router};
 use crate::service::BackendService;
 use crate::session::Rights;
-use crate::store::{Addition, OpenTimeout};
+use crate::store::{Addition, Data, OpenTimeout, Prefs, PrefsPatch};
 
 /// Sends messages and asks for users and rooms. Cheap to clone. After the end of its node, every call fails with
 /// `unreachable` or `unknown`.
@@ -45,6 +45,10 @@ pub struct SendOptions {
     pub qos: Option<Qos>,
     /// Notify the sender's sessions when the recipient, a user, has acknowledged the message.
     pub notify: bool,
+    /// The users that a message or an edit mentions, at most 50. With `None` an edit keeps those of its message.
+    pub mentions: Option<Vec<UserId>>,
+    /// The message is never unread, never the last one in a list of conversations, and causes no push.
+    pub silent: bool,
 }
 
 /// A change of a stored message; see [`Handle::change`].
@@ -64,6 +68,15 @@ pub enum Change {
     Cancel {
         /// The sender of the message. `None`: the user who cancels it.
         author: Option<UserId>,
+    },
+    /// Turns a reaction to a message in a room on or off.
+    React {
+        /// The sender of the message. `None`: the user who reacts.
+        author: Option<UserId>,
+        /// 1 to 64 bytes without control characters, such as an emoji.
+        name: String,
+        /// False takes the reaction off.
+        on: bool,
     },
 }
 
@@ -181,6 +194,21 @@ impl Handle {
             Change::Cancel { author } => {
                 (SendKind::Cancel { target, author }, Body::checked("null"))
             }
+            Change::React {
+                author,
+                name,
+                on: is_on,
+            } => match checked_reaction(&name) {
+                Ok(name) => (
+                    SendKind::React {
+                        target,
+                        author,
+                        is_on,
+                    },
+                    Body::checked(&name),
+                ),
+                Err(refusal) => return self.sent(Err(refusal)),
+            },
         };
         self.sent(self.try_send(kind, from, to.into(), &body, options))
     }
@@ -220,6 +248,12 @@ impl Handle {
             echo: true,
             meta: SendMeta {
                 kind,
+                mentions: options
+                    .mentions
+                    .as_deref()
+                    .map(MentionList::new)
+                    .transpose()?,
+                is_silent: options.silent,
                 ..SendMeta::default()
             },
         };
@@ -258,7 +292,8 @@ impl Handle {
     /// Returns a page of the messages that are stored for a user.
     ///
     /// # Errors
-    /// [`ErrorCode::Unreachable`] if no owner has answered in time.
+    /// [`ErrorCode::Unreachable`] if no owner has answered in time. [`ErrorCode::NotFound`] if the message in
+    /// [`Page::around`] is not stored.
     pub async fn messages_for(&self, user: &UserId, page: Page) -> Result<Messages, ErrorCode> {
         self.messages(&user.into(), page).await
     }
@@ -354,7 +389,8 @@ impl Room {
     /// Returns a page of the messages that are stored for the room.
     ///
     /// # Errors
-    /// [`ErrorCode::Unreachable`] if no owner has answered in time.
+    /// [`ErrorCode::Unreachable`] if no owner has answered in time. [`ErrorCode::NotFound`] if the message in
+    /// [`Page::around`] is not stored.
     pub async fn messages(&self, page: Page) -> Result<Messages, ErrorCode> {
         let room = StreamKey::Room(self.name.clone());
         self.handle.messages(&room, page).await
@@ -397,6 +433,38 @@ impl Room {
     pub async fn update_members(&self, update: MemberUpdate) -> Result<u64, Refusal> {
         let count = self.handle.service.update_members(&self.name, update);
         self.handle.unless_stopped(count, ErrorCode::Unknown).await
+    }
+
+    /// Returns the data of the room, such as its title.
+    ///
+    /// # Errors
+    /// [`ErrorCode::NotFound`] if the room has no members, and those of [`Self::memberships`].
+    pub async fn data(&self) -> Result<Data, Refusal> {
+        let data = self.handle.service.room_data(&self.name);
+        self.handle
+            .unless_stopped(data, ErrorCode::Unreachable)
+            .await
+    }
+
+    /// Changes the data of the room, and returns all of it. Each key of `patch` replaces the old one, and `null` removes it.
+    ///
+    /// # Errors
+    /// [`ErrorCode::NotFound`] if the room has no members, [`ErrorCode::TooLarge`] above 8 KiB, and those of a message.
+    pub async fn patch_data(&self, patch: &Data) -> Result<Data, Refusal> {
+        let data = self.handle.service.patch_room_data(&self.name, patch, None);
+        self.handle.unless_stopped(data, ErrorCode::Unknown).await
+    }
+
+    /// Changes the own settings of a member, and returns all of them.
+    ///
+    /// # Errors
+    /// [`ErrorCode::NotFound`] if the user is no member, [`ErrorCode::TooLarge`] above 1 KiB, and those of a message.
+    pub async fn patch_prefs(&self, user: &UserId, patch: &PrefsPatch) -> Result<Prefs, Refusal> {
+        let prefs = self
+            .handle
+            .service
+            .patch_prefs(&self.name, user, patch, None);
+        self.handle.unless_stopped(prefs, ErrorCode::Unknown).await
     }
 
     /// Returns a page of the lasting members of the room, with their read positions.

@@ -57,4 +57,7 @@ pub use crate::protocol::room::RosterPage;
 pub use crate::protocol::{
     Messages, Page, Qos, RawMessage as Message, Receipt, Recipient, StoredMessage,
 };
-pub use crate::store::{EpochId as EpochNumber, Message as MessageContent, Position, Rights};
+pub use crate::store::{
+    Alerts, Data, EpochId as EpochNumber, Message as MessageContent, MessageName, Position, Prefs,
+    PrefsPatch, Rights,
+};

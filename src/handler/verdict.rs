@@ -92,7 +92,7 @@ pub struct Incoming {
     pub to: Recipient,
     /// Whether this is a message or a change.
     pub kind: SendKind,
-    /// The body: the new one for an edit, the text for an append, and `null` for a delete or a cancel.
+    /// The body: the new one for an edit, the text for an append, the name for a reaction, and `null` for a delete or a cancel.
     pub body: Body,
     /// Delivery guarantee.
     pub qos: Qos,

@@ -55,7 +55,10 @@ pub fn of_request(request: &Request<'_>) -> u32 {
             SendKind::Open(_)
             | SendKind::Edit { .. }
             | SendKind::Delete { .. }
-            | SendKind::Cancel { .. } => SEARCH,
+            | SendKind::Cancel { .. }
+            | SendKind::React { .. }
+            | SendKind::RoomData
+            | SendKind::Prefs => SEARCH,
         },
         Request::Ack { .. } => FRAME,
         Request::Ping { .. } => PING,
@@ -66,8 +69,9 @@ pub fn of_request(request: &Request<'_>) -> u32 {
         Request::JoinWithToken { .. } => PAGE + ROOM,
         Request::Presence {
             users, subscribe, ..
-        } => times(users.len(), USER + subscribe.map_or(0, |_| ROOM)),
+        } => of_presence(users.len(), *subscribe),
         Request::RoomPresence { .. }
+        | Request::MembersPresence { .. }
         | Request::Clients { .. }
         | Request::History { .. }
         | Request::Rooms { .. }
@@ -78,11 +82,11 @@ pub fn of_request(request: &Request<'_>) -> u32 {
     }
 }
 
-/// The extra cost of a request to its user if the node has an archive. The target of an edit or a delete may
+/// The extra cost of a request to its user if the node has an archive. The target of an edit, a delete or a reaction may
 /// have to be looked up there. Only the stream's owner knows whether it has to, so the cost is always charged.
 pub fn of_lookup(request: &Request<'_>) -> u32 {
     let may_look_up = matches!(request, Request::Send(send)
-        if matches!(send.meta.kind, SendKind::Edit { .. } | SendKind::Delete { .. }));
+        if matches!(send.meta.kind, SendKind::Edit { .. } | SendKind::Delete { .. } | SendKind::React { .. }));
     if may_look_up { PAGE } else { 0 }
 }
 
@@ -131,6 +135,11 @@ pub fn of_history(page: &StreamHistory) -> u32 {
 /// The cost of reporting a session again to so many rooms.
 pub fn of_rooms(rooms: usize) -> u32 {
     times(rooms, ROOM)
+}
+
+/// The cost of asking whether so many users are online, and of subscribing to that or unsubscribing.
+pub fn of_presence(users: usize, subscribe: Option<bool>) -> u32 {
+    times(users, USER + subscribe.map_or(0, |_| ROOM))
 }
 
 /// The cost of the users in a page of a room's members.

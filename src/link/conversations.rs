@@ -8,7 +8,7 @@ use crate::protocol::StoredMessage;
 use crate::protocol::conversation::{
     Conversation, MemberPage, MemberUpdate, MembersQuery, Recency,
 };
-use crate::store::{MessageKey, Position, Rights, Version};
+use crate::store::{Data, MessageKey, Position, Prefs, Rights, Version};
 
 /// Maximum number of steps in one request. The receiver carries them out in one go.
 pub const STEPS_MAX: usize = 256;
@@ -68,7 +68,11 @@ pub enum Step {
         room: RoomName,
         user: UserId,
         wants_last: bool,
+        /// Without it, the data of the room and of the settings are empty.
+        wants_data: bool,
     },
+    /// Asks for the [data](StepAnswer::Data) of a room.
+    Data(RoomName),
     /// Holds one of a user's places for a room. The answer is the highest [version](StepAnswer::Version) that the index
     /// has for the room.
     Reserve { user: UserId, room: RoomName },
@@ -95,6 +99,7 @@ impl Step {
             | Self::EraseRoom { room, .. }
             | Self::Read { room, .. }
             | Self::Members { room, .. }
+            | Self::Data(room)
             | Self::Summary { room, .. } => StreamKey::Room(room.clone()),
             Self::Reserve { user, .. }
             | Self::Release { user, .. }
@@ -119,7 +124,9 @@ impl Step {
             return STEP_BYTES;
         };
         let users = update.added().iter().chain(update.removed());
-        STEP_BYTES + users.map(size_of_name).sum::<usize>()
+        STEP_BYTES
+            + update.options().data.as_ref().map_or(0, Data::size)
+            + users.map(size_of_name).sum::<usize>()
     }
 }
 
@@ -139,6 +146,11 @@ pub struct IndexWrite {
 pub struct RoomSummary {
     pub rights: Rights,
     pub unread: u64,
+    pub mentions: u64,
+    pub data: Data,
+    pub prefs: Prefs,
+    /// The size of the data and of the settings, in bytes, also if the step does not want them.
+    pub data_bytes: u32,
     pub read: Position,
     pub top: Position,
     /// When the last message was sent. `None` if the member may see none.
@@ -150,12 +162,20 @@ pub struct RoomSummary {
 }
 
 impl RoomSummary {
+    /// Returns what the room adds to the total of its member's unread messages.
+    pub fn alerting(&self) -> u64 {
+        self.prefs.alerts.count(self.unread, self.mentions)
+    }
+
     /// Returns the entry of this room in a list.
     pub fn into_conversation(self, room: RoomName) -> Conversation {
         Conversation {
             room,
             rights: self.rights,
             unread: self.unread,
+            mentions: self.mentions,
+            data: self.data,
+            prefs: self.prefs,
             read: self.read,
             top: self.top,
             start: None,
@@ -168,7 +188,7 @@ impl RoomSummary {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StepAnswer {
     Done,
-    /// The user of the step is no member of the room. Nothing has changed.
+    /// The user of the step is no member of the room, or the room has none. Nothing has changed.
     NotMember,
     /// The position of a read is in no history of the room, or ahead of it. Nothing has changed.
     UnknownPosition,
@@ -176,6 +196,7 @@ pub enum StepAnswer {
     Version(Version),
     Members(MemberPage),
     Summary(Box<RoomSummary>),
+    Data(Data),
     Rooms(Vec<RoomName>),
 }
 
@@ -189,7 +210,11 @@ impl StepAnswer {
             | Self::Count(_)
             | Self::Version(_) => 0,
             Self::Members(page) => page.size(),
-            Self::Summary(summary) => summary.last.as_ref().map_or(0, |last| last.message.size()),
+            Self::Summary(summary) => {
+                let last = summary.last.as_ref().map_or(0, |last| last.message.size());
+                last + summary.data.size() + summary.prefs.data.size()
+            }
+            Self::Data(data) => data.size(),
             Self::Rooms(rooms) => rooms.iter().map(|room| room.as_str().len() + 2).sum(),
         };
         STEP_BYTES + content

@@ -2,7 +2,7 @@
 
 use crate::id::{RoomName, UserId};
 use crate::partition::{MemberChange, MemberChangeKind};
-use crate::store::{Membership, Offset, Position, Rights, Version};
+use crate::store::{Data, Membership, Offset, Position, Prefs, Rights, Version};
 
 /// What a session needs to know of a membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl From<Membership> for MemberGrant {
 }
 
 /// What the owner of a room says about a user.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MemberCheck {
     /// The owner has neither a membership nor the mark of a removal.
     Unknown,
@@ -49,7 +49,15 @@ pub enum MemberCheck {
         has_gap: bool,
         /// The position of the answer.
         now: Position,
+        changed: ChangedData,
     },
+}
+
+/// The data that has changed since a session began. The session may have missed the events.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ChangedData {
+    pub room: Option<Data>,
+    pub prefs: Option<Prefs>,
 }
 
 /// The client for which a page of a room is read. The owner leaves out what is hidden from it.
@@ -79,11 +87,12 @@ impl MemberNews {
     }
 }
 
-/// One change of a membership.
+/// One change of a membership, or of the data of its room.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberEvent {
     /// The operation that has made the change.
     pub offset: Offset,
+    /// See [`MemberChange::user`].
     pub user: UserId,
     pub kind: UpdateKind,
 }
@@ -91,7 +100,11 @@ pub struct MemberEvent {
 impl MemberEvent {
     /// Estimates the bytes that the change takes in a queue and in a batch.
     pub fn size(&self) -> usize {
-        size_of::<Self>() + self.user.as_str().len()
+        let data = match &self.kind {
+            UpdateKind::Prefs(Prefs { data, .. }) | UpdateKind::RoomData(data) => data.size(),
+            _ => 0,
+        };
+        size_of::<Self>() + self.user.as_str().len() + data
     }
 }
 
@@ -102,13 +115,16 @@ impl From<MemberChange> for MemberEvent {
             MemberChangeKind::Rights(_) => UpdateKind::Terms,
             MemberChangeKind::Removed(_) => UpdateKind::Removed,
             MemberChangeKind::Read(read) => UpdateKind::Read(read),
+            MemberChangeKind::Data => UpdateKind::Data,
+            MemberChangeKind::Prefs(prefs) => UpdateKind::Prefs(prefs),
+            MemberChangeKind::RoomData(data) => UpdateKind::RoomData(data),
         };
         Self { offset, user, kind }
     }
 }
 
 /// How a membership has changed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum UpdateKind {
     Added,
     /// The member has other rights, or other messages are hidden from it.
@@ -116,6 +132,12 @@ pub enum UpdateKind {
     Removed,
     /// A request has moved the read position to this offset.
     Read(Offset),
+    /// The member has other data.
+    Data,
+    /// The member has these settings now.
+    Prefs(Prefs),
+    /// The room has this data now.
+    RoomData(Data),
     /// No change, but a warning: the message at this offset has a change from after the member's removal.
     RemovedLater,
 }

@@ -21,8 +21,8 @@ use crate::protocol::{RequestId, Shared, TransientMessages};
 use crate::ring::view::{Member, View};
 use crate::ring::{Digest, PartitionId};
 use crate::store::{
-    Cursor, Eviction, FeedTrim, Key, Message, MessageKey, Offset, Part, Position, Resume,
-    SavedStream, SendCondition, SentMark, Skipped, StreamHistory, Version,
+    Cursor, Eviction, FeedTrim, Key, Message, MessageKey, MessageName, Offset, Part, Position,
+    Resume, SavedStream, SendCondition, SentMark, Skipped, StreamHistory, Version,
 };
 use crate::util::trace::TraceContext;
 
@@ -202,6 +202,9 @@ pub enum Question {
         latest: u32,
         /// An owner with an archive may go on there, and give an [`Answer::Page`]. Only with `latest`.
         reads_archive: bool,
+        /// Asks for the page around this message, and not for the one before `at`. Only with `latest`. The outcome is
+        /// [`Outcome::NotFound`] if the reader cannot see such a message.
+        around: Option<MessageName>,
         /// `None` for a backend.
         reader: Option<Box<PageReader>>,
     },
@@ -234,15 +237,16 @@ pub enum Question {
 
 impl Question {
     /// Returns the question for a page of history. `reader` is as in [`Self::History`].
-    pub fn page(key: StreamKey, page: Page, reader: Option<PageReader>) -> Self {
-        let latest = if page.is_latest { page.limit.max(1) } else { 0 };
-        let at = page.at;
+    pub fn page(key: StreamKey, page: &Page, reader: Option<PageReader>) -> Self {
+        let latest = page.latest().map_or(0, |count| count.max(1));
+        let at = page.at.filter(|_| page.around.is_none());
         let reader = reader.map(Box::new);
         Self::History {
             key,
             at,
             latest,
-            reads_archive: page.is_latest && page.limit > 0,
+            reads_archive: page.latest() > Some(0),
+            around: page.around.clone(),
             reader,
         }
     }
@@ -573,7 +577,7 @@ pub enum Answer {
 
 impl Answer {
     /// Returns the messages, if this answers [`Question::page`] with some.
-    pub fn page(&self, page: Page) -> Option<Messages> {
+    pub fn page(&self, page: &Page) -> Option<Messages> {
         match self {
             Self::History(history) => Some(page.of(history)),
             Self::Page(messages) => Some(Messages::clone(messages)),

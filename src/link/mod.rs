@@ -23,8 +23,8 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 pub use self::listeners::{
-    Announcement, IndexPage, MemberCheck, MemberEvent, MemberGrant, MemberNews, PageReader,
-    UpdateKind,
+    Announcement, ChangedData, IndexPage, MemberCheck, MemberEvent, MemberGrant, MemberNews,
+    PageReader, UpdateKind,
 };
 pub use self::messages::{
     Answer, Append, ClientReport, Contents, DELAY_MAX, Delivery, Envelope, Extent, HOPS_MAX,

@@ -3,8 +3,8 @@
 use super::member_log::{MemberChange, MemberLog};
 use crate::id::{StreamKey, UserId};
 use crate::store::{
-    Key, Membership, MembershipRecord, Offset, PartitionLog, Position, Served, Summary, Version,
-    Versioned, membership, record,
+    Data, Details, Key, Membership, MembershipRecord, Offset, PartitionLog, Position, Served,
+    Summary, Version, Versioned, Viewer, membership, record,
 };
 
 /// A room that this node serves. It may have no members.
@@ -60,6 +60,23 @@ impl Conversation<'_> {
         membership(self.state(&Key::Member(user.clone())), self.erased())
     }
 
+    /// Returns the data and the settings of a member.
+    pub fn details(&self, user: &UserId) -> Option<&Details> {
+        let (member, _) = record(self.state(&Key::Member(user.clone())), self.erased())?;
+        Some(&member.details)
+    }
+
+    /// Returns the data of the room.
+    pub fn data(&self) -> Data {
+        Versioned::data(self.state(&Key::Data))
+    }
+
+    /// Returns the data of the room, if it was set after a version.
+    pub fn data_after(&self, version: Version) -> Option<Data> {
+        let state = self.state(&Key::Data)?;
+        (state.version > version && !state.value.is_mark()).then(|| self.data())
+    }
+
     /// Returns true if a mark says that the user is no member. A missing membership alone does not
     /// prove that, because the owner may have lost it.
     pub fn is_removed(&self, user: &UserId) -> bool {
@@ -111,16 +128,18 @@ impl Conversation<'_> {
         })
     }
 
-    /// Returns the number of committed messages that a member has not read.
-    fn unread(&self, user: &UserId, member: &MembershipRecord) -> u64 {
+    /// Returns the number of committed messages that a member has not read, and of those that mention it.
+    fn unread(&self, user: &UserId, member: &MembershipRecord) -> (u64, u64) {
         let Some(tally) = self.copy.tally(&self.room) else {
-            return 0;
+            return (0, 0);
         };
         // Messages whose delete is not committed yet still count.
         let runs = self.log.uncounted(&self.room);
         let before = (!runs.is_empty()).then(|| tally.with_counted_again(runs));
         let tally = before.as_ref().unwrap_or(tally);
-        (self.copy).unread_of(tally, &self.room, (user, member), self.committed)
+        let counter = (self.copy).counter_for_one(tally, &self.room, member, self.committed);
+        let unread = counter.unread(user, member);
+        (unread, counter.mentions(user, member).min(unread))
     }
 
     /// Returns what a member's list shows of this room, or `None` if the user is no member. It
@@ -130,23 +149,28 @@ impl Conversation<'_> {
         let (record, _) = record(state, self.erased())?;
         let visible_from = membership(state, None)?.visible_from();
         let stream = self.copy.stream(&self.room);
-        let last =
-            stream.and_then(|stream| stream.visible(visible_from, self.committed).next_back());
+        let last = stream.and_then(|stream| {
+            (stream.visible(visible_from, self.committed)).rfind(|entry| !entry.message.is_silent())
+        });
+        let (unread, mentions) = self.unread(user, record);
         let served = Served {
             copy: self.copy,
             stream,
             amendments: self.copy.amendments(&self.room),
             committed: self.committed,
-            visible_from,
+            viewer: Viewer::default(),
         };
         Some(Summary {
             rights: record.rights,
-            unread: self.unread(user, record),
+            unread,
+            mentions,
+            data: self.data(),
+            prefs: record.details.prefs.clone(),
             read: self.position(record.read),
             last: last.map(|entry| {
                 (
                     self.position(entry.offset),
-                    entry.preview(self.committed, self.body_bytes_max),
+                    entry.preview(self.committed, self.body_bytes_max, user),
                 )
             }),
             // This is the room's last change, not the partition's commit: a client compares it with

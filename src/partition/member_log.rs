@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::id::{StreamKey, UserId};
 use crate::store::{
-    Key, Membership, Millis, Offset, Operation, PartitionLog, Run, Sender, Value, Version,
-    Versioned, membership,
+    Data, Key, Membership, Millis, Offset, Operation, PartitionLog, Prefs, Run, Sender, Value,
+    Version, Versioned, membership, record,
 };
 
 /// Time for which a change is remembered. A reader that is further behind checks its members again.
@@ -15,18 +15,19 @@ const KEPT_MS: Millis = 5000;
 /// Maximum number of changes that one partition remembers. Beyond it the oldest go early.
 const CHANGES_MAX: usize = 4096;
 
-/// A change of a membership, for the readers of its room.
+/// A change of a membership or of the data of a room, for the readers of its room.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberChange {
     /// The operation that made it. Erasing a room removes all members by one operation.
     pub offset: Offset,
+    /// The member, or [`UserId::backend`] for the data of the room.
     pub user: UserId,
     pub kind: MemberChangeKind,
 }
 
 /// How a membership has changed. A member's own message is no such change, nor is a repeat that
 /// changes nothing.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MemberChangeKind {
     /// The user was no member before.
     Added(Membership),
@@ -36,6 +37,12 @@ pub enum MemberChangeKind {
     Removed(Version),
     /// A request or a restore has moved the read position to this offset.
     Read(Offset),
+    /// The member has other data.
+    Data,
+    /// The member has these settings now.
+    Prefs(Prefs),
+    /// The room has this data now.
+    RoomData(Data),
 }
 
 /// The state of a keyed entry before an uncommitted operation changed it.
@@ -112,7 +119,7 @@ impl MemberLog {
             } if count.sender != Sender::Unchanged => (stream, Key::Member(message.sender())),
             Operation::Put {
                 stream,
-                key: key @ (Key::Member(_) | Key::Members),
+                key: key @ (Key::Member(_) | Key::Members | Key::Data),
                 state,
                 ..
             } => {
@@ -172,6 +179,13 @@ impl MemberLog {
             let user = user.clone();
             (self.changes).push_back((now, room.clone(), MemberChange { offset, user, kind }));
         };
+        if *key == Key::Data {
+            // A mark comes only when the room has no members, or had some until a moment ago.
+            if let Value::Data(data) = &state.value {
+                add(&UserId::backend(), MemberChangeKind::RoomData(data.clone()));
+            }
+            return;
+        }
         let removed = MemberChangeKind::Removed(state.version);
         // The mark "all members" ends each membership that it covers.
         let Key::Member(user) = key else {
@@ -179,7 +193,7 @@ impl MemberLog {
                 let ends = membership(Some(before), erased)
                     .filter(|member| member.version <= state.version);
                 if let (Key::Member(user), Some(_)) = (key, ends) {
-                    add(user, removed);
+                    add(user, removed.clone());
                 }
             }
             return;
@@ -195,6 +209,17 @@ impl MemberLog {
                 }
                 if after.read > before.read {
                     add(user, MemberChangeKind::Read(after.read));
+                }
+                let [before, after] = [copy.keyed(room, key), Some(state)].map(|state| {
+                    record(state, None)
+                        .map(|(member, _)| member.details.clone())
+                        .unwrap_or_default()
+                });
+                if before.data != after.data {
+                    add(user, MemberChangeKind::Data);
+                }
+                if before.prefs != after.prefs {
+                    add(user, MemberChangeKind::Prefs(after.prefs.clone()));
                 }
             }
         }

@@ -219,18 +219,22 @@ impl<T> Owner<T> {
 
     // ---- operations and reads ----------------------------------------------------------------------
 
-    /// Applies an operation and sends it to the replicas. The operation may need others with it:
-    /// events for open messages that it drops come before it, and the change of a conversation's
-    /// tally comes after it. Returns the last offset. The caller has to call [`Self::commit`]
+    /// Applies an operation and sends it to the replicas. The operation may need others with it.
+    /// Before it come the events and the mentions of messages that it drops, and the changes that take
+    /// off the reactions of a user whose messages it removes. After it comes the change of a
+    /// conversation's tally. Returns the last offset. The caller has to call [`Self::commit`]
     /// afterwards.
     pub(super) fn append(&mut self, step: &mut Step<'_, T>, operation: &Operation) -> Offset {
         assert!(
             self.committed.is_some(),
             "an owner appends only after it has made the named copies equal"
         );
-        for last_text in (self.copy).report_unfinished_operations(operation, step.feed, step.clock)
-        {
-            self.append_one(step, &last_text);
+        let mut preceding = self.copy.unreact_operations(operation, step.clock);
+        preceding
+            .extend((self.copy).report_unfinished_operations(operation, step.feed, step.clock));
+        preceding.extend(self.copy.keep_mentions_operations(operation));
+        for preceding in &preceding {
+            self.append_one(step, preceding);
         }
         let recount = self.copy.recount_operation(operation);
         let offset = self.append_one(step, operation);

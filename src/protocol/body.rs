@@ -3,10 +3,10 @@
 //! Without them one message could block an inbox: a recipient that cannot parse it
 //! never acknowledges it, and gets it first on every connection.
 
-use memchr::memchr2;
 use serde_json::value::RawValue;
 
 use crate::error::{ErrorCode, Refusal};
+use crate::util::json_text::string_end;
 
 /// Maximum nesting of arrays and objects in a body. `serde_json` reads 127 levels with the message around the body.
 pub const BODY_DEPTH_MAX: usize = 126;
@@ -58,31 +58,14 @@ pub(crate) fn within_limits(body: &str) -> Result<&str, BodyError> {
             b'[' | b'{' => depth += 1,
             b']' | b'}' => depth = depth.saturating_sub(1),
             b'"' => {
-                string_bytes = string_length(rest);
-                rest = rest.get(string_bytes + 1..).unwrap_or_default();
+                let end = string_end(rest, 0);
+                (string_bytes, rest) = (end.saturating_sub(1), &rest[end..]);
             }
             b':' if string_bytes > NAME_BYTES_MAX => return Err(BodyError::LongName),
             _ => {}
         }
     }
     Ok(body)
-}
-
-/// Returns the number of bytes before the quote that ends a string. `text` begins after the first quote.
-fn string_length(text: &[u8]) -> usize {
-    let mut length = 0;
-    while let Some(next) = text
-        .get(length..)
-        .and_then(|rest| memchr2(b'"', b'\\', rest))
-    {
-        length += next;
-        if text[length] == b'"' {
-            return length;
-        }
-        // The byte after a backslash does not end the string.
-        length += 2;
-    }
-    text.len()
 }
 
 #[cfg(test)]

@@ -9,26 +9,28 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use super::message::StoredMessage;
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
-use crate::store::{Position, Rights, Version};
+use crate::store::{Data, MEMBER_DATA_BYTES_MAX, Position, Prefs, Rights, Version};
 
 /// Maximum number of users in one change of members, and of the entries in one page of members or rooms.
 pub const ENTRIES_MAX: u32 = 1000;
-/// A page of rooms ends when its last messages have this many bytes together.
-pub const LAST_MESSAGES_BYTES: usize = 512 * 1024;
-/// About the size of a member in JSON without its name, in bytes.
-const MEMBER_BYTES: usize = 88;
-/// About the size of a room in JSON without its name and its last message, in bytes.
-const ROOM_BYTES: usize = 160;
+/// A page of rooms or members ends when its last messages and its data have this many bytes together.
+pub const LIST_BYTES: usize = 512 * 1024;
+/// About the size of a member in JSON without its name and its data, in bytes.
+const MEMBER_BYTES: usize = 98;
+/// About the size of a room in JSON without its name, its data and its last message, in bytes.
+const ROOM_BYTES: usize = 220;
 /// About the size of the field `start` in JSON, in bytes.
 pub(super) const START_BYTES: usize = 50;
 
 /// What a member may do and see. For a user who is already a member, `None` keeps the present value.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MemberOptions {
     /// Whether the member may send. Default for a new member: [`Rights::ReadWrite`].
     pub rights: Option<Rights>,
     /// Whether the member sees the messages from before its membership. Default for a new member: true.
     pub history: Option<bool>,
+    /// What all members learn about this one, such as a name: at most 1 KiB. It replaces the present data as a whole.
+    pub data: Option<Data>,
 }
 
 /// Users to add to a room and to remove from it, in one step.
@@ -43,7 +45,7 @@ impl MemberUpdate {
     /// Checks the users. `options` apply to all in `add`. A user who is twice in one list counts once.
     ///
     /// # Errors
-    /// [`ErrorCode::TooLarge`] for more than 1,000 users. [`ErrorCode::BadRequest`] if a user is in both lists, or
+    /// [`ErrorCode::TooLarge`] for more than 1,000 users, or too much data. [`ErrorCode::BadRequest`] if a user is in both lists, or
     /// an anonymous client is to be added.
     pub fn new(
         mut add: Vec<UserId>,
@@ -52,6 +54,15 @@ impl MemberUpdate {
     ) -> Result<Self, Refusal> {
         if add.len() + remove.len() > ENTRIES_MAX as usize {
             let message = format!("at most {ENTRIES_MAX} users in one request");
+            return Err(Refusal::new(ErrorCode::TooLarge, message));
+        }
+        if options
+            .data
+            .as_ref()
+            .is_some_and(|data| data.size() > MEMBER_DATA_BYTES_MAX)
+        {
+            let message =
+                format!("the `data` of a member may have at most {MEMBER_DATA_BYTES_MAX} bytes");
             return Err(Refusal::new(ErrorCode::TooLarge, message));
         }
         for users in [&mut add, &mut remove] {
@@ -85,8 +96,8 @@ impl MemberUpdate {
     }
 
     /// Returns what the added users may do and see.
-    pub fn options(&self) -> MemberOptions {
-        self.options
+    pub fn options(&self) -> &MemberOptions {
+        &self.options
     }
 }
 
@@ -107,6 +118,8 @@ pub struct Member {
     pub rights: Rights,
     /// The member has read the messages up to here.
     pub read: Position,
+    /// What a backend has said about the member.
+    pub data: Data,
 }
 
 /// A page of the members of a room, ordered by user id.
@@ -132,7 +145,7 @@ impl MemberPage {
     /// Returns about the size of the page in JSON, in bytes.
     pub(crate) fn size(&self) -> usize {
         let each = self.members.iter();
-        each.map(|member| MEMBER_BYTES + member.user.as_str().len())
+        each.map(|member| MEMBER_BYTES + member.user.as_str().len() + member.data.size())
             .sum()
     }
 }
@@ -236,20 +249,26 @@ pub struct Conversation {
     pub rights: Rights,
     /// Number of messages after `read`, also those that are no longer stored.
     pub unread: u64,
+    /// Number of those that mention the member.
+    pub mentions: u64,
+    /// The data of the room, such as its title.
+    pub data: Data,
+    /// The member's own settings.
+    pub prefs: Prefs,
     /// The member has read the messages up to here.
     pub read: Position,
     /// The end of the room's stream when the list was made. The other fields describe the room at this position.
     pub top: Position,
     /// The session that asked receives the messages after this position. `None` until it listens to the room, and for a backend.
     pub start: Option<Position>,
-    /// The last message, unless the member may see none.
+    /// The last message that is not silent, unless the member may see none.
     pub last: Option<StoredMessage>,
 }
 
 /// A page of the rooms of a user.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Conversations {
-    /// Number of unread messages in the rooms of all pages.
+    /// Number of unread messages in the rooms of all pages, as far as the user's settings for each room count them.
     pub unread: u64,
     /// The rooms of this page, the newest last message first.
     pub rooms: Vec<Conversation>,
@@ -271,6 +290,8 @@ impl Conversations {
             ROOM_BYTES
                 + conversation.room.as_str().len()
                 + conversation.start.map_or(0, |_| START_BYTES)
+                + conversation.data.size()
+                + conversation.prefs.data.size()
                 + last
         });
         let names = self.unavailable.iter().map(|room| room.as_str().len() + 3);

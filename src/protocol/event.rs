@@ -12,7 +12,7 @@ use super::room::Start;
 use super::shared::Shared;
 use crate::error::Refusal;
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
-use crate::store::Position;
+use crate::store::{Data, Position, Prefs};
 
 /// About the size of an event in JSON without its names and texts, in bytes.
 const EVENT_BYTES: usize = 64;
@@ -90,6 +90,10 @@ pub enum Event {
         user: UserId,
         position: Position,
     },
+    /// A room of which the user is a member has this data now.
+    RoomData { room: RoomName, data: Data },
+    /// The user has these settings for a room now.
+    Prefs { room: RoomName, prefs: Prefs },
     /// Clients have joined or left a stream in which the session is a follower.
     Clients(Shared<ClientChanges>),
     /// A user whose presence the session follows has come or gone.
@@ -150,6 +154,11 @@ impl Event {
             Self::Read { room, user, .. } => {
                 EVENT_BYTES + room.as_str().len() + user.as_str().len()
             }
+            Self::RoomData { room, data }
+            | Self::Prefs {
+                room,
+                prefs: Prefs { data, .. },
+            } => room.as_str().len() + data.size(),
             Self::Clients(changes) => changes.size(),
             Self::UserChanged { user, .. } => user.as_str().len(),
             Self::RoomChanged { room, who, .. } => {

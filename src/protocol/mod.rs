@@ -19,6 +19,7 @@ mod codec;
 pub mod conversation;
 mod event;
 pub mod json;
+mod mentions;
 mod message;
 mod outgoing;
 mod page;
@@ -36,6 +37,7 @@ pub(crate) use self::body::within_limits;
 pub use self::body::{BODY_DEPTH_MAX, BodyError, check_body};
 pub use self::codec::{Abort, ClientProtocol, Decoded, Input};
 pub use self::event::{EVENTS_DROPPED, Event, Reason, Subscribed, Welcome};
+pub use self::mentions::MentionList;
 pub use self::message::{
     Message, RawMessage, Recipient, StoredMessage, StoredMessages, TransientMessages,
 };
@@ -47,7 +49,8 @@ pub use self::request::{
     Request, RequestLimits, SendKind, SendMeta, SendRequest, is_request_id,
 };
 pub(crate) use self::request::{
-    check_qos, checked_method, checked_room, checked_target, checked_timeout, checked_user,
+    check_qos, checked_around, checked_method, checked_reaction, checked_room, checked_target,
+    checked_timeout, checked_user,
 };
 pub use self::shared::Shared;
 pub use self::tags::{TAGS_BYTES_MAX, Tags};

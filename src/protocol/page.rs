@@ -2,13 +2,13 @@
 
 use super::message::StoredMessage;
 use super::room::PAGE_BYTES;
-use crate::store::{ArchivePage, Position, StreamHistory};
+use crate::store::{ArchivePage, MessageName, Position, StreamHistory};
 
 /// Maximum number of messages in a page.
 pub const PAGE_MESSAGES_MAX: u32 = 1000;
 
 /// Selects a page of the stored messages of an inbox or a room. A page ends at its `limit`, or after about 64 KB.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Page {
     /// The position that the page follows or precedes. `None` if there is none, or no node of this cluster gave it out.
     pub at: Option<Position>,
@@ -18,6 +18,9 @@ pub struct Page {
     pub limit: u32,
     /// If true, a page after a position also has the changes since then. They count towards the limit.
     pub with_changes: bool,
+    /// Selects the page that has this message, whatever the limit is, and about as many later ones as earlier ones.
+    /// `at` and `is_latest` are then ignored.
+    pub around: Option<MessageName>,
 }
 
 impl Default for Page {
@@ -27,21 +30,31 @@ impl Default for Page {
             is_latest: true,
             limit: 50,
             with_changes: false,
+            around: None,
         }
     }
 }
 
 impl Page {
+    /// Returns the maximum number of messages if the page ends somewhere, or `None` if it begins after a position.
+    pub(crate) fn latest(&self) -> Option<u32> {
+        match self.around {
+            Some(_) => Some(self.limit.max(1)),
+            None => self.is_latest.then_some(self.limit),
+        }
+    }
+
     /// Cuts this page from the owner's answer, which may have more messages.
-    pub fn of(self, history: &StreamHistory) -> Messages {
+    pub fn of(&self, history: &StreamHistory) -> Messages {
         let Position { epoch, mut offset } = history.upto;
         let all = history
             .messages
             .iter()
             .filter(|(_, message)| self.with_changes || !message.is_change());
         let all: Vec<_> = all.collect();
-        let limit = all.len().min(self.limit as usize);
-        let (messages, more) = if self.is_latest {
+        let latest = self.latest();
+        let limit = all.len().min(latest.unwrap_or(self.limit) as usize);
+        let (messages, more) = if latest.is_some() {
             (
                 &all[all.len() - limit..],
                 limit < all.len() || history.position.offset > 0,
@@ -72,8 +85,10 @@ impl Page {
                 epoch,
                 offset: history.top,
             },
-            recovered: (!self.is_latest || !history.recovered).then_some(history.recovered),
+            recovered: (latest.is_none() || !history.recovered).then_some(history.recovered),
             more,
+            // The owner's answer ends before the next message, or else at the end of the stream.
+            newer: self.around.is_some() && history.upto.offset < history.top,
         }
     }
 }
@@ -93,16 +108,22 @@ pub struct Messages {
     pub recovered: Option<bool>,
     /// True if there are more messages in the direction of the page: older ones, or later ones for a page after a position.
     pub more: bool,
+    /// True if later messages follow a page [around](Page::around) a message.
+    pub newer: bool,
 }
 
 impl From<&ArchivePage> for Messages {
     fn from(page: &ArchivePage) -> Self {
         let (records, more) = page.messages();
         let before = page.query.before.filter(|_| page.is_known);
-        let position = before.map(|at| records.last().map_or(at, |record| record.position));
+        let (last, newer) = (
+            records.last().map(|record| record.position),
+            page.has_newer(),
+        );
+        let position = (before.map(|at| last.unwrap_or(at))).or(last.filter(|_| newer));
         let messages = records.into_iter().map(|record| StoredMessage {
             position: record.position,
-            message: record.message.clone(),
+            message: record.shown(page.query.user.as_ref()),
         });
         Self {
             messages: messages.collect(),
@@ -110,6 +131,7 @@ impl From<&ArchivePage> for Messages {
             top: page.top,
             recovered: (!page.is_known).then_some(false),
             more,
+            newer,
         }
     }
 }

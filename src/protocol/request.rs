@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use super::conversation::{MembersQuery, RoomsQuery};
+use super::mentions::MentionList;
 use super::message::Recipient;
 use super::page::Page;
 use super::presence::JoinPresence;
@@ -12,8 +13,8 @@ use super::tags::Tags;
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::store::{
-    Addition, ChangeKind, MessageChange, MessageState, Meta, OFFSET_END, OpenTimeout, Position,
-    Resume, SendCondition, can_grow, is_epoch,
+    Addition, ChangeKind, MessageChange, MessageName, MessageState, Meta, OFFSET_END, OpenTimeout,
+    Position, REACTION_NAME_BYTES_MAX, Resume, SendCondition, can_grow, is_epoch, is_reaction_name,
 };
 use crate::util::hidden::Hidden;
 use crate::util::json_text::unescaped;
@@ -70,6 +71,13 @@ pub enum Request<'a> {
         /// Starts or ends the subscription to changes; `None` leaves it as it is.
         subscribe: Option<bool>,
     },
+    /// Asks which members of a room are online.
+    MembersPresence {
+        id: Cow<'a, str>,
+        room: RoomName,
+        /// Starts or ends the subscription to changes; `None` leaves it as it is.
+        subscribe: Option<bool>,
+    },
     /// Asks for the clients in a room, or the sessions of a user.
     Clients {
         id: Cow<'a, str>,
@@ -119,6 +127,7 @@ impl Request<'_> {
             | Self::Leave { id, .. }
             | Self::Presence { id, .. }
             | Self::RoomPresence { id, .. }
+            | Self::MembersPresence { id, .. }
             | Self::Clients { id, .. }
             | Self::History { id, .. }
             | Self::Rooms { id, .. }
@@ -188,11 +197,15 @@ pub struct SendMeta {
     pub byline: Byline,
     pub tags: Tags,
     pub kind: SendKind,
+    /// Only for a message or an edit. An edit without a list keeps the mentions of its target.
+    pub mentions: Option<MentionList>,
+    /// The message is never unread. Not for a change.
+    pub is_silent: bool,
     /// What the client's right to send depends on. The session sets it.
     pub condition: SendCondition,
 }
 
-/// Says whether a request makes a message or changes one. `target` is the id of a message of the same sender.
+/// Says whether a request makes a message or changes something. `target` is the id of a message, by default of the same sender.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum SendKind {
     /// A complete message.
@@ -224,10 +237,23 @@ pub enum SendKind {
         /// The sender of the message, if the request names one.
         author: Option<UserId>,
     },
+    /// Turns the sender's reaction to a message in a room on or off. The body of the request is its name, as a JSON string.
+    React {
+        /// The id of the message.
+        target: RequestId,
+        /// The sender of the message, if the request names one.
+        author: Option<UserId>,
+        /// False takes the reaction off.
+        is_on: bool,
+    },
+    /// Patches the data of a room with the body of the request. Only backends send this.
+    RoomData,
+    /// Patches the sender's settings for a room. The handler of a program does not see these requests.
+    Prefs,
 }
 
 impl SendKind {
-    /// Returns true if the request changes a message that was sent before.
+    /// Returns true if the request changes a message that was sent before, data or settings.
     pub fn is_change(&self) -> bool {
         !matches!(self, Self::Message | Self::Open(_))
     }
@@ -251,11 +277,44 @@ impl SendKind {
                 author: author.as_ref().map_or("", UserId::as_str),
                 ..MessageChange::new(ChangeKind::Cancel, target)
             },
+            Self::React {
+                target,
+                author,
+                is_on,
+            } => {
+                let kind = if *is_on {
+                    ChangeKind::React
+                } else {
+                    ChangeKind::Unreact
+                };
+                MessageChange {
+                    author: author.as_ref().map_or("", UserId::as_str),
+                    ..MessageChange::new(kind, target)
+                }
+            }
+            Self::RoomData => MessageChange::new(ChangeKind::RoomData, ""),
+            Self::Prefs => MessageChange::new(ChangeKind::Prefs, ""),
         })
     }
 }
 
-impl SendRequest<'_> {
+impl<'a> SendRequest<'a> {
+    /// Creates the request for a [`SendKind::RoomData`] or a [`SendKind::Prefs`].
+    pub fn patch(id: Cow<'a, str>, room: &RoomName, kind: SendKind, body: String) -> Self {
+        Self {
+            id,
+            to: room.into(),
+            body: body.into(),
+            qos: Qos::AtLeastOnce,
+            notify: false,
+            echo: true,
+            meta: SendMeta {
+                kind,
+                ..SendMeta::default()
+            },
+        }
+    }
+
     /// Checks that the other fields go with the kind of the request. An error says why they do not.
     ///
     /// The parts of a text lose the escapes that JSON does not require. Many libraries escape all characters beyond ASCII,
@@ -264,6 +323,27 @@ impl SendRequest<'_> {
         let is_stored = self.qos == Qos::AtLeastOnce && self.to.key().is_some();
         match &self.meta.kind {
             SendKind::Message => return Ok(()),
+            kind if self.meta.is_silent && kind.is_change() => {
+                return Err("a change cannot have `silent`");
+            }
+            kind if self.meta.mentions.is_some()
+                && kind.is_change()
+                && !matches!(kind, SendKind::Edit { .. }) =>
+            {
+                return Err("only a message or an edit can have `mentions`");
+            }
+            SendKind::React { .. } if !self.to.key().is_some_and(StreamKey::is_room) => {
+                return Err("only messages in rooms take reactions");
+            }
+            // The backend or the handler may have replaced the body.
+            SendKind::React { .. }
+                if !serde_json::from_str::<String>(&self.body)
+                    .is_ok_and(|name| is_reaction_name(&name)) =>
+            {
+                return Err(
+                    "the name of a reaction must be a string of 1 to 64 bytes, without control characters",
+                );
+            }
             _ if !is_stored => {
                 return Err("a message that changes needs qos 1, and a user or a room");
             }
@@ -309,6 +389,26 @@ pub(crate) fn checked_target(id: &str) -> Result<RequestId, Refusal> {
     is_request_id(id).then(|| id.into()).ok_or_else(rule)
 }
 
+/// Checks the sender and the id of the message that a page is to be around.
+pub(crate) fn checked_around(from: &str, id: &str) -> Result<MessageName, Refusal> {
+    if !is_request_id(id) {
+        let rule = format!("the id of a message has 1 to {REQUEST_ID_BYTES_MAX} bytes");
+        return Err(bad(rule));
+    }
+    Ok(MessageName::new(checked_user(from)?.as_str(), id))
+}
+
+/// Checks the name of a reaction, and returns the body of its request.
+pub(crate) fn checked_reaction(name: &str) -> Result<String, Refusal> {
+    let rule = || {
+        bad(format!(
+            "`name` must be a string of 1 to {REACTION_NAME_BYTES_MAX} bytes, without control characters"
+        ))
+    };
+    let body = || serde_json::Value::from(name).to_string();
+    is_reaction_name(name).then(body).ok_or_else(rule)
+}
+
 /// What recipients learn about the sender of a message.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Byline {
@@ -333,6 +433,9 @@ impl SendMeta {
             is_unsigned: self.byline == Byline::Nobody,
             state: timeout.map(|_| MessageState::Open),
             timeout: timeout.unwrap_or_default(),
+            is_silent: self.is_silent,
+            mentions: (self.mentions.as_ref().map(MentionList::view))
+                .filter(|all| !all.0.is_empty() || self.kind.is_change()),
             change: self.kind.change(),
             ..Meta::default()
         }

@@ -530,7 +530,7 @@ impl Router {
     }
 
     /// Sends a backend's message in the name of a user. `pending` gets the receipt, now or later.
-    pub(crate) fn send_for_backend(
+    pub fn send_for_backend(
         &self,
         from: &UserId,
         send: &SendRequest<'_>,
@@ -868,7 +868,7 @@ impl Router {
             return session.fail(id, refusal);
         }
         let (owner, user) = (self.topology().owner(key.as_str()), session.user().clone());
-        let question = Question::page(key.clone(), page, Some(PageReader { user, grant }));
+        let question = Question::page(key.clone(), &page, Some(PageReader { user, grant }));
         let caller = pages::request_of(session, id, (key, page), self.archive.is_some());
         self.request(&owner, Request::Ask(question), self.deadline(), caller);
     }
@@ -1875,11 +1875,7 @@ impl Router {
                             ..
                         },
                     ) => {
-                        shard.answer(
-                            ctx,
-                            reply_to,
-                            Response::done(pages::archive_answer(&page, coverage)),
-                        );
+                        shard.answer(ctx, reply_to, pages::archive_answer(&page, coverage).into());
                     }
                 },
                 Output::WantsChunk(from, partition, priority) => {

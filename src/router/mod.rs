@@ -72,7 +72,7 @@ pub use self::outbox::{Outbox, OutboxState, Taken};
 pub use self::peer_link::PeerLink;
 pub use self::replies::ReplyQueue;
 pub(crate) use self::replies::ReplyTo;
-pub(crate) use self::senders::{BackendReceipt, PendingReceipt};
+pub use self::senders::{BackendReceipt, PendingReceipt};
 pub use self::session::{Session, SessionConfig};
 pub(crate) use self::slots::{Slot, SlotUse};
 pub use self::topology::Topology;

@@ -393,12 +393,17 @@ impl Shard {
                 at,
                 latest: count @ 1..,
                 reads_archive: true,
+                around,
                 reader,
             } if ctx.config.feed.filter.serves(Consumer::Archive) => {
-                match pages::begin_archive_page(ctx, streams, &key, (at, count), reader.as_deref())
-                {
+                let wanted = pages::Wanted {
+                    at,
+                    around,
+                    latest: count,
+                };
+                match pages::begin_archive_page(ctx, streams, &key, wanted, reader.as_deref()) {
                     Ok(ControlFlow::Continue((page, Coverage::Whole))) => {
-                        Ok(pages::archive_answer(&page, Coverage::Whole))
+                        pages::archive_answer(&page, Coverage::Whole)
                     }
                     Ok(ControlFlow::Continue((page, coverage))) => {
                         return self.outputs.push(Output::Archive(ArchiveRequest::Page {
@@ -416,9 +421,13 @@ impl Shard {
                 key,
                 at,
                 latest,
+                around,
                 reader,
                 ..
-            } => pages::read(ctx, streams, &key, (at, latest), reader.as_deref()),
+            } => {
+                let wanted = pages::Wanted { at, around, latest };
+                pages::read(ctx, streams, &key, wanted, reader.as_deref())
+            }
             Question::Membership {
                 room,
                 user,

@@ -57,10 +57,12 @@ fn error_of(counters: &Counters, outcome: Outcome, messages: u64) -> Option<Erro
         Outcome::OverInboxShare | Outcome::OverNodeShare => {
             (ErrorCode::InboxFull, &counters.messages_over_share)
         }
-        Outcome::NotFound => (ErrorCode::NotFound, &counters.changes_refused),
+        Outcome::NotFound | Outcome::NoMember => (ErrorCode::NotFound, &counters.changes_refused),
         Outcome::Closed(_) => (ErrorCode::Closed, &counters.changes_refused),
         Outcome::WrongForm => (ErrorCode::BadRequest, &counters.changes_refused),
-        Outcome::TooLarge => (ErrorCode::TooLarge, &counters.changes_refused),
+        Outcome::TooLarge | Outcome::DataTooLarge | Outcome::TooManyReactions => {
+            (ErrorCode::TooLarge, &counters.changes_refused)
+        }
         Outcome::NotAllowed => (ErrorCode::NotAllowed, &counters.not_allowed),
         Outcome::RateLimited => (ErrorCode::RateLimited, &counters.messages_over_room_rate),
         Outcome::Unreachable
@@ -93,7 +95,7 @@ fn why(outcome: Outcome, code: ErrorCode) -> &'static str {
         }
         Outcome::NodeFull => "the recipient's node has no memory left for more messages",
         Outcome::OverNodeShare => {
-            "your unread messages, your last ones of conversations, and the marks of those that you have deleted have \
+            "your unread messages, your last ones of conversations, your reactions and settings, and the marks of those that you have deleted have \
              filled your share of the memory of the recipient's node; it takes more once some of them are acked, answered \
              or too old, or you delete long last messages"
         }
@@ -106,7 +108,16 @@ fn why(outcome: Outcome, code: ErrorCode) -> &'static str {
         Outcome::Closed(Some(MessageState::TimedOut)) => {
             "the message is not open: it got no append within its `timeout_s`"
         }
-        Outcome::NotAllowed => "you are no longer a member who may send to this room",
+        Outcome::NotAllowed => {
+            "you are not a member of this room, or no longer one who may send to it"
+        }
+        Outcome::NoMember => "the room has no members, or the user is not one of them",
+        Outcome::DataTooLarge => {
+            "the data of a room may have 8 KiB in all, and that of settings 1 KiB; nothing has changed"
+        }
+        Outcome::TooManyReactions => {
+            "a message may have reactions with 20 names, 5 of one user, and 20,000 in all"
+        }
         _ => code.message(),
     }
 }

@@ -17,6 +17,7 @@ use crate::link::{Answer, Question, Remove, Request};
 use crate::presence::Query;
 use crate::protocol::api::sessions::{ListedRoom, NamePattern, NodeReport, SessionOrder};
 use crate::protocol::api::user::{IdempotencyKey, Removal, UserReport};
+use crate::protocol::checked_around;
 use crate::protocol::presence::{Clients, LIST_BYTES_MAX};
 use crate::protocol::room::RosterPage;
 use crate::protocol::{Messages, Page, SendRequest};
@@ -226,9 +227,13 @@ impl BackendService {
 
     /// Returns a page of the messages that are stored in an inbox or a room.
     pub async fn messages(&self, key: &StreamKey, page: Page) -> Result<Messages, ErrorCode> {
-        let question = Question::page(key.clone(), page, None);
+        if let Some(name) = &page.around {
+            // A program can make any name, and another node would refuse a question with an invalid one.
+            checked_around(name.sender(), name.id()).map_err(|_| ErrorCode::NotFound)?;
+        }
+        let question = Question::page(key.clone(), &page, None);
         let answer = self.ask_owner_of(key.as_str(), question).await?;
-        answer.page(page).ok_or(ErrorCode::Unreachable)
+        answer.page(&page).ok_or(ErrorCode::Unreachable)
     }
 
     /// Asks the owner of a user or room, which may change meanwhile, until it answers or the request timeout is over.
@@ -238,10 +243,11 @@ impl BackendService {
             let owner = self.router.topology().owner(name);
             let answer =
                 (self.router).request_and_wait(&owner, Request::Ask(question.clone()), deadline);
-            if let Ok((Outcome::Done, answer)) = answer.await {
-                return Ok(answer);
+            match answer.await {
+                Ok((Outcome::Done, answer)) => return Ok(answer),
+                Ok((Outcome::NotFound, _)) => return Err(ErrorCode::NotFound),
+                _ => self.pause(deadline, ErrorCode::Unreachable).await?,
             }
-            self.pause(deadline, ErrorCode::Unreachable).await?;
         }
     }
 

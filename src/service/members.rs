@@ -12,6 +12,8 @@ use crate::protocol::api::user::{IdempotencyKey, Removal};
 use crate::protocol::conversation::{
     Conversations, ENTRIES_MAX, MemberPage, MemberUpdate, MembersQuery, RoomsQuery,
 };
+use crate::protocol::{Receipt, SendKind, SendRequest};
+use crate::store::{Data, Prefs, PrefsPatch};
 use crate::subject::Caller;
 
 /// The capacity, counted in users, that a call takes if it may involve any number of rooms or members.
@@ -51,6 +53,68 @@ impl BackendService {
         check_limit(query.limit)?;
         let begin = |done| Call::ListRooms(user.clone(), query, None, done);
         Ok(self.call(LARGE_CALL_WEIGHT, begin).await?.page)
+    }
+
+    /// Returns the data of a room.
+    pub async fn room_data(&self, room: &RoomName) -> Result<Data, Refusal> {
+        self.call(0, |done| Call::ReadData(room.clone(), done))
+            .await
+    }
+
+    /// Patches the data of a room, and returns all of it. A repeat with the same `key` changes nothing.
+    pub async fn patch_room_data(
+        &self,
+        room: &RoomName,
+        patch: &Data,
+        key: Option<&IdempotencyKey>,
+    ) -> Result<Data, Refusal> {
+        let patch = (SendKind::RoomData, patch.as_str().to_owned());
+        self.send_patch(room, &UserId::backend(), patch, key)
+            .await?;
+        self.room_data(room).await
+    }
+
+    /// Patches the settings of a member, and returns all of them. A repeat with the same `key` changes nothing.
+    pub async fn patch_prefs(
+        &self,
+        room: &RoomName,
+        user: &UserId,
+        patch: &PrefsPatch,
+        key: Option<&IdempotencyKey>,
+    ) -> Result<Prefs, Refusal> {
+        self.send_patch(room, user, (SendKind::Prefs, patch.body()), key)
+            .await?;
+        self.call(0, |done| Call::ReadPrefs(room.clone(), user.clone(), done))
+            .await
+    }
+
+    /// Sends a patch like any other change, and waits for its receipt.
+    async fn send_patch(
+        &self,
+        room: &RoomName,
+        from: &UserId,
+        (kind, body): (SendKind, String),
+        key: Option<&IdempotencyKey>,
+    ) -> Result<(), Refusal> {
+        let id = key.map_or_else(
+            || format!("{:x}", rand::random::<u128>()),
+            |key| key.id_of_patch(&StreamKey::Room(room.clone())),
+        );
+        let send = SendRequest::patch(id.into(), room, kind, body);
+        self.admit([(from, &send)].into_iter())?;
+        let answer = self.send(from, &send, None).await;
+        match answer.map_err(|_| ErrorCode::Unknown)?.receipt {
+            Receipt::Failed {
+                code,
+                message,
+                retry_after,
+                ..
+            } => Err(Refusal {
+                retry_after,
+                ..Refusal::new(code, message)
+            }),
+            Receipt::Accepted { .. } | Receipt::Sent => Ok(()),
+        }
     }
 
     /// Erases the messages and the members of a room, and returns the number of the messages. A repeat with the same `key`

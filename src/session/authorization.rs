@@ -38,7 +38,7 @@ pub(super) enum Denial {
 }
 
 /// Returns the refusal of an action that depends on a membership which this node cannot know now.
-fn membership_unknown() -> Refusal {
+pub(super) fn membership_unknown() -> Refusal {
     let message = "this node does not know yet whether the user is a member";
     Refusal::new(ErrorCode::Unreachable, message)
 }

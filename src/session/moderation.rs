@@ -1,4 +1,4 @@
-//! Shows a client's messages and edits to the backend before they are sent, where a rule has `check = "backend"`.
+//! Shows a client's messages, edits and reactions to the backend before they are sent, where a rule has `check = "backend"`.
 //!
 //! Nothing is read from the client meanwhile, so its messages keep their order.
 
@@ -13,7 +13,9 @@ impl ClientSession<'_> {
     pub(super) fn moderation_question(&self, send: &SendRequest<'_>) -> Option<Question> {
         let has_text = !matches!(
             send.meta.kind,
-            SendKind::Delete { .. } | SendKind::Cancel { .. }
+            SendKind::Delete { .. }
+                | SendKind::Cancel { .. }
+                | SendKind::React { is_on: false, .. }
         );
         let access = self.router().config.access.load();
         if !has_text || !access.rules.has_checks() {
@@ -54,7 +56,8 @@ impl ClientSession<'_> {
             CheckAnswer::Replace(body) => {
                 counters.moderation_replaced.add();
                 send.body = body.into();
-                Ok(())
+                // A reaction can only be replaced by the name of another.
+                send.prepare().map_err(|_| question.refused())
             }
             CheckAnswer::Refuse { reason } => {
                 counters.moderation_refused.add();

@@ -72,6 +72,7 @@ impl SessionControl for Orders {
 
     fn membership_ended(&self, session: &Arc<Session>, room: &RoomName) {
         self.rights.after_leaving(session, room);
+        self.rights.review_watched_members(session, room);
     }
 }
 

@@ -33,6 +33,7 @@ fn slot_use(request: &Request<'_>) -> Option<SlotUse> {
         Request::History { .. }
         | Request::Members { .. }
         | Request::RoomPresence { .. }
+        | Request::MembersPresence { .. }
         | Request::Clients { .. } => Some(SlotUse::Page),
         Request::Send(_)
         | Request::Join(_)

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use tokio::sync::oneshot;
 
-use super::authorization::{Denial, Permission, WantedAction};
+use super::authorization::{Denial, Permission, WantedAction, membership_unknown};
 use super::context::QUESTIONS_OF_USER_MAX;
 use super::hooks::Decision;
 use super::state::{ClientSession, PendingJoin};
@@ -26,7 +27,7 @@ use crate::protocol::{
 };
 use crate::router::{MemberStatus, TICK};
 use crate::store::{Position, SendCondition};
-use crate::subject::SessionHandle as _;
+use crate::subject::{SessionHandle as _, Subscriptions, WATCHED_MEMBERS_MAX};
 use crate::util::hidden::Hidden;
 
 /// The rest of a request that may have to wait, for the backend, the handler or its next turn. It is boxed, so that an
@@ -144,6 +145,11 @@ impl ClientSession<'_> {
                 after,
                 subscribe,
             } => async move { self.room_presence(&id, room, after, subscribe).await }.boxed(),
+            Request::MembersPresence {
+                id,
+                room,
+                subscribe,
+            } => async move { self.members_presence(&id, room, subscribe).await }.boxed(),
             Request::Clients { id, stream, lists } => {
                 async move { self.clients(&id, stream, lists).await }.boxed()
             }
@@ -179,6 +185,11 @@ impl ClientSession<'_> {
 
     /// Sends a message with the others of this read, unless the backend or the handler has to see it first.
     fn send<'s>(&'s mut self, mut send: SendRequest<'s>) -> Option<Waiting<'s>> {
+        if send.meta.kind == SendKind::Prefs {
+            // Any member may have settings, which the owner checks. Nobody else sees them, so nobody has to approve them.
+            (self.router()).enqueue(self.session, &send, &mut self.batches);
+            return None;
+        }
         let action = match &send.to {
             Recipient::Stream(StreamKey::Inbox(user)) => Action::SendToUser(user),
             Recipient::Stream(StreamKey::Room(room)) => Action::SendToRoom {
@@ -513,6 +524,84 @@ impl ClientSession<'_> {
         self.recheck_if_changed(&rules).await;
     }
 
+    /// Answers like [`Self::presence`] for the members of a room. The membership is the right, which the room's owner checks.
+    async fn members_presence(&mut self, id: &str, room: RoomName, subscribe: Option<bool>) {
+        let (router, session, rules) = (self.router(), self.session, self.rules());
+        if subscribe == Some(false) {
+            // With no members this cannot fail.
+            _ = self.watch_members(&room, &[]);
+        }
+        let (done, members) = oneshot::channel();
+        let done = move |members| _ = done.send(members);
+        router.call_conversations(conversations::members_for_presence(
+            &**session,
+            room.clone(),
+            done,
+        ));
+        let Some(members) = self.wait_unless_revoked(members).await else {
+            return;
+        };
+        let mut users = match members.unwrap_or_else(|_| Err(membership_unknown())) {
+            Ok(users) => users,
+            Err(refusal) => return session.fail(id, refusal),
+        };
+        {
+            let claims = session.claims();
+            let subject = Subject::new(session.user(), claims.as_deref());
+            (self.usage.work).add(work::of_check(users.len() * rules.patterns(&subject)));
+            (self.usage.work).add(work::of_presence(users.len(), subscribe));
+            users.retain(|user| !rules.hides_user(&subject, user));
+        }
+        if subscribe == Some(true) {
+            // The owner may know of a new membership before this node does, which would then miss its end.
+            let deadline = router.now() + MEMBERSHIP_WAIT;
+            while session.member_status(&room).grant().is_none() {
+                if router.now() >= deadline {
+                    return session.fail(id, membership_unknown());
+                }
+                if self
+                    .wait_unless_revoked(tokio::time::sleep(TICK))
+                    .await
+                    .is_none()
+                {
+                    return;
+                }
+            }
+            if let Err(refusal) = self.watch_members(&room, &users) {
+                return session.fail(id, refusal);
+            }
+            // A membership that has ended meanwhile has found no subscription to end.
+            self.context.rights.review_watched_members(session, &room);
+        }
+        router.query_presence(Query::online(session, id, users));
+        self.recheck_if_changed(&rules).await;
+    }
+
+    /// Replaces the users whose presence the session watches as members of a room. After a refusal there are none.
+    fn watch_members(&self, room: &RoomName, users: &[UserId]) -> Result<(), Refusal> {
+        let (router, session) = (self.router(), self.session);
+        let (fits, former) = session.change_subscriptions(|all| {
+            (all.set_watched_members(room, users), all.former_members())
+        });
+        router.watch(session, &former, false)?;
+        if !fits {
+            let message = format!("at most {WATCHED_MEMBERS_MAX} members in all watched rooms");
+            return Err(Refusal::new(ErrorCode::NotAllowed, message));
+        }
+        // A subscription that the client has made by name keeps its lease, so it outlasts the membership.
+        let mut new: Vec<_> = users.iter().map(StreamKey::from).collect();
+        session.subscriptions(|all| new.retain(|key| !all.is_watching(key)));
+        if new.is_empty() {
+            return Ok(());
+        }
+        (router.watch(session, &new, true)).inspect_err(|_| _ = self.watch_members(room, &[]))?;
+        for key in new {
+            let lease = Lease::new(Basis::Membership, None);
+            (self.context.rights).set_lease(session, &Leased::Presence(key), lease);
+        }
+        Ok(())
+    }
+
     async fn room_presence(
         &mut self,
         id: &str,
@@ -567,13 +656,30 @@ impl ClientSession<'_> {
         subscribe: Option<bool>,
     ) -> bool {
         let (router, session) = (self.router(), self.session);
-        let watched = subscribe.map_or(Ok(()), |wanted| router.watch(session, &keys, wanted));
+        // A user who is watched as a member of a room stays so, whatever becomes of the subscription by name.
+        let (members, others): (Vec<_>, Vec<_>) = session.subscriptions(|all| {
+            keys.iter()
+                .cloned()
+                .partition(|key| all.is_watched_member(key))
+        });
+        let watched = subscribe.map_or(Ok(()), |wanted| router.watch(session, &others, wanted));
         for (key, lease) in keys.into_iter().zip(leases) {
+            let lease = match subscribe.filter(|_| watched.is_ok()) {
+                _ if !members.contains(&key) => lease,
+                Some(true) => Some(lease.unwrap_or_default()),
+                Some(false) => Some(Lease::new(Basis::Membership, None)),
+                None => None,
+            };
             if let Some(lease) = lease {
                 self.context
                     .rights
                     .set_lease(session, &Leased::Presence(key), lease);
             }
+        }
+        if !members.is_empty() {
+            // The last room of such a user may have gone before the new lease was there.
+            let former = session.subscriptions(Subscriptions::former_members);
+            _ = router.watch(session, &former, false);
         }
         watched.map_err(|refusal| session.fail(id, refusal)).is_ok()
     }

@@ -10,12 +10,12 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::auth::access::{AccessVerdict, Basis, Change, Lease, Leased, Question, Subject};
 use crate::error::{ErrorCode, Refusal};
-use crate::id::{RoomName, SessionId, StreamKey};
+use crate::id::{RoomName, SessionId, StreamKey, UserId};
 use crate::limits::work;
 use crate::protocol::{Event, JoinRoom};
 use crate::router::{JoinAnswer, MemberStatus, Router, Session, SessionConfig};
 use crate::store;
-use crate::subject::SessionHandle as _;
+use crate::subject::{SessionHandle as _, Subscriptions};
 use crate::util::lock::locked;
 
 /// Longest time between two checks of a token, because the machine's clock may be changed.
@@ -238,6 +238,11 @@ impl Rights {
     /// Checks a lease against the present token and rules. Returns the cost of the check; see [`work`].
     pub fn review(&self, session: &Arc<Session>, leased: &Leased, change: Change) -> u32 {
         let mut cost = 0;
+        let watched = match leased {
+            Leased::Presence(StreamKey::Inbox(user)) => Some(user),
+            _ => None,
+        };
+        let of_rooms = watched.map_or(0, |user| self.review_watched_member(session, user));
         let is_subscriber =
             matches!(leased, Leased::Presence(StreamKey::Room(room)) if session.is_in(room));
         let room = leased.action(is_subscriber).room();
@@ -245,6 +250,10 @@ impl Rights {
             .map(|room| session.member_status(room))
             .unwrap_or_default();
         self.update_lease(session, leased, |lease| {
+            if let Some(user) = watched.filter(|_| lease.basis == Basis::Membership) {
+                // This takes effect only if the user is no longer watched in any room.
+                return Err(no_shared_room(user));
+            }
             let membership = match status {
                 // Assume that the membership still holds. If it turns out to be gone, the leases that rest on it end then.
                 MemberStatus::Unknown | MemberStatus::Changing
@@ -280,7 +289,34 @@ impl Rights {
         {
             cost = cost.saturating_add(self.review(session, leased, change));
         }
+        cost.saturating_add(of_rooms)
+    }
+
+    /// Stops watching a user as a member of the rooms in which a rule forbids that. Returns the cost of the check.
+    fn review_watched_member(&self, session: &Session, user: &UserId) -> u32 {
+        let (access, claims) = (self.router.config.access.load(), session.claims());
+        let (subject, mut cost) = (Subject::new(session.user(), claims.as_deref()), 0_u32);
+        let is_hidden = |room: &RoomName| {
+            cost = cost.saturating_add(work::of_check(2 * access.patterns(&subject)));
+            access.is_closed(&subject, room)
+                || access.hides_users(&subject, room)
+                || access.hides_user(&subject, user)
+        };
+        session.change_subscriptions(|all| all.unwatch_member(user, is_hidden));
         cost
+    }
+
+    /// Ends the subscriptions to the members of a room that have lost their right, because the session's user or the watched
+    /// one is no longer a member.
+    pub fn review_watched_members(&self, session: &Arc<Session>, room: &RoomName) {
+        session.change_subscriptions(|all| {
+            if all.member_status(room) == MemberStatus::NoMember {
+                all.set_watched_members(room, &[]);
+            }
+        });
+        for key in session.subscriptions(Subscriptions::former_members) {
+            self.review(session, &Leased::Presence(key), Change::Rules);
+        }
     }
 
     /// Ends the subscription to the presence of a room that the session has left, if only members may have it.
@@ -360,6 +396,12 @@ impl Rights {
             }
         }
     }
+}
+
+/// Returns what a client is told when it may no longer watch a user as a member of a room.
+fn no_shared_room(user: &UserId) -> Refusal {
+    let message = format!("no membership allows you to see whether {user:?} is online any more");
+    Refusal::new(ErrorCode::NotAllowed, message)
 }
 
 #[cfg(test)]

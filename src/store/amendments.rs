@@ -1,4 +1,4 @@
-//! *Amendments:* edits and deletes of messages that have left their stream and are only in the
+//! *Amendments:* edits and deletes of, and reactions to, messages that have left their stream and are only in the
 //! archive.
 //!
 //! There is no stored message to change, so an amendment exists only as an event of the feed. (A
@@ -17,26 +17,29 @@ use super::log::PartitionLog;
 use super::message::{Message, MessageKey};
 use super::meta::{ChangeKind, MessageState};
 use super::operation::{Operation, Reported};
+use super::read::Served;
 use super::sent::SentMarks;
 use super::stream::Entry;
 use super::version::Version;
-use crate::config::WebhookEvent;
 use crate::error::Outcome;
 use crate::id::StreamKey;
 
 /// Maximum number of amendments that a stream keeps for its readers. It bounds the work of a
 /// delivery, which reads all amendments of the stream.
 const AMENDMENTS_MAX: usize = 256;
+/// Number of the oldest amendments that are dropped when a stream has the maximum.
+const DROPPED_AT_ONCE: usize = AMENDMENTS_MAX / 4;
 
 impl PartitionLog {
-    /// Returns the name of the message that an edit or a delete is about, if the stream does not
+    /// Returns the name of the message that an edit, a delete or a reaction is about, if the stream does not
     /// have that message. The caller then has to look for it in the archive.
     pub(crate) fn absent_target(&self, key: &StreamKey, change: &Message) -> Option<MessageName> {
         let (kind, from, id) = change.target()?;
         let is_here =
             || (self.stream(key)).is_some_and(|stream| stream.named(from, id).next().is_some());
-        (matches!(kind, ChangeKind::Edit | ChangeKind::Delete) && !is_here())
-            .then(|| MessageName::new(from, id))
+        ((matches!(kind, ChangeKind::Edit | ChangeKind::Delete) || kind.is_reaction())
+            && !is_here())
+        .then(|| MessageName::new(from, id))
     }
 
     /// Returns the messages that still wait in the feed for the archive, up to an offset, the
@@ -51,7 +54,33 @@ impl PartitionLog {
         events.filter_map(|(_, event)| event.record())
     }
 
-    /// Checks whether an archived message may get an edit or a delete. The result may have
+    /// Brings a record up to date that a lookup has found, which began at the offset `since`.
+    ///
+    /// # Errors
+    /// [`Outcome::Busy`] if the stream may have dropped an amendment since then.
+    pub(crate) fn update_target(
+        &self,
+        stream: &StreamKey,
+        target: &mut MessageRecord,
+        since: Offset,
+        sent: &SentMarks,
+    ) -> Result<(), Outcome> {
+        if let Some(lane) = self.amendments(stream) {
+            if lane.len() > AMENDMENTS_MAX - DROPPED_AT_ONCE && lane.keys().next() > Some(&since) {
+                return Err(Outcome::Busy);
+            }
+            for later in lane.values().filter_map(|event| event.record()) {
+                if later.is_same(target, 1) {
+                    target.update(later);
+                }
+            }
+        }
+        let is_erased = |user: &str, version| sent.covers_from(user, version);
+        target.reactions = self.unerased(stream, &target.reactions, is_erased);
+        Ok(())
+    }
+
+    /// Checks whether an archived message may get an edit, a delete or a reaction. The result may have
     /// `bytes_max` bytes.
     ///
     /// # Errors
@@ -71,6 +100,13 @@ impl PartitionLog {
             Err(Outcome::NotFound)
         } else if change.deletes() {
             self.admit_mark(stream, &target.message, change)
+        } else if change.is_reaction() {
+            self.admit_reaction(stream, change, target.version)?;
+            // The amendment has the whole message, and the user pays for it.
+            (self.budget).check_fits((
+                change.author,
+                target.message.size() + target.reactions.size(),
+            ))
         } else if target.message.meta_and_body().0.text_bytes() + change.body_len() > bytes_max {
             Err(Outcome::TooLarge)
         } else {
@@ -78,7 +114,7 @@ impl PartitionLog {
         }
     }
 
-    /// Checks whether a user's edit stays within `user_percent` of the amendments that a stream
+    /// Checks whether a user's edit or reaction stays within `user_percent` of the amendments that a stream
     /// keeps. A user can edit a message any number of times, and would push out the amendments of
     /// all other users. Deletes are not limited: a message can be deleted only once, and a delete
     /// must not have to wait until older amendments expire.
@@ -97,7 +133,7 @@ impl PartitionLog {
         }
         let events = self.amendments(stream).into_iter().flat_map(Lane::values);
         let records = events.filter_map(|event| event.record());
-        let own = records.filter(|record| record.message.author == change.author);
+        let own = records.filter(|record| record.paid_by().author == change.author);
         if own.count() < own_max {
             Ok(())
         } else {
@@ -105,41 +141,71 @@ impl PartitionLog {
         }
     }
 
-    /// Returns the operation that applies an edit or a delete with this key to an archived message.
-    pub(crate) fn amend_operation(
+    /// Returns the operations that apply a change with this key to an archived message. There are none
+    /// for a reaction that changes nothing. They must be the next operations of the copy.
+    ///
+    /// # Errors
+    /// [`Outcome::TooManyReactions`].
+    pub(crate) fn amend_operations(
+        &self,
         stream: &StreamKey,
         (target, change): (&MessageRecord, &Message),
-        key: MessageKey,
-        version: Version,
+        (key, version): (MessageKey, Version),
         filter: FeedFilter,
-    ) -> Operation {
+    ) -> Result<Vec<Operation>, Outcome> {
         // The amendment must win over every earlier state of the message, even if this node's clock
         // is behind.
         let version = version.max(target.version.max(target.revision).next());
-        let old = &target.message;
-        let (mut message, operation) = if change.deletes() {
-            let name = Key::Message(MessageName::new(old.from(), old.id()));
-            let mark = Self::put_operation(stream, name, Versioned::removed(version));
-            (old.deleted(), mark)
-        } else {
-            let edited = old.in_state(Some(MessageState::Edited), change.body());
-            (edited, Operation::Barrier)
+        let (old, mut operation) = (&target.message, Operation::Barrier);
+        let mut record = MessageRecord {
+            revision: version,
+            cause: None,
+            ..target.clone()
         };
-        message.author = change.author;
-        let event = FeedEvent {
+        if change.is_reaction() {
+            record.cause =
+                change.counted(&target.reactions, (target.position.offset, target.version))?;
+            if record.cause.is_none() {
+                return Ok(Vec::new());
+            }
+            record.reactions.apply(change, version);
+        } else if change.deletes() {
+            let name = Key::Message(MessageName::new(old.from(), old.id()));
+            operation = Self::put_operation(stream, name, Versioned::removed(version));
+            record.delete();
+        } else {
+            let mentions = change.mentions().or(old.mentions());
+            record.message = old.with_text(Some(MessageState::Edited), change.body(), mentions);
+        }
+        if record.cause.is_none() {
+            record.message.author = change.author;
+        }
+        let event = |kind| FeedEvent {
             stream: stream.clone(),
             at: version,
-            kind: EventKind::Changed(MessageRecord {
-                message,
-                revision: version,
-                ..*target
-            }),
+            kind,
         };
-        let mut consumers = filter.consumers(WebhookEvent::Changed);
+        let mut operations: Vec<_> = self
+            .limit_amendments_operation(stream)
+            .into_iter()
+            .collect();
+        let position = (self.history()).position(self.end() + operations.len() as Offset + 1);
+        let reacted = (record.cause.clone()).map(|change| {
+            event(EventKind::Reacted(MessageRecord::new(
+                change, position, version,
+            )))
+        });
+        let changed = event(EventKind::Changed(record));
+        let mut consumers = filter.consumers(&changed);
         consumers.push(Consumer::Readers);
-        let mut report = Reported::new(operation, event, consumers);
+        let mut report = Reported::new(operation, changed, consumers);
         report.key = Some(key);
-        report.into()
+        operations.push(report.into());
+        operations.extend(reacted.and_then(|event| {
+            let consumers = Some(filter.consumers(&event)).filter(|all| !all.is_empty())?;
+            Some(Reported::new(Operation::Barrier, event, consumers).into())
+        }));
+        Ok(operations)
     }
 
     /// Returns the amendments that the readers of a stream can get.
@@ -149,14 +215,14 @@ impl PartitionLog {
 
     /// Returns the operation that drops the oldest quarter of a stream's amendments, if the stream
     /// has the maximum number. It has to precede the next amendment.
-    pub(crate) fn limit_amendments_operation(&self, key: &StreamKey) -> Option<Operation> {
+    fn limit_amendments_operation(&self, key: &StreamKey) -> Option<Operation> {
         let lane = self
             .amendments(key)
             .filter(|lane| lane.len() >= AMENDMENTS_MAX)?;
         Some(Operation::Settle {
             consumer: Consumer::Readers,
             stream: key.clone(),
-            offsets: lane.keys().copied().take(AMENDMENTS_MAX / 4).collect(),
+            offsets: lane.keys().copied().take(DROPPED_AT_ONCE).collect(),
         })
     }
 
@@ -182,59 +248,63 @@ impl PartitionLog {
         let offset = named.find(|entry| entry.version <= record.revision)?.offset;
         self.stream(key)?.entry(offset)
     }
+}
 
-    /// Returns the latest state of each message that was amended after `after` and up to `through`,
-    /// with the offset of its last amendment.
-    pub(super) fn amended(
-        &self,
-        amendments: Option<&Lane>,
-        after: Offset,
-        through: Offset,
-    ) -> Vec<(Offset, Entry)> {
+impl Served<'_> {
+    /// Returns what a reader gets for the committed amendments after an offset, in their order: the
+    /// offset, the target and the change. A live reader gets each reaction by itself. Otherwise there is
+    /// one change for each message, with its latest state.
+    pub(super) fn amended(&self, after: Offset, is_live: bool) -> Vec<(Offset, Entry, Message)> {
         let Some((lane, (_, first))) =
-            amendments.and_then(|lane| Some((lane, lane.range(after + 1..).next()?)))
+            (self.amendments).and_then(|lane| Some((lane, lane.range(after + 1..).next()?)))
         else {
             return Vec::new();
         };
-        let key = &first.stream;
+        let (copy, key, through) = (self.copy, &first.stream, self.committed);
+        let all = lane
+            .range(..=through)
+            .filter_map(|(at, event)| Some((*at, event.record()?)));
+        let (reactions, others): (Vec<_>, Vec<_>) =
+            all.partition(|(_, record)| is_live && record.cause.is_some());
+        let mut all = last_states(&others);
+        all.extend(
+            reactions
+                .into_iter()
+                .map(|(at, record)| (at, record.clone())),
+        );
         // A reader gets a restored message from its stream, and a removed one not at all.
-        let all = last_states(lane, through)
-            .into_iter()
-            .filter(|(offset, record)| {
-                *offset > after
-                    && self.stored(key, record).is_none()
-                    && !self.keyed.removes(key, &record.message, record.version)
+        all.retain(|(offset, record)| {
+            *offset > after
+                && copy.stored(key, record).is_none()
+                && !copy.keyed.removes(key, &record.message, record.version)
+        });
+        all.sort_unstable_by_key(|(offset, _)| *offset);
+        let for_reader = |(offset, mut record): (_, MessageRecord)| {
+            if copy.erased_at(key, &record).is_some_and(|at| at <= through) {
+                record.delete();
+            }
+            let reaction = record.cause.take().filter(|_| is_live);
+            let (at, message) = (record.position.offset, record.message.clone());
+            let entry = Entry::new(at, 0, message, record.version, false);
+            let change = reaction.unwrap_or_else(|| {
+                record.reactions = copy.unerased(key, &record.reactions, |_, _| false);
+                entry.replacement("", &record.shown(self.viewer.user))
             });
-        let entry = |(offset, record): (_, MessageRecord)| {
-            let is_deleted = self.erased_at(key, &record).is_some_and(|at| at <= through);
-            let message = if is_deleted {
-                record.message.deleted()
-            } else {
-                record.message
-            };
-            (
-                offset,
-                Entry::new(record.position.offset, 0, message, record.version, false),
-            )
+            (offset, entry, change)
         };
-        all.map(entry).collect()
+        all.into_iter().map(for_reader).collect()
     }
 }
 
-/// Returns the latest state of each message that was amended up to an offset, by the offset of its
-/// last amendment.
-fn last_states(lane: &Lane, through: Offset) -> Vec<(Offset, MessageRecord)> {
+/// Returns the latest state of each message among these amendments, with the offset of its last one.
+fn last_states(all: &[(Offset, &MessageRecord)]) -> Vec<(Offset, MessageRecord)> {
     let mut states = IndexMap::new();
-    for (offset, record) in lane
-        .range(..=through)
-        .rev()
-        .filter_map(|(at, event)| Some((*at, event.record()?)))
-    {
+    for &(offset, record) in all.iter().rev() {
         let state = states.entry((record.message.from(), record.message.id()));
         state
             .or_insert_with(|| (offset, record.clone()))
             .1
             .update(record);
     }
-    states.into_values().rev().collect()
+    states.into_values().collect()
 }

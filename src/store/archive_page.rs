@@ -9,29 +9,35 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
 use super::feed_event::{MessageRecord, SortKey};
 use super::history::{EpochId, Offset, Position};
+use super::keyed::MessageName;
 use super::limits::Millis;
 use super::log::PartitionLog;
-use super::read::Served;
+use super::read::{Served, later_half};
 use super::sent::SentMarks;
 use super::stream::{Entry, Stream};
 use super::version::Version;
-use crate::id::StreamKey;
+use crate::id::{StreamKey, UserId};
 
-/// Selects the last messages of a stream before a position.
+/// Selects the last messages of a stream before a position, or those around a message.
 #[derive(Debug, Clone)]
 pub struct PageQuery {
     pub stream: StreamKey,
     /// The page ends before this position. `None` selects the newest messages.
     pub before: Option<Position>,
+    /// The page has the last message with this name, and about half of it is later. Excludes `before`.
+    pub around: Option<MessageName>,
     /// Maximum number of messages, at least 1.
     pub count: usize,
     /// The page ends with the message that reaches this size.
     pub bytes_max: usize,
     /// Messages with a lower version are hidden.
     pub visible_from: Version,
+    /// See [`Viewer::user`](super::Viewer::user).
+    pub user: Option<UserId>,
     /// See [`MessageRecord::is_same`].
     pub dedupe_ms: Millis,
 }
@@ -78,6 +84,12 @@ pub struct ArchivePage {
     records: BTreeMap<SortKey, MessageRecord>,
     /// The oldest row that was read from the archive, if the archive may have older ones.
     read_to: Option<SortKey>,
+    /// The key of the message in [`PageQuery::around`], once that is found. `records` ends with it.
+    target: Option<SortKey>,
+    /// The oldest messages after `target` that were found so far. There is at most one more than the page takes.
+    later: BTreeMap<SortKey, MessageRecord>,
+    /// The newest row after `target` that was read from the archive, if the archive may have later ones.
+    later_read_to: Option<SortKey>,
     /// See [`Served::top`].
     pub top: Position,
 }
@@ -91,6 +103,14 @@ impl ArchivePage {
             is_known: true,
             records: BTreeMap::new(),
             read_to: None,
+            target: (query.around.as_ref())
+                .and_then(|name| served.named(name))
+                .map(|entry| SortKey {
+                    version: entry.version,
+                    offset: entry.offset,
+                }),
+            later: BTreeMap::new(),
+            later_read_to: None,
             top: served.position(served.top()),
             query,
         };
@@ -174,23 +194,61 @@ impl ArchivePage {
         }
     }
 
-    /// Returns true if a message with this key belongs among the newest ones found so far.
+    /// Returns the name in [`PageQuery::around`], as long as that message has not been found. The caller then has to
+    /// search the feed and the archive, and call [`Self::set_target`].
+    pub fn sought_target(&self) -> Option<&MessageName> {
+        self.query.around.as_ref().filter(|_| self.target.is_none())
+    }
+
+    /// Takes the message that the page is around.
+    pub fn set_target(&mut self, record: &MessageRecord) {
+        self.target = Some(record.sort_key());
+    }
+
+    /// Returns true if the page should be around a message that is unknown, removed or hidden.
+    pub fn lacks_target(&self) -> bool {
+        let last = self.records.values().next_back();
+        (self.query.around.as_ref())
+            .is_some_and(|name| !last.is_some_and(|record| name.is_of(&record.message)))
+    }
+
+    fn is_later(&self, key: SortKey) -> bool {
+        self.target.is_some_and(|target| key > target)
+    }
+
+    /// Returns the map that has the record with this key, if the page has it.
+    fn side(&mut self, key: SortKey) -> &mut BTreeMap<SortKey, MessageRecord> {
+        if self.is_later(key) {
+            &mut self.later
+        } else {
+            &mut self.records
+        }
+    }
+
+    /// Returns true if a message with this key belongs among those found so far.
     fn belongs(&self, key: SortKey) -> bool {
+        if self.is_later(key) {
+            let newest = self.later.keys().next_back();
+            return self.later.len() <= self.query.count / 2 || Some(&key) <= newest;
+        }
         let oldest = self.records.keys().next();
         key.version >= self.query.visible_from
             && (self.end.as_ref()).is_none_or(|end| key < end.sort_key())
             && (self.records.len() <= self.query.count || oldest <= Some(&key))
     }
 
-    /// Adds a message, or updates the page's record of it. Drops the oldest record if there are too
+    /// Adds a message, or updates the page's record of it. Drops the farthest record if there are too
     /// many.
     fn insert(&mut self, record: MessageRecord) {
-        let entry = self.records.entry(record.sort_key());
+        let entry = self.side(record.sort_key()).entry(record.sort_key());
         entry
             .and_modify(|known| _ = known.update(&record))
             .or_insert(record);
         if self.records.len() > self.query.count + 1 {
             self.records.pop_first();
+        }
+        if self.later.len() > self.query.count / 2 + 1 {
+            self.later.pop_last();
         }
     }
 
@@ -198,8 +256,9 @@ impl ArchivePage {
     /// enough.
     pub fn read_stream(&mut self, served: &Served<'_>) -> Coverage {
         self.records.clear();
+        self.later.clear();
         self.top = served.position(served.top());
-        let Some(stream) = served.stream else {
+        let Some(stream) = served.stream.filter(|_| self.sought_target().is_none()) else {
             return Coverage::Lacking;
         };
         // A *recent* message is newer than all messages that the stream has dropped, so a page that
@@ -219,7 +278,10 @@ impl ArchivePage {
             is_recent(entry) && entry.offset >= after_loss && entry.version >= began
         };
         let mut is_rest_hidden = false;
-        for entry in stream.through(served.committed).rev() {
+        // Each side is read away from the target, so that no record is made only to be dropped again.
+        let split = (self.target).map_or(served.committed, |key| key.offset.min(served.committed));
+        let later = (stream.after(split)).take_while(|entry| entry.offset <= served.committed);
+        for entry in stream.through(split).rev().chain(later) {
             let (version, offset) = (entry.version, entry.offset);
             is_rest_hidden |= version < self.query.visible_from && is_sure(entry);
             if self.belongs(SortKey { version, offset }) {
@@ -258,7 +320,12 @@ impl ArchivePage {
     /// Returns the key before which the next rows of the archive are to be read, or `None` for its
     /// newest rows.
     pub fn rows_before(&self) -> Option<SortKey> {
-        (self.read_to).or(self.end.as_ref().map(MessageRecord::sort_key))
+        let past_target = self.target.map(|key| SortKey {
+            offset: key.offset + 1,
+            ..key
+        });
+        let end = self.end.as_ref().map(MessageRecord::sort_key);
+        self.read_to.or(end).or(past_target)
     }
 
     /// Takes the rows before [`Self::rows_before`], the newest first. Returns true if the page is
@@ -280,6 +347,43 @@ impl ArchivePage {
         self.read_to.is_none() || self.records.keys().next_back() >= self.read_to.as_ref()
     }
 
+    /// Returns the key after which the next rows of the archive are to be read for a page around a message.
+    pub fn rows_after(&self) -> Option<SortKey> {
+        self.later_read_to.or(self.target)
+    }
+
+    /// Like [`Self::read_rows`], for the rows after [`Self::rows_after`], the oldest first.
+    pub fn read_later_rows(
+        &mut self,
+        served: &Served<'_>,
+        sent: &SentMarks,
+        rows: &[MessageRecord],
+        may_have_more: bool,
+    ) -> bool {
+        for row in rows {
+            self.add(served, sent, row);
+        }
+        self.later_read_to = (rows.last().filter(|_| may_have_more)).map(MessageRecord::sort_key);
+        self.later_read_to.is_none() || self.later_records().next().is_some()
+    }
+
+    /// Returns the records after the target, up to the first place where unread rows could leave a hole.
+    fn later_records(&self) -> impl Iterator<Item = &MessageRecord> {
+        let end = self.later_read_to.map_or(Bound::Unbounded, Bound::Included);
+        (self.later.range((Bound::Unbounded, end))).map(|(_, record)| record)
+    }
+
+    /// See [`later_half`].
+    fn later_half(&self) -> (usize, usize) {
+        let sizes = self.later_records().map(|record| record.shown(None).size());
+        later_half(sizes, self.query.count, self.query.bytes_max)
+    }
+
+    /// Returns true if later messages follow a page around a message.
+    pub fn has_newer(&self) -> bool {
+        self.later_read_to.is_some() || self.later.len() > self.later_half().0
+    }
+
     /// Adds a message from the feed or the archive. The stream and its marks take precedence,
     /// because they may have a later edit or a removal.
     fn add(&mut self, served: &Served<'_>, sent: &SentMarks, record: &MessageRecord) {
@@ -287,6 +391,11 @@ impl ArchivePage {
             return;
         }
         let (key, dedupe_ms) = (&self.query.stream, self.query.dedupe_ms);
+        let is_erased = |user: &str, version| sent.covers_from(user, version);
+        let record = &MessageRecord {
+            reactions: served.copy.unerased(key, &record.reactions, is_erased),
+            ..record.clone()
+        };
         let (message, version) = (&record.message, record.version);
         let mut namesakes =
             (served.stream.iter()).flat_map(|stream| stream.named(message.from(), message.id()));
@@ -297,8 +406,8 @@ impl ArchivePage {
             version, offset, ..
         }) = namesakes.find(|entry| entry.version.is_within(dedupe_ms, version))
         {
-            (self.records.entry(SortKey { version, offset }))
-                .and_modify(|known| _ = known.update(record));
+            let key = SortKey { version, offset };
+            (self.side(key).entry(key)).and_modify(|known| _ = known.update(record));
             return;
         }
         if (self.end.iter()).any(|end| end.is_same(record, dedupe_ms))
@@ -307,8 +416,15 @@ impl ArchivePage {
         {
             return;
         }
-        let message = served.copy.unless_deleted(key, message.clone(), version);
-        self.insert(MessageRecord { message, ..*record });
+        let mut record = record.clone();
+        if served
+            .copy
+            .unless_deleted(key, message.clone(), version)
+            .is_deleted()
+        {
+            record.delete();
+        }
+        self.insert(record);
     }
 
     /// Returns the messages of the page, the oldest first, and whether there are older ones.
@@ -316,12 +432,15 @@ impl ArchivePage {
         let (mut page, mut bytes) = (Vec::<&MessageRecord>::new(), 0);
         let mut more = self.read_to.is_some() || self.records.len() > self.query.count;
         // The archive may have unread rows before `read_to`, so older records could leave a hole.
-        for (_, record) in self.records.range(self.read_to.unwrap_or_default()..).rev() {
-            if page.len() >= self.query.count || bytes >= self.query.bytes_max {
+        let earlier = self.records.range(self.read_to.unwrap_or_default()..);
+        let (taken, bytes_max) = self.later_half();
+        let later: Vec<_> = self.later_records().take(taken).collect();
+        for record in earlier.map(|(_, record)| record).chain(later).rev() {
+            if page.len() >= self.query.count || bytes >= bytes_max {
                 more = true;
                 break;
             }
-            bytes += record.message.size();
+            bytes += record.shown(None).size();
             page.push(record);
         }
         // The feed and the archive may have a restored message with two offsets.

@@ -16,6 +16,7 @@ use super::limits::{Author, ENTRY_BYTES, ID_BYTES, Millis, STREAM_BYTES};
 use super::log::PartitionLog;
 use super::message::{Message, MessageKey};
 use super::operation::Operation;
+use super::reactions::Reactions;
 use super::sent::SentMarks;
 use super::stream::Stream;
 use super::tally::{Count, Number, Sender};
@@ -40,6 +41,7 @@ pub struct SavedMessage {
     /// The user has acknowledged it. Always false in a room.
     pub is_acked: bool,
     pub number: Number,
+    pub reactions: Reactions,
 }
 
 /// A keyed entry in a backup.
@@ -79,7 +81,7 @@ impl SavedStream {
         let messages = self
             .messages
             .iter()
-            .map(|saved| ITEM_BYTES + saved.message.size());
+            .map(|saved| ITEM_BYTES + saved.message.size() + saved.reactions.size());
         ITEM_BYTES + self.stream.as_str().len() + messages.sum::<usize>() + self.keyed_bytes()
     }
 
@@ -220,6 +222,7 @@ impl PartitionLog {
                         accepted_ms: now.unix_ms.saturating_sub(age_ms),
                         is_acked: !key.is_room() && entry.offset <= stream.read,
                         number: entry.number,
+                        reactions: entry.reactions_as_of(committed),
                     });
                     after = entry.offset;
                     bytes += ITEM_BYTES + entry.size();
@@ -331,6 +334,11 @@ impl PartitionLog {
         // A conversation keeps its last message however old that is. This part's last message may
         // not be the room's last one, but then the next sweep drops it.
         let kept = messages.len().checked_sub(1).filter(|_| has_tally);
+        let shown = kept.and(
+            messages
+                .iter()
+                .rposition(|saved| !saved.message.is_silent()),
+        );
         for (index, (saved, key)) in messages.into_iter().zip(keys).enumerate() {
             let SavedMessage {
                 message, version, ..
@@ -344,7 +352,7 @@ impl PartitionLog {
             if offset.is_some() || (is_history && is_evicted()) {
                 // The message was restored before. Its acknowledgement may still be missing; see
                 // below.
-            } else if age_ms >= age_max_ms && Some(index) != kept {
+            } else if age_ms >= age_max_ms && ![kept, shown].contains(&Some(index)) {
                 skipped.expired += 1;
             } else if self.keyed.removes(&stream, &message, version)
                 || sent.covers(&message, version)
@@ -359,17 +367,22 @@ impl PartitionLog {
                 }
                 // The first message of each part is enough for `Entry::is_restored`.
                 let is_restored = operations.len() == first;
-                if stream.is_room() {
+                let has_number = stream.is_room() && !message.is_silent();
+                if has_number {
                     number = saved.number.max(number + 1);
                 }
+                let message = self.unless_deleted(&stream, message, version);
+                let is_erased = |user: &str, at| message.is_deleted() || sent.covers_from(user, at);
+                let reactions = self.unerased(&stream, &saved.reactions, is_erased);
                 operations.push(Operation::Append {
                     stream: stream.clone(),
                     key,
-                    message: self.unless_deleted(&stream, message, version),
+                    message,
+                    reactions,
                     version,
                     age_ms,
                     count: Count {
-                        number,
+                        number: if has_number { number } else { 0 },
                         sender: Sender::Unchanged,
                     },
                     is_restored,
@@ -384,26 +397,40 @@ impl PartitionLog {
             let (stream, through) = (stream.clone(), acked);
             operations.push(Operation::Read { stream, through });
         }
-        // The marks below must also cover the messages that the operations above append.
+        self.restore_keyed(&stream, keyed, &mut operations);
+        if !operations.is_empty() {
+            self.budget
+                .check_fits((Author::BACKEND, STREAM_BYTES + promised_bytes))?;
+        }
+        Ok((operations, skipped))
+    }
+
+    /// Adds the operations that restore keyed entries to those that restore the messages of their part.
+    fn restore_keyed(
+        &self,
+        stream: &StreamKey,
+        keyed: Vec<SavedEntry>,
+        operations: &mut Vec<Operation>,
+    ) {
+        // The marks must also cover the messages that the earlier operations append.
         let end = self.end() + operations.len() as Offset;
         for SavedEntry { key, state } in keyed {
             if let Key::Member(_) = key {
-                operations.extend(self.restore_member_operations(&stream, key, &state));
+                operations.extend(self.restore_member_operations(stream, key, &state));
+                continue;
+            }
+            // A room that was erased before it had data has no mark for that.
+            if key == Key::Data && Some(state.version) <= self.erased(stream) {
                 continue;
             }
             // The message may have been saved before it was deleted.
-            operations.extend(self.delete_marked_operations(&stream, &key, state.version));
+            operations.extend(self.delete_marked_operations(stream, &key, state.version));
             let mut put = self.put_if_newer_operation(stream.clone(), key, &state);
             if let Some(Operation::Put { through, .. }) = &mut put {
                 *through = end;
             }
             operations.extend(put);
         }
-        if !operations.is_empty() {
-            self.budget
-                .check_fits((Author::BACKEND, STREAM_BYTES + promised_bytes))?;
-        }
-        Ok((operations, skipped))
     }
 
     /// Returns true if a message that the stream lacks was probably restored before and then

@@ -10,48 +10,56 @@
 //! *Invariant:* [`Entry::message`] does not include the steps. Code that shows a message must take
 //! it from [`Entry::as_of`].
 
-use super::budget::Usage;
+use super::budget::{Budget, Usage};
 use super::history::Offset;
 use super::keyed::{Key, KeyedEntry, MessageName, Value, Versioned, size_of_entry};
 use super::limits::Author;
 use super::log::PartitionLog;
 use super::message::Message;
-use super::meta::{ChangeKind, MessageChange, MessageState, Meta, OpenTimeout};
+use super::meta::{ChangeKind, Mentions, MessageChange, MessageState, Meta, NO_ID, OpenTimeout};
 use super::open_body::{Addition, Growth, OpenBody};
 use super::operation::Operation;
-use super::revision::{ChangeIndex, ChangeStep, Ending, Folded, Revision};
+use super::revision::{ChangeIndex, ChangeStep, Ending, Folded, ReactionLog, Revision};
 use super::stream::{Entry, Stream};
 use super::version::Version;
 use crate::error::Outcome;
-use crate::id::StreamKey;
+use crate::id::{StreamKey, UserId};
 use crate::util::json_text::beginning;
 
 /// The body of a deleted message.
 const NO_BODY: &str = "null";
-/// The id of a change that no single request has made. If such a change had the id of its target, a
-/// sender who has asked for `echo:false` would not get it.
-const NO_ID: &str = "\0";
 /// Maximum size of the body of a [preview](Message::preview), in bytes.
 const PREVIEW_BYTES: usize = 4096;
 
 /// Returns the size in bytes that a body of `before` bytes has after a change.
 fn body_len_after(before: usize, change: &Message) -> usize {
-    match change.change().map(|change| change.kind) {
+    match change.kind() {
         Some(ChangeKind::Edit | ChangeKind::Replace) => change.body_len(),
         Some(ChangeKind::Delete) => NO_BODY.len(),
         Some(ChangeKind::Append | ChangeKind::Finish) => before + Addition::of(change.body()).len(),
-        Some(ChangeKind::Cancel) | None => before,
+        _ => before,
     }
 }
 
 impl Message {
-    /// Returns the message with another state and body. A deleted message loses its tags and infos,
-    /// too.
+    /// Returns the message with another state and body. A deleted message loses its tags, infos and
+    /// mentions, too.
     pub(super) fn in_state(&self, state: Option<MessageState>, body: &str) -> Self {
+        self.with_text(state, body, self.mentions())
+    }
+
+    /// Like [`Self::in_state`], with other mentions.
+    pub(super) fn with_text(
+        &self,
+        state: Option<MessageState>,
+        body: &str,
+        mentions: Option<Mentions<'_>>,
+    ) -> Self {
         let (mut meta, _) = self.meta_and_body();
+        meta.mentions = mentions.filter(|all| !all.0.is_empty());
         if state == Some(MessageState::Deleted) {
             (meta.session_info, meta.room_info, meta.tags) = ("", "", "");
-            meta.is_truncated = false;
+            (meta.is_truncated, meta.mentions, meta.reactions) = (false, None, "");
         }
         if state != Some(MessageState::Open) {
             meta.timeout = OpenTimeout::default();
@@ -111,6 +119,12 @@ impl Entry {
     /// Returns the offset of the last change up to `through`, or that of the message if there is
     /// none. Folded changes count whatever their offset is.
     pub fn changed_at(&self, through: Offset) -> Offset {
+        let reacted = self.reaction_log().map_or(0, |log| log.last(through).0);
+        self.text_changed_at(through).max(reacted)
+    }
+
+    /// Like [`Self::changed_at`], without reactions.
+    pub(crate) fn text_changed_at(&self, through: Offset) -> Offset {
         let last = self.steps_through(through).last();
         last.map_or(self.folded_offset().max(self.offset), |step| step.offset)
     }
@@ -131,7 +145,8 @@ impl Entry {
     pub(super) fn version_as_of(&self, through: Offset) -> Version {
         let folded = self.revision().map(|revision| revision.folded.version);
         let last = self.steps_through(through).last().map(|step| step.version);
-        last.or(folded).unwrap_or_default()
+        let reacted = self.reaction_log().map(|log| log.last(through).1);
+        last.or(folded).max(reacted).unwrap_or_default()
     }
 
     /// Returns the state of the message after its changes up to an offset.
@@ -150,19 +165,48 @@ impl Entry {
         self.revision()?.ending
     }
 
+    /// Returns true if a change up to an offset has deleted the message.
+    pub(super) fn is_deleted_as_of(&self, through: Offset) -> bool {
+        self.state_as_of(through) == Some(MessageState::Deleted)
+    }
+
     fn is_deleted(&self) -> bool {
-        self.state_as_of(Offset::MAX) == Some(MessageState::Deleted)
+        self.is_deleted_as_of(Offset::MAX)
+    }
+
+    /// Returns the users that the message mentions after its changes up to an offset.
+    pub(super) fn mentions_as_of(&self, through: Offset) -> Option<Mentions<'_>> {
+        // No append follows an edit, so the search ends at the first one from the end.
+        let steps = self.steps_through(through).iter().rev();
+        let mut edits = steps.take_while(|step| !step.change.is_append());
+        let edited = edits.find_map(|step| step.change.mentions());
+        (edited.or(self.message.mentions())).filter(|_| !self.is_deleted_as_of(through))
+    }
+
+    /// Returns true if the message mentions a user after its changes up to an offset.
+    pub(super) fn mentions(&self, user: &UserId, through: Offset) -> bool {
+        let all = self.mentions_as_of(through);
+        all.is_some_and(|all| all.users().any(|name| name == user.as_str()))
+    }
+
+    /// Returns the keys that the message has in the index of mentions.
+    fn mention_keys(&self) -> impl Iterator<Item = (Author, Offset)> {
+        let changes = self.steps().iter().map(|step| &step.change);
+        let lists = changes.chain([&self.message]).filter_map(Message::mentions);
+        (lists.flat_map(Mentions::users)).map(|user| (Author::user(user), self.offset))
     }
 
     /// Returns true if a change up to this offset is not folded yet.
     pub(crate) fn can_fold(&self, through: Offset) -> bool {
+        let reacted = self.reaction_steps().first();
         !self.steps_through(through).is_empty()
+            || reacted.is_some_and(|step| step.offset <= through)
     }
 
     /// Returns true if a fold saves enough memory for its cost. It copies the whole body, so an open
     /// message waits until its steps take an eighth of that. Then an append costs the same at any size.
     pub(crate) fn is_worth_folding(&self) -> bool {
-        let step_bytes = self.revision().map_or(0, |revision| revision.step_bytes);
+        let step_bytes = self.revision().map_or(0, Revision::all_step_bytes);
         !self.is_open() || step_bytes >= self.message.body_len() / 8
     }
 
@@ -238,29 +282,37 @@ impl Entry {
                 Some(ChangeKind::Append | ChangeKind::Finish) => {
                     body.append(Addition::of(step.change.body()));
                 }
-                Some(ChangeKind::Cancel) | None => {}
+                _ => {}
             }
         }
-        let mut message = self.message.in_state(last.state(), &body.json);
+        let mut message =
+            (self.message).with_text(last.state(), &body.json, self.mentions_as_of(through));
         message.author = self.author_as_of(through);
         message
     }
 
+    /// Like [`Self::as_of`], with what a reader sees of the reactions.
+    pub fn shown(&self, through: Offset, reader: Option<&UserId>) -> Message {
+        (self.as_of(through)).with_reactions(&self.reactions_as_of(through), reader)
+    }
+
     /// Returns the [preview](Message::preview) of the message with its changes up to an offset. It
     /// does not apply appends to a body whose beginning is all that will be left.
-    pub(crate) fn preview(&self, through: Offset, bytes_max: usize) -> Message {
+    pub(crate) fn preview(&self, through: Offset, bytes_max: usize, reader: &UserId) -> Message {
         let only_adds =
             |step: &ChangeStep| step.change.is_append() || step.kind() == Some(ChangeKind::Cancel);
         let folded = self.message.clone().preview(bytes_max);
-        if folded.meta_and_body().0.is_truncated
+        let preview = if folded.meta_and_body().0.is_truncated
             && self.steps_through(through).iter().all(only_adds)
         {
-            return folded.in_state(self.state_as_of(through), folded.body());
-        }
-        self.as_of(through).preview(bytes_max)
+            folded.in_state(self.state_as_of(through), folded.body())
+        } else {
+            self.as_of(through).preview(bytes_max)
+        };
+        preview.with_reactions(&self.reactions_as_of(through), Some(reader))
     }
 
-    /// Gives a new entry the changes that it has in another copy.
+    /// Gives a new entry the changes that it has in another copy, after [`Self::set_reactions`].
     pub fn set_changes(
         &mut self,
         folded: Folded,
@@ -269,7 +321,9 @@ impl Entry {
     ) {
         let is_open = self.message.state() == Some(MessageState::Open);
         let growth = is_open.then(|| Growth::of(self.message.body()));
-        *self.revision_mut() = Revision {
+        let revision = self.revision_mut();
+        *revision = Revision {
+            reactions: revision.reactions.take(),
             folded,
             ending,
             growth: growth.unwrap_or_default(),
@@ -279,6 +333,9 @@ impl Entry {
     }
 
     pub(super) fn add_step(&mut self, step: ChangeStep) {
+        if step.change.is_reaction() {
+            return (self.revision_mut().reactions.get_or_insert_default()).add_step(step);
+        }
         let body_len = body_len_after(self.body_len(), &step.change);
         let growth = match step.kind() {
             Some(ChangeKind::Append) => self.growth().after(Addition::of(step.change.body())),
@@ -298,6 +355,16 @@ impl Entry {
     /// Applies the steps up to `through` to the stored message, and drops them. `at` is the offset
     /// of the fold itself.
     fn fold(&mut self, at: Offset, through: Offset) {
+        if !self.can_fold(through) {
+            return;
+        }
+        self.set_rewritten_at(at);
+        let is_deleted = self.is_deleted_as_of(through);
+        let reactions = &mut self.revision_mut().reactions;
+        reactions.take_if(|_| is_deleted);
+        if let Some(log) = reactions {
+            log.fold(through);
+        }
         let done = self.steps_through(through);
         let Some(last) = done.last() else { return };
         let folded = Folded {
@@ -308,7 +375,6 @@ impl Entry {
         let later = self.steps()[done.len()..].to_vec();
         self.message = self.as_of(through);
         self.set_changes(folded, self.ending(), later);
-        self.set_rewritten_at(at);
     }
 
     // ---- for readers ----------------------------------------------------------------------------
@@ -337,27 +403,42 @@ impl Entry {
         let last = self.steps_through(committed).last();
         last.is_some_and(|step| step.kind() == Some(ChangeKind::Append))
             && self.folded_offset() <= cursor
-            && self.changed_at(cursor) > exact_after
+            && self.text_changed_at(cursor) > exact_after
     }
 
     /// Returns what a reader gets for the operation at `offset`, which has created or changed this
-    /// message: the message, an append or a replacement. Returns `None` if the reader will get a
-    /// later change that includes this one. See [`super::next_messages`].
+    /// message: the message, an append, a reaction or a replacement. Returns `None` if the reader will
+    /// get a later change that includes this one. See [`super::next_messages`].
     pub(super) fn for_reader(
         &self,
         offset: Offset,
-        cursor: Offset,
-        committed: Offset,
-        exact_after: Offset,
+        (cursor, committed): (Offset, Offset),
+        exact_after: Option<Offset>,
+        reader: Option<&UserId>,
     ) -> Option<Message> {
-        let is_stepwise = self.is_stepwise(cursor, committed, exact_after);
-        if offset == self.offset {
-            return Some(self.as_of(if is_stepwise { offset } else { committed }));
+        // A reaction says how many users have it afterwards. So unlike an append it does no harm to a
+        // reader that is ahead, and each live reader gets it by itself.
+        let is_live = exact_after.is_some();
+        let reacted = self.reaction_log().filter(|_| is_live);
+        let step = reacted.and_then(|log| log.steps_through(offset).last());
+        if let Some(step) = step.filter(|step| step.offset == offset) {
+            return Some(step.change.clone());
         }
-        if !is_stepwise && offset != self.changed_at(committed) {
+        let is_stepwise =
+            exact_after.is_some_and(|after| self.is_stepwise(cursor, committed, after));
+        let reactions = || self.reactions_as_of(if is_live { offset } else { committed });
+        if offset == self.offset {
+            let message = self.as_of(if is_stepwise { offset } else { committed });
+            return Some(message.with_reactions(&reactions(), reader));
+        }
+        let last = reacted.map_or(self.changed_at(committed), |log| {
+            self.text_changed_at(committed).max(log.offset)
+        });
+        if !is_stepwise && offset != last {
             return None;
         }
-        let id = match self.steps_through(offset).last() {
+        let step = self.steps_through(offset).last();
+        let id = match step.filter(|step| step.offset == offset) {
             Some(step) if is_stepwise && step.kind() == Some(ChangeKind::Append) => {
                 let meta = Meta {
                     change: Some(self.target(ChangeKind::Append)),
@@ -367,9 +448,23 @@ impl Entry {
                 return Some(append.rebuilt(append.id(), meta, append.body()));
             }
             Some(step) => step.edit_or_delete_id(),
-            None => &self.revision()?.folded.id,
+            None if offset == self.folded_offset() => &self.revision()?.folded.id,
+            None => "",
         };
-        Some(self.replacement(id, &self.as_of(offset)))
+        // A sender who wants no echo of its edit still needs the reactions of others that come with it.
+        let included = |log: &ReactionLog| {
+            if is_live {
+                log.offset
+            } else {
+                log.last(committed).0
+            }
+        };
+        let has_reactions = self
+            .reaction_log()
+            .is_some_and(|log| included(log) > cursor);
+        let id = if has_reactions { "" } else { id };
+        let message = self.as_of(offset).with_reactions(&reactions(), reader);
+        Some(self.replacement(id, &message))
     }
 
     // ---- operations of the owner ----------------------------------------------------------------
@@ -413,9 +508,9 @@ impl Entry {
 }
 
 impl Stream {
-    /// Adds an entry of this stream to the index, if it has changes or may get appends.
+    /// Adds an entry of this stream to the index, if it has changes or mentions, or may get appends.
     pub(super) fn index(changes: &mut Option<Box<ChangeIndex>>, entry: &Entry) {
-        if entry.is_open() || !entry.steps().is_empty() {
+        if entry.is_open() || entry.can_fold(Offset::MAX) {
             changes.get_or_insert_default().active.insert(entry.offset);
         }
         if let Some(revision) = entry.revision() {
@@ -423,7 +518,12 @@ impl Stream {
             (index.targets).extend(revision.offsets().map(|offset| (offset, entry.offset)));
             (index.endings).extend(revision.ending.map(|ending| (ending.offset, entry.offset)));
             index.bytes += revision.size();
-            index.step_bytes += revision.step_bytes;
+            index.step_bytes += revision.all_step_bytes();
+        }
+        if entry.message.mentions().is_some() || !entry.steps().is_empty() {
+            let index = changes.get_or_insert_default();
+            index.mentions.extend(entry.mention_keys());
+            index.bytes += entry.message.mention_bytes();
         }
     }
 
@@ -439,8 +539,10 @@ impl Stream {
                 index.endings.remove(&ending.offset);
             }
             index.bytes -= revision.size();
-            index.step_bytes -= revision.step_bytes;
+            index.step_bytes -= revision.all_step_bytes();
         }
+        (entry.mention_keys()).for_each(|key| _ = index.mentions.remove(&key));
+        index.bytes -= entry.message.mention_bytes();
         changes.take_if(|index| index.bytes == 0 && index.active.is_empty());
     }
 
@@ -465,6 +567,23 @@ impl Stream {
     pub(crate) fn changing(&self) -> impl DoubleEndedIterator<Item = &Entry> {
         let offsets = self.changes.iter().flat_map(|index| &index.active);
         offsets.filter_map(|offset| self.entry(*offset))
+    }
+
+    /// Returns the messages after an offset that mention a user after their changes up to `through`, the
+    /// oldest first.
+    pub(super) fn mentioning<'a>(
+        &'a self,
+        user: &'a UserId,
+        after: Offset,
+        through: Offset,
+    ) -> impl DoubleEndedIterator<Item = &'a Entry> {
+        let index = (self.changes.iter()).filter(|index| !index.mentions.is_empty());
+        let keys = index.flat_map(move |index| {
+            let key = Author::user(user.as_str());
+            (index.mentions).range((key, after.saturating_add(1))..=(key, Offset::MAX))
+        });
+        let entries = keys.filter_map(|(_, offset)| self.entry(*offset));
+        entries.filter(move |entry| entry.mentions(user, through))
     }
 
     /// Returns the memory of the changes that are not folded, in bytes.
@@ -514,7 +633,10 @@ impl Stream {
         let mut named = self.named(author, id);
         let entry = named.find(|entry| kind != ChangeKind::Delete || !entry.is_deleted());
         let entry = entry.ok_or(Outcome::NotFound)?;
-        let needs_open = !matches!(kind, ChangeKind::Edit | ChangeKind::Delete);
+        let needs_open = matches!(
+            kind,
+            ChangeKind::Append | ChangeKind::Finish | ChangeKind::Cancel
+        );
         if needs_open && !entry.is_open() {
             return Err(Outcome::Closed(entry.state_as_of(Offset::MAX)));
         }
@@ -551,6 +673,8 @@ impl Stream {
         index.active.insert(entry.offset);
         index.step_bytes += step.size();
         index.bytes -= entry.revision_bytes();
+        let mentioned = step.change.mentions().into_iter().flat_map(Mentions::users);
+        (index.mentions).extend(mentioned.map(|user| (Author::user(user), entry.offset)));
         entry.add_step(step);
         (index.endings).extend(entry.ending().map(|ending| (ending.offset, entry.offset)));
         index.bytes += entry.revision_bytes();
@@ -585,7 +709,7 @@ impl PartitionLog {
     /// backend has sent it in the user's name.
     ///
     /// # Errors
-    /// Those of [`Budget::check_mark_fits`](super::Budget::check_mark_fits).
+    /// Those of [`Budget::check_mark_fits`].
     pub(crate) fn admit_mark(
         &self,
         stream: &StreamKey,
@@ -604,7 +728,7 @@ impl PartitionLog {
         key: &StreamKey,
         at: Offset,
         target: Offset,
-        change: impl FnOnce(&mut Stream, usize),
+        change: impl FnOnce(&mut Stream, usize, &Budget),
     ) {
         self.change(key, at, |stream, budget| {
             let Some(entry_index) = stream.entry_index_of(target) else {
@@ -612,7 +736,7 @@ impl PartitionLog {
             };
             let history_end = stream.history_end(key);
             let (author, before) = stream.entries[entry_index].charge(history_end);
-            change(stream, entry_index);
+            change(stream, entry_index, budget);
             // A fold may move the message to another account; see `Entry::author_as_of`.
             let (next_author, after) = stream.entries[entry_index].charge(history_end);
             budget.charge(next_author, Usage::NONE, after);
@@ -621,7 +745,7 @@ impl PartitionLog {
     }
 
     /// Applies [`Operation::Change`]. Returns false if the change cannot be applied, because the
-    /// target or the text before an append is in this copy's gap. A chunk of the snapshot then
+    /// target, or what precedes an append or a reaction, is in this copy's gap. A chunk of the snapshot then
     /// brings the changed message.
     pub(super) fn add_step(
         &mut self,
@@ -632,8 +756,8 @@ impl PartitionLog {
     ) -> bool {
         self.clock = self.clock.max(step.version);
         let entry = self.stream(key).and_then(|stream| stream.entry(target));
-        let is_append = step.change.is_append();
-        let fits = entry.is_some_and(|entry| !is_append || entry.last_change() == after);
+        let is_partial = step.change.is_append() || step.change.is_reaction();
+        let fits = entry.is_some_and(|entry| !is_partial || entry.last_change() == after);
         // The mark is set even if the target is missing, because it also hides the text in the feed
         // and in the archive.
         if step.change.deletes()
@@ -650,9 +774,12 @@ impl PartitionLog {
                 offset: step.offset,
             });
         }
-        self.change_entry(key, step.offset, target, |stream, entry_index| {
+        self.change_entry(key, step.offset, target, |stream, entry_index, budget| {
             if fits {
+                let user = step.change.sender();
+                budget.refund_reactions(stream.entries[entry_index].reactions().of(&user));
                 stream.add_step(entry_index, step);
+                budget.charge_reactions(stream.entries[entry_index].reactions().of(&user));
             }
         });
         fits
@@ -660,7 +787,11 @@ impl PartitionLog {
 
     /// Applies [`Operation::Fold`].
     pub(super) fn fold(&mut self, key: &StreamKey, at: Offset, target: Offset, through: Offset) {
-        self.change_entry(key, at, target, |stream, entry_index| {
+        self.change_entry(key, at, target, |stream, entry_index, budget| {
+            let entry = &stream.entries[entry_index];
+            if entry.is_deleted_as_of(through) && entry.can_fold(through) {
+                budget.refund_reactions(entry.reactions().iter());
+            }
             stream.fold(entry_index, at, through);
         });
     }

@@ -3,17 +3,24 @@
 //! The [`Tally`] knows how many messages follow a member's count. Three kinds of messages need a
 //! correction of that number:
 //!
-//! - The member's own messages are never unread. Its membership lists them, in [`OwnMessages`](super::OwnMessages).
+//! - The member's own messages are never unread. Its membership lists them.
 //! - An open message is not unread yet.
 //! - A message that was open is unread from its end on, also if the member has read its beginning.
 //!
 //! The last two are found in the stream. So once such a message is dropped, it counts by its first
-//! position like any other.
+//! position like any other. A silent message has no number, so it needs no correction.
+//!
+//! Mentions are found in the stream, too. When a message is dropped, the memberships of those who have
+//! not read it get its number.
+
+use std::collections::BTreeMap;
 
 use super::history::Offset;
+use super::keyed::Key;
 use super::log::PartitionLog;
 use super::member::MembershipRecord;
-use super::meta::MessageState;
+use super::meta::{Mentions, MessageState};
+use super::operation::Operation;
 use super::stream::{Entry, Stream};
 use super::tally::{Number, Run, Tally};
 use crate::id::{StreamKey, UserId};
@@ -37,7 +44,7 @@ impl Arrival<'_> {
 
     /// Returns true if the message is deleted by a change up to an offset.
     pub(super) fn is_deleted(&self, through: Offset) -> bool {
-        self.entry.state_as_of(through) == Some(MessageState::Deleted)
+        self.entry.is_deleted_as_of(through)
     }
 
     /// Returns true if this is news for a member who has not read up to here.
@@ -61,15 +68,16 @@ impl Stream {
         endings.filter_map(|(&offset, target)| {
             Some(Arrival {
                 offset,
-                entry: self.entry(*target)?,
+                entry: (self.entry(*target)).filter(|entry| !entry.message.is_silent())?,
             })
         })
     }
 
     /// Returns the arrivals after an offset, the oldest first. Those of deleted messages are among them.
     pub(crate) fn arrivals(&self, after: Offset) -> impl Iterator<Item = Arrival<'_>> {
-        let complete =
-            (self.after(after)).filter(|entry| !entry.is_open() && entry.ending().is_none());
+        let complete = (self.after(after)).filter(|entry| {
+            !entry.message.is_silent() && !entry.is_open() && entry.ending().is_none()
+        });
         let mut complete = complete
             .map(|entry| Arrival {
                 offset: entry.offset,
@@ -87,10 +95,12 @@ impl Stream {
 }
 
 /// Counts the unread messages of a room's members at one offset.
-pub(super) struct Counter<'a, F> {
+pub(crate) struct Counter<'a, F> {
     /// [`Tally::unread`], or an equal function.
     counted: F,
     last: Number,
+    stream: Option<&'a Stream>,
+    through: Offset,
     /// The numbers of the open messages, falling.
     open: Vec<Number>,
     /// The ends of messages that are not deleted, the newest first.
@@ -100,21 +110,46 @@ pub(super) struct Counter<'a, F> {
 impl<F: Fn(Number, Number) -> u64> Counter<'_, F> {
     /// Returns the number of messages that a member has not read.
     pub fn unread(&self, user: &UserId, member: &MembershipRecord) -> u64 {
-        let (count, own) = (member.count, &member.own);
-        let of_run = |run: &Run| (self.counted)(count.max(run.first - 1), run.last.min(self.last));
+        let (count, own) = (member.count, &member.details.own);
         let open = &self.open[..self.open.partition_point(|number| *number > count)];
         let open = match own.runs() {
             [] => open.len(),
             _ => open.iter().filter(|number| !own.contains(**number)).count(),
         };
-        let not_news = own.runs().iter().map(of_run).sum::<u64>() + open as u64;
-        let later = self
-            .endings
-            .iter()
-            .take_while(|ending| ending.offset > member.read);
-        let begun =
-            later.filter(|ending| ending.entry.number <= count && ending.is_for(user, member));
-        (self.counted)(count, self.last).saturating_sub(not_news) + begun.count() as u64
+        let not_news = self.counted_of(own.runs(), member) + open as u64;
+        let begun = self.begun(user, member).count() as u64;
+        (self.counted)(count, self.last).saturating_sub(not_news) + begun
+    }
+
+    /// Returns the number of those that mention the member.
+    pub fn mentions(&self, user: &UserId, member: &MembershipRecord) -> u64 {
+        let dropped = &member.details.mentioned;
+        let is_news = |entry: &&Entry| {
+            (member.count + 1..=self.last).contains(&entry.number)
+                && entry.state_as_of(self.through) != Some(MessageState::Open)
+                && entry.message.from() != user.as_str()
+                && !dropped.contains(entry.number)
+        };
+        let stored = self.stream.into_iter();
+        let stored = stored.flat_map(|stream| stream.mentioning(user, member.read, self.through));
+        let begun = (self.begun(user, member)).filter(|entry| entry.mentions(user, self.through));
+        (stored.filter(is_news).count() + begun.count()) as u64
+            + self.counted_of(dropped.runs(), member)
+    }
+
+    /// Returns how many of these messages count, and are after the count of a member.
+    fn counted_of(&self, runs: &[Run], member: &MembershipRecord) -> u64 {
+        let of_run =
+            |run: &Run| (self.counted)(member.count.max(run.first - 1), run.last.min(self.last));
+        runs.iter().map(of_run).sum()
+    }
+
+    /// Returns the messages of which a member has read the beginning, but not the end.
+    fn begun(&self, user: &UserId, member: &MembershipRecord) -> impl Iterator<Item = &Entry> {
+        let later = (self.endings.iter()).take_while(|ending| ending.offset > member.read);
+        let begun = later
+            .filter(|ending| ending.entry.number <= member.count && ending.is_for(user, member));
+        begun.map(|ending| ending.entry)
     }
 }
 
@@ -131,6 +166,7 @@ impl PartitionLog {
     ) -> Counter<'_, F> {
         let stream = self.stream(room);
         let changing = stream.into_iter().flat_map(Stream::changing).rev();
+        let changing = changing.filter(|entry| !entry.message.is_silent());
         let later = changing
             .take_while(|entry| entry.number > count)
             .take(CORRECTIONS_MAX);
@@ -147,6 +183,8 @@ impl PartitionLog {
         Counter {
             counted,
             last,
+            stream,
+            through,
             open: open.map(|entry| entry.number).collect(),
             endings: endings
                 .filter(|ending| !ending.is_deleted(through))
@@ -178,18 +216,73 @@ impl PartitionLog {
         self.counter(tally.counter(), tally.number, room, (0, 0), Offset::MAX)
     }
 
-    /// Returns the number of messages that a member has not read, by the messages and changes up to
-    /// `through`. `tally` is the room's tally as it was then or at any later time.
-    pub(crate) fn unread_of(
-        &self,
-        tally: &Tally,
+    /// Returns the counter for one member, by the messages and changes up to `through`. `tally` is the
+    /// room's tally as it was then or at any later time.
+    pub(crate) fn counter_for_one<'a>(
+        &'a self,
+        tally: &'a Tally,
         room: &StreamKey,
-        (user, member): (&UserId, &MembershipRecord),
+        member: &MembershipRecord,
         through: Offset,
-    ) -> u64 {
+    ) -> Counter<'a, impl Fn(Number, Number) -> u64 + use<'a>> {
         let last = self.committed_number(tally, room, through);
         let counted = |after, last| tally.unread(after, last);
-        (self.counter(counted, last, room, (member.read, member.count), through))
-            .unread(user, member)
+        self.counter(counted, last, room, (member.read, member.count), through)
+    }
+
+    /// Returns the operations that note unread mentions in their memberships, if this operation drops
+    /// their messages. They have to precede it.
+    pub(crate) fn keep_mentions_operations(&self, operation: &Operation) -> Vec<Operation> {
+        let has_mentions = |stream: &Stream| {
+            stream
+                .changes
+                .iter()
+                .any(|index| !index.mentions.is_empty())
+        };
+        let Some((room, dropped)) = self.dropped_by(operation, has_mentions) else {
+            return Vec::new();
+        };
+        let mut changed = BTreeMap::new();
+        for entry in dropped {
+            let mentioned = entry
+                .mentions_as_of(Offset::MAX)
+                .into_iter()
+                .flat_map(Mentions::users);
+            let others = mentioned.filter(|user| *user != entry.message.from());
+            for key in others
+                .filter_map(|user| UserId::new(user).ok())
+                .map(Key::Member)
+            {
+                if let Some((member, version)) = self.member_record(room, &key)
+                    && entry.number > member.count
+                {
+                    let (member, _) = changed
+                        .entry(key)
+                        .or_insert_with(|| (member.clone(), version));
+                    member.details =
+                        (member.details).with(|details| details.mentioned.insert(entry.number));
+                }
+            }
+        }
+        let put = |(key, (member, version)): (Key, (MembershipRecord, _))| {
+            Self::put_operation(room, key, member.at(version))
+        };
+        changed.into_iter().map(put).collect()
+    }
+
+    /// Returns the stream and the messages that an operation drops, if the stream `matters`.
+    pub(super) fn dropped_by<'a>(
+        &'a self,
+        operation: &'a Operation,
+        matters: impl Fn(&Stream) -> bool,
+    ) -> Option<(&'a StreamKey, impl Iterator<Item = &'a Entry>)> {
+        let (key, through, offsets) = match operation {
+            Operation::Drop { stream, through } => (stream, *through, &[][..]),
+            Operation::Evict { stream, offsets } => (stream, 0, &offsets[..]),
+            _ => return None,
+        };
+        let stream = self.stream(key).filter(|stream| matters(stream))?;
+        let evicted = offsets.iter().filter_map(|offset| stream.entry(*offset));
+        Some((key, stream.through(through).chain(evicted)))
     }
 }

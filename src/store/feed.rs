@@ -53,7 +53,7 @@ fn replace(
     let charge = |event: &FeedEvent| {
         let stays = consumer == Consumer::Readers || !event.is_expendable();
         let record = event.record().filter(|_| stays)?;
-        Some((record.message.author, Usage::promised(event.size())))
+        Some((record.paid_by().author, Usage::promised(event.size())))
     };
     let [old, new] = [before, after].map(|event| event.map(usage).unwrap_or_default());
     budget.replace_feed(old, new);

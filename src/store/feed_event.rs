@@ -7,6 +7,7 @@ use super::keyed::{Key, MessageName};
 use super::limits::{Author, EVENT_BYTES, INLINE_NAME_BYTES, Millis, NAME_BYTES};
 use super::member::Rights;
 use super::message::Message;
+use super::reactions::Reactions;
 use super::version::Version;
 use crate::config::WebhookEvent;
 use crate::id::{StreamKey, UserId};
@@ -67,11 +68,14 @@ impl FeedFilter {
         Self { webhook: 0, ..self }
     }
 
-    /// Returns the consumers of a kind of event.
-    pub(super) fn consumers(self, event: WebhookEvent) -> Vec<Consumer> {
+    /// Returns the consumers of an event.
+    pub(super) fn consumers(self, event: &FeedEvent) -> Vec<Consumer> {
         use WebhookEvent::{Changed, Message, Removed};
-        let is_archived = self.has_archive && matches!(event, Message | Changed | Removed);
-        let webhook = self.posts(event).then_some(Consumer::Webhook);
+        let name = event.name();
+        let is_archived = self.has_archive && matches!(name, Message | Changed | Removed);
+        // The webhook gets each reaction by itself, and not the message that results.
+        let is_result = event.record().is_some_and(|record| record.cause.is_some());
+        let webhook = (self.posts(name) && !is_result).then_some(Consumer::Webhook);
         let archive = is_archived.then_some(Consumer::Archive);
         webhook.into_iter().chain(archive).collect()
     }
@@ -87,6 +91,10 @@ pub struct MessageRecord {
     pub version: Version,
     /// The version of its last change, or 0.
     pub revision: Version,
+    /// Its reactions at `revision`.
+    pub reactions: Reactions,
+    /// The last reaction, if the record was made only because of reactions.
+    pub cause: Option<Message>,
 }
 
 /// Orders the messages of a stream in the archive. Offsets alone cannot: they begin anew with a
@@ -98,6 +106,34 @@ pub struct SortKey {
 }
 
 impl MessageRecord {
+    /// Describes a message that has had no change.
+    pub fn new(message: Message, position: Position, version: Version) -> Self {
+        Self {
+            message,
+            position,
+            version,
+            revision: Version::default(),
+            reactions: Reactions::NONE,
+            cause: None,
+        }
+    }
+
+    /// Returns the message with what a reader sees of its reactions.
+    pub fn shown(&self, reader: Option<&UserId>) -> Message {
+        self.message.clone().with_reactions(&self.reactions, reader)
+    }
+
+    /// Takes away all that a delete takes.
+    pub(super) fn delete(&mut self) {
+        (self.message, self.reactions, self.cause) =
+            (self.message.deleted(), Reactions::NONE, None);
+    }
+
+    /// Returns the message or the change whose sender pays for this record.
+    pub(super) fn paid_by(&self) -> &Message {
+        self.cause.as_ref().unwrap_or(&self.message)
+    }
+
     /// Returns the key by which the archive orders the message.
     pub fn sort_key(&self) -> SortKey {
         SortKey {
@@ -115,13 +151,14 @@ impl MessageRecord {
             && self.version.is_within(dedupe_ms, other.version)
     }
 
-    /// Takes the text of another record of the same message, if that record has a later state.
+    /// Takes the text and the reactions of another record of the same message, if that record has a later state.
     /// Returns true if it did. A deleted message stays deleted.
     pub fn update(&mut self, other: &Self) -> bool {
         let state = |record: &Self| (record.message.is_deleted(), record.revision);
         let is_later = state(other) > state(self);
         if is_later {
             (self.message, self.revision) = (other.message.clone(), other.revision);
+            self.reactions = other.reactions.clone();
         }
         is_later
     }
@@ -142,8 +179,10 @@ pub struct FeedEvent {
 pub enum EventKind {
     /// A message was accepted. The archive also gets this when a restore gives it another position.
     Message(MessageRecord),
-    /// A message was edited, deleted, completed or cancelled.
+    /// A message was edited, deleted, completed or cancelled. The archive also gets this for reactions.
     Changed(MessageRecord),
+    /// A reaction was turned on or off. The record is that of the change, not of its target.
+    Reacted(MessageRecord),
     /// Users have not read this message in time. A consumer gets one [part](FeedEvent::part) for
     /// each of them.
     Unread {
@@ -170,7 +209,9 @@ pub enum EventKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnreadCount {
     pub user: UserId,
-    pub count: u64,
+    pub count: u32,
+    /// An unread message mentions the user, and no earlier event has said so.
+    pub is_mentioned: bool,
 }
 
 impl UnreadCount {
@@ -213,6 +254,7 @@ impl FeedEvent {
         match self.kind {
             EventKind::Message(_) => WebhookEvent::Message,
             EventKind::Changed(_) => WebhookEvent::Changed,
+            EventKind::Reacted(_) => WebhookEvent::Reacted,
             EventKind::Unread { .. } => WebhookEvent::Unread,
             EventKind::Member { .. } => WebhookEvent::Member,
             EventKind::Read { .. } => WebhookEvent::Read,
@@ -226,15 +268,16 @@ impl FeedEvent {
         match &self.kind {
             EventKind::Message(record)
             | EventKind::Changed(record)
+            | EventKind::Reacted(record)
             | EventKind::Unread { record, .. } => Some(record),
             _ => None,
         }
     }
 
     /// Returns the account of whoever has caused the event. An event about a message counts for the
-    /// message's sender, who has chosen its size.
+    /// message's sender, who has chosen its size, unless a reaction has caused it.
     pub fn payer(&self) -> Payer {
-        match (self.record().map(|record| &record.message), &self.kind) {
+        match (self.record().map(MessageRecord::paid_by), &self.kind) {
             (Some(message), _) if message.is_of_backend() => {
                 Payer::BackendAs(Author::user(message.from()))
             }
@@ -280,6 +323,7 @@ impl FeedEvent {
         let mut event = self.clone();
         if let EventKind::Message(record)
         | EventKind::Changed(record)
+        | EventKind::Reacted(record)
         | EventKind::Unread { record, .. } = &mut event.kind
         {
             change(record);
@@ -312,7 +356,10 @@ impl FeedEvent {
     /// removal or a gap may not.
     pub fn is_expendable(&self) -> bool {
         match &self.kind {
-            EventKind::Message(_) | EventKind::Unread { .. } | EventKind::Read { .. } => true,
+            EventKind::Message(_)
+            | EventKind::Reacted(_)
+            | EventKind::Unread { .. }
+            | EventKind::Read { .. } => true,
             EventKind::Changed(record) => !record.message.is_deleted(),
             EventKind::Member { rights, .. } => rights.is_some(),
             EventKind::Removed { .. } | EventKind::Gap(_) => false,
@@ -322,7 +369,11 @@ impl FeedEvent {
     /// Returns the memory that the event takes, in bytes. That includes its text, which a stored
     /// message may share.
     pub fn size(&self) -> usize {
-        let text = self.record().map_or(0, |record| record.message.size());
+        let text = self.record().map_or(0, |record| {
+            record.message.size()
+                + record.reactions.size()
+                + record.cause.as_ref().map_or(0, Message::size)
+        });
         let users: usize = self.unread_by().iter().map(UnreadCount::size).sum();
         EVENT_BYTES + self.stream.as_str().len() + text + users
     }

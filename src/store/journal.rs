@@ -114,7 +114,7 @@ impl CopyChange {
                 | Operation::Change { .. }
                 | Operation::Read { .. }
                 | Operation::Recount { .. }
-                | Operation::RememberId(_)
+                | Operation::RememberId(..)
                 | Operation::ForgetIds(_)
                 | Operation::ForgetFloors(_)
                 | Operation::ForgetEpochs(_)

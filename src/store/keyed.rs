@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use super::data::Data;
 use super::history::Offset;
 use super::limits::{INLINE_NAME_BYTES, KEYED_BYTES, MEMBER_BYTES, NAME_BYTES};
 use super::member::MembershipRecord;
@@ -32,6 +33,8 @@ pub enum Key {
     /// In a room: its [`Tally`]. It precedes the members, so a copy that is being filled has it
     /// before their counts.
     Tally,
+    /// In a room: its data.
+    Data,
     /// In a room. As a mark, it removes the memberships up to its version.
     Members,
     /// In a room: a user's membership.
@@ -52,9 +55,14 @@ pub enum Key {
 pub struct MessageName(Arc<str>);
 
 impl MessageName {
-    /// Names the message that a user, whose name is checked, has sent with this id.
+    /// Names the message that a user has sent with this id. `sender` must be a valid user id.
     pub fn new(sender: &str, id: &str) -> Self {
         Self(format!("{sender}\n{id}").into())
+    }
+
+    /// Returns true if this is the name of that message.
+    pub(crate) fn is_of(&self, message: &Message) -> bool {
+        (message.id(), message.from()) == (self.id(), self.sender())
     }
 
     /// Returns the sender's user id.
@@ -91,7 +99,12 @@ impl Key {
 
     fn name(&self) -> &str {
         match self {
-            Self::Messages | Self::Sent | Self::Tally | Self::Members | Self::Rooms => "",
+            Self::Messages
+            | Self::Sent
+            | Self::Tally
+            | Self::Data
+            | Self::Members
+            | Self::Rooms => "",
             Self::Room(room) => room.as_str(),
             Self::MessagesFrom(user) | Self::Member(user) => user.as_str(),
             Self::Named(name) | Self::Message(MessageName(name)) => name,
@@ -107,6 +120,8 @@ pub enum Value {
     Number(u64),
     /// The value of [`Key::Tally`].
     Tally(Arc<Tally>),
+    /// The value of [`Key::Data`].
+    Data(Data),
     /// A value of [`Key::Member`].
     Member(MembershipRecord),
     /// A value of [`Key::Member`]: a removal that the user's index is not known to have. It becomes
@@ -167,7 +182,8 @@ impl KeyedEntry {
 pub(crate) fn size_of_entry(stream: &StreamKey, key: &Key, value: &Value) -> usize {
     let data = match value {
         Value::Tally(tally) => tally.size(),
-        Value::Member(record) => record.own.size(),
+        Value::Data(data) => data.size(),
+        Value::Member(record) => record.details.size(),
         _ => 0,
     };
     if key.is_named() {

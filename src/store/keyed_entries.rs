@@ -9,8 +9,7 @@ use super::history::Offset;
 use super::keyed::{Key, KeyedEntry, MessageName, Value, Versioned, size_of_entry};
 use super::limits::{GROUP_BYTES, UNSETTLED_BYTES};
 use super::message::Message;
-use super::own_messages::OwnMessages;
-use super::tally::{Count, Sender, Tally};
+use super::tally::{Count, Number, Sender, Tally};
 use super::version::Version;
 use crate::id::{StreamKey, UserId};
 use crate::util::paged_map::PagedMap;
@@ -29,7 +28,7 @@ struct Group {
     named: usize,
     /// Number of marks.
     marks: usize,
-    /// No membership was set after this offset. A member's own message does not count.
+    /// No membership and no data was set after this offset. A member's own message does not count.
     members_changed: Offset,
 }
 
@@ -254,7 +253,7 @@ impl KeyedEntries {
             self.marks += 1;
             *self.mark_offsets.entry(offset).or_default() += 1;
         }
-        if matches!(key, Key::Member(_) | Key::Members) {
+        if matches!(key, Key::Member(_) | Key::Members | Key::Data) {
             group.members_changed = group.members_changed.max(offset);
         }
         // The new state is counted above. Now subtract the state that it replaces.
@@ -343,14 +342,14 @@ impl KeyedEntries {
             group.and_then(|group| group.entries.get_mut(&Key::Member(user)))
             && let Value::Member(record) = &mut state.value
         {
-            self.bytes -= record.own.size();
+            self.bytes -= record.details.size();
             if count.sender == Sender::CaughtUp {
                 (record.read, record.count, record.has_read) = (at, count.number, true);
-                record.own = OwnMessages::default();
+                record.details = record.details.between(count.number, Number::MAX);
             } else {
-                record.own = record.own.and(count.number);
+                record.details = (record.details).with(|details| details.own.insert(count.number));
             }
-            self.bytes += record.own.size();
+            self.bytes += record.details.size();
             *offset = at;
         }
     }

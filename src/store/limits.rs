@@ -18,6 +18,10 @@ pub const STREAM_BYTES: usize = 300;
 pub const ENTRY_BYTES: usize = 180;
 /// Memory of a message's changes without its steps, in bytes.
 pub const REVISION_BYTES: usize = 288;
+/// Memory of a mention in the index of its stream, in bytes.
+pub const MENTION_BYTES: usize = 32;
+/// Memory of the details of a membership without their lists and texts, in bytes.
+pub const DETAILS_BYTES: usize = 160;
 /// Memory of an id by which a repeat is recognised, in bytes.
 pub const ID_BYTES: usize = 60;
 /// Memory of a keyed entry without its names and its data, in bytes.

@@ -12,9 +12,10 @@ use super::journal::{CopyChange, Recorder};
 use super::kept::{KeptOperation, KeptOperations};
 use super::keyed::{Forgotten, Key, KeyedEntry, MessageName, Value, Versioned, size_of_entry};
 use super::keyed_entries::KeyedEntries;
-use super::limits::{Author, FLOOR_BYTES, ID_BYTES, Millis, shrink};
+use super::limits::{Author, DETAILS_BYTES, FLOOR_BYTES, ID_BYTES, Millis, shrink};
 use super::message::{Message, MessageKey, StreamHash, stream_hash};
 use super::operation::{Operation, Reported};
+use super::reactions::Reactions;
 use super::revision::ChangeStep;
 use super::snapshot::{Chunk, ResumePoint, SnapshotMeta, StreamState};
 use super::stream::{Entry, Stream, Streams};
@@ -36,22 +37,40 @@ fn refund<'a>(budget: &Budget, removed: impl IntoIterator<Item = &'a Entry>, his
     for entry in removed {
         let (author, usage) = entry.charge(history_end);
         budget.charge(author, usage, Usage::NONE);
+        budget.refund_reactions(entry.reactions().iter());
     }
 }
 
-/// Returns the account in which a keyed entry counts, and its memory. Only the mark of a deleted
-/// message has one: its sender's.
-fn charge_of_mark(stream: &StreamKey, key: &Key) -> Option<(Author, Usage)> {
-    let Key::Message(name) = key else {
-        return None;
+/// Undoes [`refund`].
+fn charge<'a>(budget: &Budget, added: impl IntoIterator<Item = &'a Entry>, history_end: Offset) {
+    for entry in added {
+        let (author, usage) = entry.charge(history_end);
+        budget.charge(author, Usage::NONE, usage);
+        budget.charge_reactions(entry.reactions().iter());
+    }
+}
+
+/// Returns the account in which a keyed entry counts, and its memory there. Only the mark of a deleted
+/// message and the settings of a member have one.
+fn charge_of_keyed(stream: &StreamKey, key: &Key, value: &Value) -> Option<(Author, Usage)> {
+    let (user, bytes) = match (key, value) {
+        (Key::Message(name), _) => (name.sender(), size_of_entry(stream, key, value)),
+        (Key::Member(user), Value::Member(member))
+            if member.details.prefs_version != Version::default() =>
+        {
+            (
+                user.as_str(),
+                DETAILS_BYTES + member.details.prefs.data.size(),
+            )
+        }
+        _ => return None,
     };
-    let bytes = size_of_entry(stream, key, &Value::Removed);
-    Some((Author::user(name.sender()), Usage::promised(bytes)))
+    Some((Author::user(user), Usage::promised(bytes)))
 }
 
 /// Takes a keyed entry out of its account, if it has one.
-fn refund_mark(budget: &Budget, stream: &StreamKey, key: &Key) {
-    if let Some((author, usage)) = charge_of_mark(stream, key) {
+fn refund_keyed(budget: &Budget, stream: &StreamKey, key: &Key, value: &Value) {
+    if let Some((author, usage)) = charge_of_keyed(stream, key, value) {
         budget.charge(author, usage, Usage::NONE);
     }
 }
@@ -209,13 +228,26 @@ impl PartitionLog {
     }
 
     /// Returns the stream, the sender and the version of everything that a removal of that sender's
-    /// messages would free: messages in streams and in the feed, and the marks of deleted messages.
+    /// messages would free: messages in streams and in the feed, reactions, and the marks of deleted messages.
     pub fn sent(&self) -> impl Iterator<Item = (&StreamKey, &str, Version)> {
+        fn parts<'a>(
+            key: &'a StreamKey,
+            message: &'a Message,
+            version: Version,
+            reactions: &'a Reactions,
+        ) -> impl Iterator<Item = (&'a StreamKey, &'a str, Version)> {
+            let reactions =
+                (reactions.iter()).map(move |own| (key, own.user.as_str(), own.stamp.version));
+            reactions.chain([(key, message.from(), version)])
+        }
         let stored = self.streams().flat_map(|(key, stream)| {
-            (stream.after(0)).map(move |entry| (key, entry.message.from(), entry.version))
+            (stream.after(0))
+                .flat_map(move |entry| parts(key, &entry.message, entry.version, entry.reactions()))
         });
-        let reported = self.feed.events().filter_map(|event| {
-            (event.record()).map(|record| (&event.stream, record.message.from(), record.version))
+        let records =
+            (self.feed.events()).filter_map(|event| Some((&event.stream, event.record()?)));
+        let reported = records.flat_map(|(key, record)| {
+            parts(key, &record.message, record.version, &record.reactions)
         });
         let deleted = self.keyed.streams().flat_map(|key| {
             (self.keyed.deleted(key)).map(move |(name, version, _)| (key, name.sender(), version))
@@ -258,7 +290,7 @@ impl PartitionLog {
         self.keyed.offset(stream, key)
     }
 
-    /// Returns an offset after which no membership of a room has changed, except by its member's
+    /// Returns an offset after which neither the data of a room nor a membership has changed, except by its member's
     /// own messages.
     pub fn members_changed(&self, room: &StreamKey) -> Offset {
         self.keyed.members_changed(room)
@@ -493,12 +525,14 @@ impl PartitionLog {
                 age_ms,
                 is_restored,
                 count,
+                reactions,
             } => {
                 let at_ms = now.saturating_sub(*age_ms);
                 self.remember(*key, at, message.author);
                 self.count(stream, at, message, *count);
                 let mut entry = Entry::new(at, at_ms, message.clone(), *version, *is_restored);
                 entry.number = count.number;
+                entry.set_reactions(reactions.clone(), Default::default());
                 self.append(stream, entry);
             }
             Operation::Change {
@@ -555,7 +589,10 @@ impl PartitionLog {
                     keyed.change_tally(stream, at, |tally| tally.recount(recount));
                 });
             }
-            Operation::RememberId(id) => self.remember(*id, at, Author::BACKEND),
+            Operation::RememberId(id, user) => {
+                let author = user.as_ref().map(|user| Author::user(user.as_str()));
+                self.remember(*id, at, author.unwrap_or(Author::BACKEND));
+            }
             Operation::ForgetIds(through) => {
                 self.forget_ids(*through);
                 self.forget_deletes(*through);
@@ -603,7 +640,7 @@ impl PartitionLog {
             });
         }
         if let Some((key, record)) = reported.key.zip(reported.event.record()) {
-            self.remember(key, offset, record.message.author);
+            self.remember(key, offset, record.paid_by().author);
             self.clock = self.clock.max(record.revision);
         }
     }
@@ -624,8 +661,7 @@ impl PartitionLog {
             self.insert(key.clone(), Stream::new(floor, self.horizon));
         }
         self.change(key, entry.offset, |stream, budget| {
-            let (author, usage) = entry.charge(stream.history_end(key));
-            budget.charge(author, Usage::NONE, usage);
+            charge(budget, [&entry], stream.history_end(key));
             stream.append(entry);
         });
     }
@@ -678,10 +714,13 @@ impl PartitionLog {
         {
             return;
         }
-        if let Some((author, usage)) = charge_of_mark(&entry.stream, &entry.key)
-            && self.keyed(&entry.stream, &entry.key).is_none()
+        if let Some((author, usage)) =
+            charge_of_keyed(&entry.stream, &entry.key, &entry.state.value)
         {
             self.budget.charge(author, Usage::NONE, usage);
+        }
+        if let Some(before) = self.keyed(&entry.stream, &entry.key) {
+            refund_keyed(&self.budget, &entry.stream, &entry.key, &before.value);
         }
         let is_removal = matches!(entry.key, Key::Messages | Key::MessagesFrom(_));
         let removal = (is_removal && entry.state.value.is_mark())
@@ -725,7 +764,7 @@ impl PartitionLog {
             keyed.remove_marks(stream, |key, version, offset| {
                 let goes = goes(key, version, offset);
                 if goes {
-                    refund_mark(&budget, stream, key);
+                    refund_keyed(&budget, stream, key, &Value::Removed);
                 }
                 goes
             });
@@ -830,10 +869,7 @@ impl PartitionLog {
             self.release(&key, &before);
         }
         self.budget.replace(Usage::NONE, stream.usage(&key));
-        for entry in &stream.entries {
-            let (author, usage) = entry.charge(stream.history_end(&key));
-            self.budget.charge(author, Usage::NONE, usage);
-        }
+        charge(&self.budget, &stream.entries, stream.history_end(&key));
         self.budget.keep(stream.kept());
         if stream.is_changing() {
             self.changing.insert(key.clone());
@@ -1054,10 +1090,7 @@ impl PartitionLog {
                 let (author, before) = entry.charge(old_end);
                 budget.charge(author, before, entry.charge(history_end).1);
             }
-            for entry in &state.entries {
-                let (author, usage) = entry.charge(history_end);
-                budget.charge(author, Usage::NONE, usage);
-            }
+            charge(budget, &state.entries, history_end);
             let replaced = stream.replace(state.after, state.through, state.entries);
             refund(budget, &replaced, history_end);
             (stream.floor, stream.has_dropped) = (state.floor, state.has_dropped);
@@ -1081,8 +1114,8 @@ impl Drop for PartitionLog {
         self.budget.replace(floors(self.floors.len()), Usage::NONE);
         self.forget_ids(Offset::MAX);
         for stream in self.keyed.streams() {
-            for (key, ..) in self.keyed.of(stream, None) {
-                refund_mark(&self.budget, stream, key);
+            for (key, state, _) in self.keyed.of(stream, None) {
+                refund_keyed(&self.budget, stream, key, &state.value);
             }
         }
         self.change_keyed(|keyed| *keyed = KeyedEntries::default());

@@ -1,9 +1,13 @@
 //! A membership as it is stored and shown, and the other types that describe members. `members` has
 //! the logic.
 
+use std::sync::Arc;
+
+use super::data::{Data, Prefs};
 use super::history::{Offset, Position};
+use super::limits::DETAILS_BYTES;
 use super::message::Message;
-use super::own_messages::OwnMessages;
+use super::number_set::NumberSet;
 use super::tally::Number;
 use super::version::Version;
 use crate::id::{RoomName, UserId};
@@ -71,15 +75,80 @@ pub struct MembershipRecord {
     pub is_pending: bool,
     /// The offset of the last `unread` for the member, or 0.
     pub notice: Offset,
-    pub own: OwnMessages,
+    pub details: Details,
 }
 
-/// The rights that a backend gives when it adds a member. For a field that is `None`, an existing
-/// member keeps its value, and a new one gets `rw` or all history.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+/// The fields of a membership that may all have their defaults.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MemberDetails {
+    /// The messages after its count that the member has sent. They are never unread for it.
+    pub own: NumberSet,
+    /// The messages after its count that mention the member, and are no longer stored.
+    pub mentioned: NumberSet,
+    /// What a backend says about the member, for all members.
+    pub data: Data,
+    pub prefs: Prefs,
+    /// The version of the last change of `prefs`, or 0.
+    pub prefs_version: Version,
+}
+
+/// The [`MemberDetails`] of a membership. One that has only the defaults pays for a pointer.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Details(Option<Arc<MemberDetails>>);
+
+impl From<MemberDetails> for Details {
+    fn from(details: MemberDetails) -> Self {
+        Self((details != MemberDetails::default()).then(|| Arc::new(details)))
+    }
+}
+
+impl std::ops::Deref for Details {
+    type Target = MemberDetails;
+
+    fn deref(&self) -> &MemberDetails {
+        static DEFAULTS: std::sync::LazyLock<MemberDetails> =
+            std::sync::LazyLock::new(MemberDetails::default);
+        self.0.as_deref().unwrap_or(&DEFAULTS)
+    }
+}
+
+impl Details {
+    /// Returns the details after a change.
+    #[must_use]
+    pub(super) fn with(&self, change: impl FnOnce(&mut MemberDetails)) -> Self {
+        let mut details = MemberDetails::clone(self);
+        change(&mut details);
+        details.into()
+    }
+
+    /// Returns the details with only the numbers after `count`, up to `last`.
+    #[must_use]
+    pub(super) fn between(&self, count: Number, last: Number) -> Self {
+        if self.own.runs().is_empty() && self.mentioned.runs().is_empty() {
+            return self.clone();
+        }
+        self.with(|details| {
+            details.own = details.own.between(count, last);
+            details.mentioned = details.mentioned.between(count, last);
+        })
+    }
+
+    /// Returns the memory of the details, in bytes.
+    pub(super) fn size(&self) -> usize {
+        self.0.as_deref().map_or(0, |details| {
+            let numbers = details.own.size() + details.mentioned.size();
+            DETAILS_BYTES + numbers + details.data.size() + details.prefs.data.size()
+        })
+    }
+}
+
+/// What a backend gives a member that it adds. For a field that is `None`, an existing member keeps
+/// its value, and a new one gets `rw`, all history or no data.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Grant {
     pub rights: Option<Rights>,
     pub hides_history: Option<bool>,
+    pub data: Option<Data>,
 }
 
 /// The state of a membership as a user's index gets it.
@@ -98,8 +167,13 @@ pub struct Summary {
     pub rights: Rights,
     /// Number of messages that the member has not read; see `counting`.
     pub unread: u64,
+    /// Number of those that mention the member.
+    pub mentions: u64,
+    /// The data of the room.
+    pub data: Data,
+    pub prefs: Prefs,
     pub read: Position,
-    /// The last message with its position, unless the member may see none.
+    /// The last message that is not silent, with its position, unless the member may see none.
     pub last: Option<(Position, Message)>,
     /// The position that `unread` is true for: that of the room's last message or change, or a
     /// later one if that is no longer stored.

@@ -9,10 +9,11 @@ use super::history::Offset;
 use super::keyed::{Key, Value, Versioned};
 use super::limits::StreamLimits;
 use super::log::PartitionLog;
-use super::member::{Grant, IndexChange, Membership, MembershipRecord, Rights, SendCondition};
+use super::member::{
+    Details, Grant, IndexChange, Membership, MembershipRecord, Rights, SendCondition,
+};
 use super::message::Message;
 use super::operation::Operation;
-use super::own_messages::OwnMessages;
 use super::stream::Entry;
 use super::tally::{self, Count, Milestone, Number, Recount, Run, Sender, Tally};
 use super::version::Version;
@@ -119,7 +120,11 @@ impl PartitionLog {
         }
     }
 
-    fn member_record(&self, room: &StreamKey, key: &Key) -> Option<(&MembershipRecord, Version)> {
+    pub(super) fn member_record(
+        &self,
+        room: &StreamKey,
+        key: &Key,
+    ) -> Option<(&MembershipRecord, Version)> {
         record(self.keyed(room, key), self.erased(room))
     }
 
@@ -134,7 +139,7 @@ impl PartitionLog {
         self.tally(room).map_or_else(stored, |tally| tally.number)
     }
 
-    /// Returns the stored messages of a room that have a number.
+    /// Returns the stored messages of a room that have a number: all but the silent ones.
     pub(super) fn numbered(
         &self,
         room: &StreamKey,
@@ -175,11 +180,18 @@ impl PartitionLog {
     /// Returns the last stored message of a room up to a number.
     pub(super) fn last_up_to(&self, room: &StreamKey, number: Number) -> Option<&Entry> {
         let entries = &self.stream(room)?.entries;
-        entries.get(
-            entries
-                .partition_point(|entry| entry.number <= number)
-                .checked_sub(1)?,
-        )
+        let last_before = |end| entries.range(..end).rfind(|entry| entry.number > 0);
+        // A binary search in which a silent message has the number of the last one before it.
+        let (mut low, mut high) = (0, entries.len());
+        while low < high {
+            let middle = low.midpoint(high);
+            if last_before(middle + 1).is_none_or(|entry| entry.number <= number) {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
+        }
+        last_before(low)
     }
 
     /// Returns the read position of a member with this count. It may be too low if that message is
@@ -209,6 +221,15 @@ impl PartitionLog {
         last.map_or(0, |entry| entry.offset - 1)
     }
 
+    /// Returns the offset of the message that the lists of a conversation show, if silent ones follow it.
+    /// They must not push it out.
+    fn spared(&self, key: &StreamKey, committed: Offset) -> Option<Offset> {
+        let mut entries = self.stream(key)?.through(committed);
+        let is_needed = entries.next_back()?.message.is_silent() && self.is_conversation(key);
+        let shown = is_needed.then(|| entries.rfind(|entry| !entry.message.is_silent()))?;
+        shown.map(|entry| entry.offset)
+    }
+
     /// Returns the operation that drops the [droppable](Self::droppable) messages up to an offset,
     /// if there are any.
     pub(crate) fn drop_operation(
@@ -218,10 +239,16 @@ impl PartitionLog {
         committed: Offset,
     ) -> Option<Operation> {
         let last = self.last_message(key, through.min(self.droppable(key, committed)))?;
-        Some(Operation::Drop {
-            stream: key.clone(),
-            through: last.offset,
-        })
+        let (stream, through) = (key.clone(), last.offset);
+        let Some(spared) = self
+            .spared(key, committed)
+            .filter(|spared| *spared <= through)
+        else {
+            return Some(Operation::Drop { stream, through });
+        };
+        let all = self.stream(key)?.through(through).map(|entry| entry.offset);
+        let offsets: Vec<_> = all.filter(|offset| *offset != spared).collect();
+        (!offsets.is_empty()).then_some(Operation::Evict { stream, offsets })
     }
 
     /// Returns the operation that brings the history of a stream back within its limits, if that is
@@ -234,7 +261,8 @@ impl PartitionLog {
         committed: Offset,
     ) -> Option<Operation> {
         let there = (self.stream(key)).filter(|stream| stream.has_surplus(limits))?;
-        let offsets = there.surplus(limits, user_percent, self.droppable(key, committed));
+        let kept = (self.droppable(key, committed), self.spared(key, committed));
+        let offsets = there.surplus(limits, user_percent, kept);
         let (stream, through) = (key.clone(), *offsets.last()?);
         let are_oldest = there.entries[offsets.len() - 1].offset == through;
         Some(if are_oldest {
@@ -249,18 +277,28 @@ impl PartitionLog {
         self.keyed.has_tallies()
     }
 
-    /// Returns the operations that remove the tallies of rooms that have neither members nor marks
+    /// Returns the operations that remove the tallies and the data of rooms that have neither members nor marks
     /// of members. A tally that waits for the members of a restore is removed only if it has not
     /// changed after the offset `abandoned`.
     pub(super) fn forget_tallies_operations(
         &self,
         abandoned: Option<Offset>,
     ) -> impl Iterator<Item = Operation> {
-        self.keyed.idle().filter_map(move |room| {
-            let is_old = Some(self.keyed.offset(room, &Key::Tally)) <= abandoned;
-            let mark = Versioned::removed(self.keyed(room, &Key::Tally)?.version);
-            (is_old || !self.is_conversation(room))
-                .then(|| Self::put_operation(room, Key::Tally, mark))
+        let is_forgotten = move |room: &&StreamKey| {
+            Some(self.keyed.offset(room, &Key::Tally)) <= abandoned || !self.is_conversation(room)
+        };
+        // The data goes first, because only its tally makes a room idle.
+        (self.keyed.idle().filter(is_forgotten)).flat_map(|room| {
+            [Key::Data, Key::Tally].into_iter().filter_map(|key| {
+                let state = self
+                    .keyed(room, &key)
+                    .filter(|state| !state.value.is_mark())?;
+                Some(Self::put_operation(
+                    room,
+                    key,
+                    Versioned::removed(state.version),
+                ))
+            })
         })
     }
 
@@ -276,14 +314,17 @@ impl PartitionLog {
 
     /// Returns what a new message from a sender does to the counts of its stream.
     pub fn next_count(&self, stream: &StreamKey, message: &Message) -> Count {
-        if !stream.is_room() {
+        if !stream.is_room() || message.is_silent() {
             return Count::default();
         }
         let of_member = |tally| {
             let user = message.sender();
             let (member, _) = self.member_record(stream, &Key::Member(user.clone()))?;
             Some(
-                match self.unread_of(tally, stream, (&user, member), Offset::MAX) {
+                match self
+                    .counter_for_one(tally, stream, member, Offset::MAX)
+                    .unread(&user, member)
+                {
                     0 => Sender::CaughtUp,
                     _ => Sender::Behind,
                 },
@@ -350,7 +391,7 @@ impl PartitionLog {
         &self,
         room: &StreamKey,
         user: &UserId,
-        grant: Grant,
+        grant: &Grant,
         version: Version,
     ) -> Operation {
         let key = Key::Member(user.clone());
@@ -363,7 +404,7 @@ impl PartitionLog {
             has_read: false,
             is_pending: true,
             notice: 0,
-            own: OwnMessages::default(),
+            details: Details::default(),
         };
         let before = self
             .member_record(room, &key)
@@ -372,6 +413,10 @@ impl PartitionLog {
             rights: grant.rights.unwrap_or(before.rights),
             hides_history: grant.hides_history.unwrap_or(before.hides_history),
             is_pending: true,
+            details: match &grant.data {
+                Some(data) => before.details.with(|details| details.data = data.clone()),
+                None => before.details.clone(),
+            },
             ..before
         };
         Self::put_operation(room, key, record.at(version))
@@ -405,7 +450,7 @@ impl PartitionLog {
             read: read.max(before.read),
             count: count.max(before.count),
             has_read: before.has_read || read >= before.read,
-            own: before.own.between(count, Number::MAX),
+            details: before.details.between(count, Number::MAX),
             ..*before
         };
         (record != *before).then(|| Self::put_operation(room, key, record.at(version)))

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use ring::digest::{Context, SHA256};
 
-use super::limits::{Author, ENTRY_BYTES, STREAM_BYTES};
-use super::meta::{ChangeKind, MessageChange, MessageState, Meta, MetaFlags};
+use super::limits::{Author, ENTRY_BYTES, MENTION_BYTES, STREAM_BYTES};
+use super::meta::{ChangeKind, Mentions, MessageChange, MessageState, Meta, MetaFlags};
 use crate::id::{StreamKey, UserId};
 
 /// A stored message, without its offset and version. A clone copies no text.
@@ -84,6 +84,37 @@ impl Message {
     /// Returns what a change does, or `None` for a message.
     pub fn change(&self) -> Option<MessageChange<'_>> {
         self.is_change().then(|| self.meta_and_body().0.change)?
+    }
+
+    /// Returns the kind of a change.
+    pub(crate) fn kind(&self) -> Option<ChangeKind> {
+        self.change().map(|change| change.kind)
+    }
+
+    /// Returns true for a change of a room's data or of a member's settings.
+    pub(crate) fn is_patch(&self) -> bool {
+        self.kind().is_some_and(ChangeKind::is_patch)
+    }
+
+    /// Returns true for a change that turns a reaction on or off.
+    pub(crate) fn is_reaction(&self) -> bool {
+        self.kind().is_some_and(ChangeKind::is_reaction)
+    }
+
+    /// Returns true if the message is never unread.
+    pub fn is_silent(&self) -> bool {
+        self.parts.is_silent(&self.text[self.meta_at()..])
+    }
+
+    /// Returns the users that a message mentions, or that an edit gives its target.
+    pub fn mentions(&self) -> Option<Mentions<'_>> {
+        let has_some = self.parts.has_mentions(&self.text[self.meta_at()..]);
+        has_some.then(|| self.meta_and_body().0.mentions)?
+    }
+
+    /// Returns the memory that the mentions take in the index of their stream, in bytes.
+    pub(super) fn mention_bytes(&self) -> usize {
+        MENTION_BYTES * self.mentions().map_or(0, |all| all.users().count())
     }
 
     /// Returns the kind of a change, and the sender and the id of its target.
@@ -175,6 +206,13 @@ impl Message {
 
     /// Returns the key of this message in a stream. Each call computes a SHA-256.
     pub fn key(&self, stream: &StreamKey) -> MessageKey {
+        if self.is_patch() {
+            // The id of a patch names no message. A client may well use it for another patch after a reconnect.
+            return MessageKey(digest(
+                stream,
+                &["patch", self.from(), self.id(), self.body()],
+            ));
+        }
         MessageKey::new(stream, self.from(), self.id())
     }
 
@@ -187,7 +225,10 @@ impl Message {
     /// Returns the author, and the bytes that the message adds to the author's account. They
     /// include the overhead of a stream, because a user can create a new inbox with each message.
     pub(crate) fn charge(&self) -> (Author, usize) {
-        (self.author, STREAM_BYTES + ENTRY_BYTES + self.size())
+        (
+            self.author,
+            STREAM_BYTES + ENTRY_BYTES + self.size() + self.mention_bytes(),
+        )
     }
 }
 
@@ -232,9 +273,8 @@ fn digest<const N: usize>(stream: &StreamKey, texts: &[&str]) -> [u8; N] {
     let mut hash = Context::new(&SHA256);
     hash.update(&[u8::from(stream.is_room())]);
     for text in std::iter::once(&stream.as_str()).chain(texts) {
-        // The length keeps ("a", "bc") and ("ab", "c") apart.
-        let length = u16::try_from(text.len()).expect("names and ids are short");
-        hash.update(&length.to_le_bytes());
+        // The length keeps ("a", "bc") and ("ab", "c") apart. Only a last text may be too long for two bytes.
+        hash.update(&text.len().to_le_bytes()[..2]);
         hash.update(text.as_bytes());
     }
     let hash = hash.finish();

@@ -22,8 +22,10 @@
 //! | `message`, `meta`, `stream`, `operation`, `log` | the data, and how it changes |
 //! | `lookup` | finds the messages of a stream by name and by version |
 //! | `keyed`, `keyed_entries`, `version`, `sent` | what streams store beside messages, such as marks of removal |
-//! | `member`, `members`, `tally`, `own_messages`, `counting` | the members of rooms, the index of a user's rooms, and the counts of unread messages |
+//! | `member`, `members`, `tally`, `number_set`, `counting` | the members of rooms, the index of a user's rooms, and the counts of unread messages |
 //! | `revision`, `changes`, `open_body` | edits, deletes, appends and cancels of messages: what is stored, and the rules |
+//! | `reactions`, `reacting` | the reactions to a message, and the changes that turn them on and off |
+//! | `data`, `patches` | the data of rooms and members, the settings of members, and the changes that patch them |
 //! | `feed_event`, `feed`, `reporting`, `unread`, `feed_trim` | the feed: its events, where they wait, what causes them, and how they are given up |
 //! | `archive_page`, `amendments` | history that goes on in the archive; changes of messages that only the archive has |
 //! | `history` | epochs, positions, and the part of a history that a copy has |
@@ -41,6 +43,7 @@ mod budget;
 mod changes;
 mod checkpoint;
 mod counting;
+mod data;
 mod eviction;
 mod feed;
 mod feed_event;
@@ -57,9 +60,12 @@ mod member;
 mod members;
 mod message;
 mod meta;
+mod number_set;
 mod open_body;
 mod operation;
-mod own_messages;
+mod patches;
+mod reacting;
+mod reactions;
 mod read;
 mod replay;
 mod reporting;
@@ -82,6 +88,7 @@ pub(crate) use self::budget::{Account, Shortage};
 pub use self::budget::{Budget, FeedUsage, Usage};
 pub use self::checkpoint::PART_BYTES;
 pub(crate) use self::counting::Arrival;
+pub use self::data::{Alerts, Data, MEMBER_DATA_BYTES_MAX, Prefs, PrefsPatch, ROOM_DATA_BYTES_MAX};
 pub use self::eviction::Eviction;
 pub(crate) use self::eviction::Evictor;
 pub use self::feed::{Feed, FeedEntry, FeedOffsets, Lane};
@@ -98,21 +105,23 @@ pub(crate) use self::keyed::{size_of_entry, size_of_member};
 pub use self::limits::{LimitRules, Millis, StreamLimits, WhenFull, share};
 pub use self::log::PartitionLog;
 pub use self::member::{
-    Grant, IndexChange, Membership, MembershipRecord, Rights, SendCondition, Summary,
+    Details, Grant, IndexChange, MemberDetails, Membership, MembershipRecord, Rights,
+    SendCondition, Summary,
 };
 pub(crate) use self::members::{membership, record};
 pub use self::message::{Message, MessageKey, StreamHash};
 pub(crate) use self::meta::MetaFlags;
-pub use self::meta::{ChangeKind, MessageChange, MessageState, Meta, OpenTimeout};
+pub use self::meta::{ChangeKind, Mentions, MessageChange, MessageState, Meta, OpenTimeout};
+pub use self::number_set::NumberSet;
 pub(crate) use self::open_body::{Addition, can_grow};
 pub use self::operation::{Operation, Reported};
-pub use self::own_messages::OwnMessages;
+pub use self::reactions::{REACTION_NAME_BYTES_MAX, Reaction, Reactions, Stamp, is_reaction_name};
 pub(crate) use self::read::next_messages;
-pub use self::read::{Served, StreamHistory};
+pub use self::read::{Served, StreamHistory, Viewer, later_half};
 pub use self::replay::Replay;
 pub use self::resume::{OFFSET_END, Resume, Resumed, is_epoch};
 pub use self::retention::{Retention, RetentionPolicy, Sweep};
-pub use self::revision::{ChangeStep, Ending, Folded, Revision};
+pub use self::revision::{ChangeStep, Ending, Folded, ReactionLog, Revision};
 pub use self::sent::{SearchStep, SentMark, SentMarks};
 pub use self::snapshot::{Chunk, ResumePoint, SnapshotMeta, StreamState};
 pub use self::stream::{Entry, Stream};

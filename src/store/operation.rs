@@ -10,9 +10,10 @@ use super::history::Offset;
 use super::keyed::{Key, Versioned, size_of_entry};
 use super::limits::Millis;
 use super::message::{Message, MessageKey};
+use super::reactions::Reactions;
 use super::tally::{Count, Recount};
 use super::version::Version;
-use crate::id::StreamKey;
+use crate::id::{StreamKey, UserId};
 
 /// A change of a partition. Each operation takes the next offset.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,6 +29,8 @@ pub enum Operation {
         /// See [`super::Entry::is_restored`].
         is_restored: bool,
         count: Count,
+        /// The reactions that the message has already. None unless it comes from a backup.
+        reactions: Reactions,
     },
     /// Adds a change to a message, as a step. A delete also sets the mark [`Key::Message`].
     Change {
@@ -69,9 +72,10 @@ pub enum Operation {
     },
     /// Changes the tally of a room, because messages have gone or were deleted.
     Recount { stream: StreamKey, recount: Recount },
-    /// Remembers the id of a removal like that of a message, so that its repeats are recognised. It
-    /// follows the marks.
-    RememberId(MessageKey),
+    /// Remembers an id like that of a message, so that its repeats are recognised: that of a removal, a
+    /// patch, or a reaction that changes nothing. It follows their other operations. The id counts in
+    /// the share of the user, if there is one.
+    RememberId(MessageKey, Option<UserId>),
     /// Forgets the ids of messages up to this offset, and the marks of deletes. From then on a repeat
     /// is recognised only if its message is still stored.
     ForgetIds(Offset),
@@ -189,13 +193,12 @@ impl Operation {
         const FIXED: usize = 48;
         let content = match self {
             Self::Append {
-                stream, message, ..
-            }
-            | Self::Change {
                 stream,
-                change: message,
+                message,
+                reactions,
                 ..
-            } => stream.as_str().len() + message.size(),
+            } => stream.as_str().len() + message.size() + reactions.size(),
+            Self::Change { stream, change, .. } => stream.as_str().len() + change.size(),
             Self::Reported(reported) => reported.operation.size().max(reported.event.size()),
             Self::Evict { stream, offsets }
             | Self::Settle {

@@ -8,14 +8,14 @@ use super::feed_event::{Consumer, EventKind, FeedEvent, FeedFilter, MessageRecor
 use super::history::{Offset, Position};
 use super::keyed::{Key, KeyedEntry, MessageName, Versioned};
 use super::log::PartitionLog;
-use super::members::membership;
+use super::members::{membership, record};
+use super::message::Message;
 use super::meta::{ChangeKind, MessageState};
 use super::operation::{Operation, Reported};
 use super::revision::ChangeStep;
 use super::sent::SentMarks;
-use super::stream::Entry;
+use super::stream::{Entry, Stream};
 use super::version::Version;
-use crate::config::WebhookEvent;
 use crate::id::{StreamKey, UserId};
 
 impl PartitionLog {
@@ -31,25 +31,39 @@ impl PartitionLog {
             return None;
         }
         let event = FeedEvent {
-            kind: self.event_of(operation)?,
+            kind: self.event_of(operation, filter)?,
             stream: operation.stream()?.clone(),
             at: self.next_version(clock),
         };
-        let consumers = filter.consumers(event.name());
+        let consumers = filter.consumers(&event);
         (!consumers.is_empty()).then(|| Reported::new(operation.clone(), event, consumers).into())
     }
 
-    fn event_of(&self, operation: &Operation) -> Option<EventKind> {
+    fn event_of(&self, operation: &Operation, filter: FeedFilter) -> Option<EventKind> {
         let (stream, next) = (operation.stream()?, self.end() + 1);
         match operation {
             Operation::Append {
-                message, version, ..
+                message,
+                version,
+                reactions,
+                ..
             } => Some(EventKind::Message(MessageRecord {
-                message: message.clone(),
-                position: self.history().position(next),
-                version: *version,
-                revision: Version::default(),
+                reactions: reactions.clone(),
+                ..MessageRecord::new(message.clone(), self.history().position(next), *version)
             })),
+            // Those that the owner takes off have no key. The removal that causes them is reported.
+            Operation::Change {
+                key,
+                change,
+                version,
+                ..
+            } if change.is_reaction() => key.map(|_| {
+                let position = self.history().position(next);
+                EventKind::Reacted(MessageRecord::new(change.clone(), position, *version))
+            }),
+            Operation::Fold { target, .. } if filter.serves(Consumer::Archive) => self
+                .record_of_reactions(self.stream(stream)?.entry(*target)?)
+                .map(EventKind::Changed),
             Operation::Change {
                 target,
                 change,
@@ -93,8 +107,9 @@ impl PartitionLog {
             // own.
             return membership(old, None).map(|_| changed(None));
         };
+        let data = |state| record(state, None).map(|(member, _)| &member.details.data);
         match membership(old, self.erased(room)) {
-            Some(before) if before.rights == after.rights => {
+            Some(before) if before.rights == after.rights && data(old) == data(Some(state)) => {
                 (after.read > before.read).then(|| EventKind::Read {
                     user: user.clone(),
                     position: self.history().position(after.read),
@@ -104,47 +119,51 @@ impl PartitionLog {
         }
     }
 
-    /// Returns the operations that report open messages as cancelled, if this operation drops them.
-    /// They have to precede it. Appends cause no events, so the consumers would otherwise never get
-    /// the text of these messages.
+    /// Returns the record that brings the archive the reactions which are not folded, if a message has
+    /// any. The archive gets one for each fold and not for each reaction, because a record has them all.
+    fn record_of_reactions(&self, entry: &Entry) -> Option<MessageRecord> {
+        let last = entry.reaction_steps().last();
+        let last = last.filter(|_| !entry.is_deleted_as_of(Offset::MAX))?;
+        Some(MessageRecord {
+            cause: Some(last.change.clone()),
+            ..self.record_of(entry, Offset::MAX)
+        })
+    }
+
+    /// Returns the operations that report the appends and reactions of messages, if this operation drops
+    /// them before a consumer has those. They have to precede it. An open message is reported as
+    /// cancelled.
     pub(crate) fn report_unfinished_operations(
         &self,
         operation: &Operation,
         filter: FeedFilter,
         clock: Version,
     ) -> Vec<Operation> {
-        let (Operation::Drop { stream, .. } | Operation::Evict { stream, .. }) = operation else {
+        // Look only at the messages that are dropped, not at all open ones. A user may keep
+        // thousands of messages open, and cause a drop with each new one.
+        let matters = |stream: &Stream| stream.is_changing() && filter != FeedFilter::default();
+        let Some((stream, dropped)) = self.dropped_by(operation, matters) else {
             return Vec::new();
         };
-        let Some(there) = self.stream(stream).filter(|there| there.is_changing()) else {
-            return Vec::new();
-        };
-        let report = |entry: &Entry| {
-            let consumers = entry
-                .is_open()
-                .then(|| filter.consumers(WebhookEvent::Changed));
-            let consumers = consumers.filter(|consumers| !consumers.is_empty())?;
+        let cancelled = |entry: &Entry| {
             let mut record = self.record_of(entry, Offset::MAX);
             let cancelled = Some(MessageState::Cancelled);
             record.message = record.message.in_state(cancelled, record.message.body());
             record.revision = record.revision.max(record.version).next();
+            record
+        };
+        let report = |entry: &Entry| {
+            let record = entry.is_open().then(|| cancelled(entry));
             let event = FeedEvent {
                 stream: stream.clone(),
                 at: self.next_version(clock),
-                kind: EventKind::Changed(record),
+                kind: EventKind::Changed(record.or_else(|| self.record_of_reactions(entry))?),
             };
-            Some(Reported::new(Operation::Barrier, event, consumers).into())
+            let consumers = filter.consumers(&event);
+            (!consumers.is_empty())
+                .then(|| Reported::new(Operation::Barrier, event, consumers).into())
         };
-        // Look only at the messages that are dropped, not at all open ones. A user may keep
-        // thousands of messages open, and cause a drop with each new one.
-        match operation {
-            Operation::Drop { through, .. } => there.through(*through).filter_map(report).collect(),
-            Operation::Evict { offsets, .. } => {
-                let evicted = offsets.iter().filter_map(|offset| there.entry(*offset));
-                evicted.filter_map(report).collect()
-            }
-            _ => Vec::new(),
-        }
+        dropped.filter_map(report).collect()
     }
 
     /// Returns a stored message with its changes up to an offset. Its position is in the epoch that
@@ -156,6 +175,8 @@ impl PartitionLog {
             position: position.unwrap_or_else(|| self.history().position(entry.offset)),
             version: entry.version,
             revision: entry.version_as_of(through),
+            reactions: entry.reactions_as_of(through),
+            cause: None,
         }
     }
 
@@ -187,15 +208,29 @@ impl PartitionLog {
         .min()
     }
 
-    /// Returns an event without the text that a mark of this copy has removed.
+    /// Returns an event without the text and the reactions that a mark of this copy has removed.
     pub(super) fn redacted(&self, event: &Arc<FeedEvent>) -> Arc<FeedEvent> {
-        match event
-            .record()
-            .and_then(|record| self.erased_at(&event.stream, record))
-        {
-            Some(_) => without_text(event),
-            None => Arc::clone(event),
+        let (stream, Some(record)) = (&event.stream, event.record().filter(|_| self.marks() > 0))
+        else {
+            return Arc::clone(event);
+        };
+        if self.erased_at(stream, record).is_some() {
+            return without_text(event);
         }
+        let reactions = self.unerased(stream, &record.reactions, |_, _| false);
+        let is_erased = |cause: &Message| self.keyed.removes(stream, cause, record.revision);
+        let has_erased_cause = record.cause.as_ref().is_some_and(is_erased);
+        if reactions.size() == record.reactions.size() && !has_erased_cause {
+            return Arc::clone(event);
+        }
+        Arc::new(event.with_record(|record| {
+            record.reactions = reactions;
+            if has_erased_cause {
+                // The sender of the message must not pay in place of the erased user.
+                record.cause = None;
+                record.message.mark_of_backend();
+            }
+        }))
     }
 
     /// Returns the event at an offset as its consumer gets it. `None` if it is gone, or depends on
@@ -251,7 +286,8 @@ impl PartitionLog {
         for consumer in Consumer::ALL {
             let lane = self.feed.lane(consumer, &mark.stream).into_iter();
             let spare = |(&offset, event): (&Offset, &Arc<FeedEvent>)| {
-                let record = event.record()?;
+                // The mark takes off all reactions up to its version, also those after `through`.
+                let record = (event.record()).filter(|record| !record.message.is_reaction())?;
                 let is_new = |at: Position| {
                     at.offset > through && self.history().operation(at.offset) == Some(at)
                 };
@@ -270,5 +306,5 @@ impl PartitionLog {
 }
 
 fn without_text(event: &FeedEvent) -> Arc<FeedEvent> {
-    Arc::new(event.with_record(|record| record.message = record.message.deleted()))
+    Arc::new(event.with_record(MessageRecord::delete))
 }

@@ -153,9 +153,12 @@ fn old_epochs(copy: &PartitionLog, policy: &RetentionPolicy) -> Option<Offset> {
     let through = through.filter(|through| *through >= oldest)?;
     let before = copy.streams().filter_map(|(key, stream)| {
         let first = stream.entries.front()?.offset;
-        // The last message of a conversation outlives its age, and must not keep its epoch for
-        // ever.
-        let is_kept = stream.entries.len() == 1 && first <= through && copy.is_conversation(key);
+        // The last message of a conversation outlives its age, and so does the one that its lists
+        // show. They must not keep their epochs for ever.
+        let last = stream.entries.back()?;
+        let is_kept = stream.entries.len() <= 1 + usize::from(last.message.is_silent())
+            && last.offset <= through
+            && copy.is_conversation(key);
         (!is_kept).then(|| stream.floor.min(first).saturating_sub(1))
     });
     before

@@ -4,10 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::history::Offset;
-use super::limits::{ENTRY_BYTES, REVISION_BYTES};
+use super::limits::{Author, ENTRY_BYTES, REVISION_BYTES};
 use super::message::Message;
 use super::meta::{ChangeKind, MessageState};
 use super::open_body::Growth;
+use super::reactions::Reactions;
 use super::version::Version;
 
 /// A change that is not folded into its target yet.
@@ -22,10 +23,10 @@ pub struct ChangeStep {
 
 impl ChangeStep {
     pub(super) fn kind(&self) -> Option<ChangeKind> {
-        self.change.change().map(|change| change.kind)
+        self.change.kind()
     }
 
-    /// Returns the state in which the step leaves its target.
+    /// Returns the state in which a step of the text leaves its target.
     pub(super) fn state(&self) -> Option<MessageState> {
         match self.kind()? {
             ChangeKind::Edit => Some(MessageState::Edited),
@@ -34,6 +35,10 @@ impl ChangeStep {
             ChangeKind::Finish => None,
             ChangeKind::Cancel => self.change.state().or(Some(MessageState::Cancelled)),
             ChangeKind::Replace => self.change.state(),
+            // These are no steps of a text.
+            ChangeKind::React | ChangeKind::Unreact | ChangeKind::RoomData | ChangeKind::Prefs => {
+                None
+            }
         }
     }
 
@@ -77,6 +82,24 @@ pub struct Ending {
     pub version: Version,
 }
 
+/// The reactions to one message, and their changes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ReactionLog {
+    /// The reactions before `steps`.
+    pub folded: Reactions,
+    /// The offset of the last change that is folded. Readers with an earlier position get the message
+    /// again. 0 if none needs that.
+    pub offset: Offset,
+    /// The version of that change.
+    pub version: Version,
+    /// By rising offset, all after `offset`.
+    pub(super) steps: Vec<ChangeStep>,
+    /// Sum of the sizes of the steps.
+    pub(super) step_bytes: usize,
+    /// The reactions after all steps, against which the owner checks the next one.
+    pub(super) latest: Reactions,
+}
+
 /// The changes of one message.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Revision {
@@ -91,26 +114,50 @@ pub struct Revision {
     pub(super) body_len: usize,
     /// Describes the body after all steps, if the message is open.
     pub(super) growth: Growth,
+    /// Set once the message has had a reaction. All other fields are about its text.
+    pub reactions: Option<Box<ReactionLog>>,
 }
 
 impl Revision {
-    /// Returns the changes that are not folded yet, the oldest first.
+    /// Returns the changes of the text that are not folded yet, the oldest first.
     pub fn steps(&self) -> &[ChangeStep] {
         &self.steps
     }
 
-    /// Returns the memory that the changes take, in bytes.
-    pub(super) fn size(&self) -> usize {
+    /// Returns these, and then the reactions that are not folded yet.
+    pub fn all_steps(&self) -> impl Iterator<Item = &ChangeStep> {
+        let reactions = self.reactions.iter().flat_map(|log| &log.steps);
+        self.steps.iter().chain(reactions)
+    }
+
+    /// Returns the memory of all steps, in bytes.
+    pub(super) fn all_step_bytes(&self) -> usize {
+        self.step_bytes + self.reactions.as_ref().map_or(0, |log| log.step_bytes)
+    }
+
+    /// Returns the memory that the changes of the text take, in bytes.
+    pub(super) fn text_size(&self) -> usize {
         REVISION_BYTES + self.folded.id.len() + self.step_bytes
     }
 
+    /// Returns the memory that all changes take, in bytes.
+    pub(super) fn size(&self) -> usize {
+        let reactions = self.reactions.as_deref().map_or(0, |log| {
+            // Without steps, both are the same memory.
+            let folded = usize::from(!log.steps.is_empty()) * log.folded.size();
+            size_of_val(log) + log.step_bytes + folded + log.latest.size()
+        });
+        self.text_size() + reactions
+    }
+
     pub(super) fn offsets(&self) -> impl Iterator<Item = Offset> {
-        let folded = Some(self.folded.offset).filter(|offset| *offset > 0);
-        (folded.into_iter()).chain(self.steps.iter().map(|step| step.offset))
+        let reacted = self.reactions.as_ref().map_or(0, |log| log.offset);
+        let folded = [self.folded.offset, reacted].into_iter();
+        (folded.filter(|offset| *offset > 0)).chain(self.all_steps().map(|step| step.offset))
     }
 }
 
-/// An index of the changes of a stream's messages. It can be computed from the entries, so it is
+/// An index of the changes and the mentions of a stream's messages. It can be computed from the entries, so it is
 /// neither sent to other nodes nor written to disk.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ChangeIndex {
@@ -120,7 +167,9 @@ pub(super) struct ChangeIndex {
     pub(super) endings: BTreeMap<Offset, Offset>,
     /// The messages that are open or have steps.
     pub(super) active: BTreeSet<Offset>,
-    /// Memory of all revisions, in bytes.
+    /// The messages that mention a user, also by an edit that is not folded or no longer do.
+    pub(super) mentions: BTreeSet<(Author, Offset)>,
+    /// Memory of all revisions and mentions, in bytes.
     pub(super) bytes: usize,
     /// The part of it that steps take.
     pub(super) step_bytes: usize,

@@ -152,11 +152,13 @@ impl SentMarks {
 
     /// Returns true if a mark removes a message with this version.
     pub(crate) fn covers(&self, message: &Message, version: Version) -> bool {
+        self.covers_from(message.from(), version)
+    }
+
+    /// Like [`Self::covers`], for anything that this user has sent.
+    pub(crate) fn covers_from(&self, sender: &str, version: Version) -> bool {
         let covers = |known: &IndexedMark| version <= known.version;
-        version <= self.newest()
-            && locked(&self.by_sender)
-                .get(message.from())
-                .is_some_and(covers)
+        version <= self.newest() && locked(&self.by_sender).get(sender).is_some_and(covers)
     }
 
     /// Returns all marks, sorted by sender.

@@ -85,7 +85,8 @@ impl Entry {
     /// [`Stream::history_end`].
     pub(super) fn charge(&self, history_end: Offset) -> (Author, Usage) {
         let (author, bytes) = self.message.charge();
-        let bytes = bytes + self.revision_bytes();
+        // Reactions count in the accounts of their own users.
+        let bytes = bytes + self.revision().map_or(0, Revision::text_size);
         if self.offset <= history_end {
             (author, Usage::history(bytes))
         } else {
@@ -152,7 +153,7 @@ pub struct Stream {
     /// Counts the recent messages, for the limit on ids. `None` while the stream has few messages
     /// and has dropped none of them: then all stored messages count as recent.
     pub(super) recent: Option<Box<RecentCounts>>,
-    /// `None` while no message is open or has changes.
+    /// `None` while no message is open, or has changes or mentions.
     pub(super) changes: Option<Box<ChangeIndex>>,
     /// Built by the first search. Code that changes the version of a message must clear it.
     pub(super) lookup: OnceCell<Box<MessageLookup>>,
@@ -551,7 +552,7 @@ impl Stream {
     }
 
     /// Returns the offsets of the read messages that have to go for the others to be within the
-    /// limits, rising. None is after `droppable`.
+    /// limits, rising. None is after `droppable`, or is `spared`.
     ///
     /// The oldest messages of users who exceed `user_percent` of a limit are dropped first, and
     /// then the oldest messages of anybody. It would be fairer to always take from the user who has
@@ -561,7 +562,7 @@ impl Stream {
         &self,
         limits: &StreamLimits,
         user_percent: u8,
-        droppable: Offset,
+        (droppable, spared): (Offset, Option<Offset>),
     ) -> Vec<Offset> {
         let read = self.entries.range(..self.read_messages as usize);
         let mut of_users = ByAuthor::<Amount>::default();
@@ -582,6 +583,7 @@ impl Stream {
         };
         of_users.retain(|_, own| exceeds_share(own, &left));
         let oldest = read.take_while(|entry| entry.offset <= droppable);
+        let oldest = oldest.filter(|entry| Some(entry.offset) != spared);
         let mut offsets = Vec::with_capacity(left.messages.saturating_sub(limits.read_max));
         for entry in oldest.clone() {
             if of_users.is_empty() {

@@ -8,7 +8,7 @@
 use super::history::Offset;
 use super::version::Version;
 
-/// The sequence number of a message in its room, from 1. The messages of inboxes have 0.
+/// The sequence number of a message in its room, from 1. Silent messages, and those of inboxes, have 0.
 pub type Number = u64;
 
 /// Maximum number of [`Tally::trail`] points. Beyond it the older half is thinned out.

@@ -14,6 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::counting::Arrival;
+use super::data::Alerts;
 use super::feed_event::{Consumer, EventKind, FeedEvent, UnreadCount};
 use super::history::Offset;
 use super::keyed::Key;
@@ -21,6 +22,7 @@ use super::log::PartitionLog;
 use super::member::MembershipRecord;
 use super::members::record;
 use super::operation::{Operation, Reported};
+use super::reactions::Reactions;
 use super::stream::{Entry, Stream};
 use super::version::Version;
 use crate::id::{StreamKey, UserId};
@@ -59,35 +61,73 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Returns those of these arrivals after an offset that the user has not read.
-    fn unread<'a, 'e>(
-        self,
-        all: &'a [Arrival<'e>],
-        after: Offset,
-    ) -> impl DoubleEndedIterator<Item = &'a Arrival<'e>> {
-        let first = all.partition_point(|arrival| arrival.offset <= after.max(self.read));
-        let is_news = move |arrival: &&Arrival<'_>| {
-            (self.member).is_none_or(|(member, _)| arrival.is_for(self.user, member))
-        };
-        all[first..].iter().filter(is_news)
+    fn has_not_read(self, arrival: &Arrival<'_>, after: Offset) -> bool {
+        arrival.offset > after.max(self.read)
+            && (self.member).is_none_or(|(member, _)| arrival.is_for(self.user, member))
+    }
+
+    /// Returns the newest of these arrivals after an offset that the user has not read, and wants to be
+    /// told of.
+    fn newest<'e>(self, all: &Arrivals<'e>, after: Offset) -> Option<Arrival<'e>> {
+        match self.member.map(|(member, _)| member.details.prefs.alerts) {
+            None | Some(Alerts::All) => {
+                let later = all.list.iter().rev();
+                let mut later = later.take_while(|arrival| arrival.offset > after.max(self.read));
+                later
+                    .find(|arrival| self.has_not_read(arrival, after))
+                    .copied()
+            }
+            Some(Alerts::Mentions) => self.newest_mention(all, after),
+            Some(Alerts::None) => None,
+        }
+    }
+
+    /// Like [`Self::newest`], for the arrivals that mention the user, whatever it wants.
+    fn newest_mention<'e>(self, all: &Arrivals<'e>, after: Offset) -> Option<Arrival<'e>> {
+        let mentions = all.stream.mentioning(self.user, all.before, Offset::MAX);
+        let arrivals = mentions.filter_map(|entry| {
+            let offset = entry.ending().map_or(entry.offset, |ending| ending.offset);
+            let index = all
+                .list
+                .binary_search_by_key(&offset, |arrival| arrival.offset);
+            Some(all.list[index.ok()?])
+        });
+        let unread = arrivals.filter(|arrival| self.has_not_read(arrival, after));
+        unread.max_by_key(|arrival| arrival.offset)
     }
 }
 
-/// Returns the arrivals between two offsets whose messages are not deleted.
-fn arrivals(stream: &Stream, after: Offset, through: Offset) -> Vec<Arrival<'_>> {
-    let all = (stream.arrivals(after)).take_while(|arrival| arrival.offset <= through);
-    all.filter(|arrival| !arrival.is_deleted(Offset::MAX))
-        .collect()
+/// Some arrivals of a stream whose messages are not deleted.
+#[derive(Debug)]
+struct Arrivals<'a> {
+    stream: &'a Stream,
+    /// The oldest first.
+    list: Vec<Arrival<'a>>,
+    /// All their messages are after this offset.
+    before: Offset,
 }
 
-/// Returns the arrivals up to an offset that any of these readers may not have read.
-fn arrivals_for<'a>(
-    stream: &'a Stream,
-    readers: &[Reader<'_>],
-    through: Offset,
-) -> Vec<Arrival<'a>> {
-    let read = readers.iter().map(|reader| reader.read).min();
-    read.map_or(Vec::new(), |read| arrivals(stream, read, through))
+impl<'a> Arrivals<'a> {
+    /// Returns those between two offsets.
+    fn between(stream: &'a Stream, after: Offset, through: Offset) -> Self {
+        let all = (stream.arrivals(after)).take_while(|arrival| arrival.offset <= through);
+        let list: Vec<_> = all
+            .filter(|arrival| !arrival.is_deleted(Offset::MAX))
+            .collect();
+        let first = list.iter().map(|arrival| arrival.entry.offset).min();
+        let before = first.unwrap_or(Offset::MAX) - 1;
+        Self {
+            stream,
+            list,
+            before,
+        }
+    }
+
+    /// Returns those up to an offset that any of these readers may not have read.
+    fn of(stream: &'a Stream, readers: &[Reader<'_>], through: Offset) -> Self {
+        let read = readers.iter().map(|reader| reader.read).min();
+        Self::between(stream, read.unwrap_or(Offset::MAX), through)
+    }
 }
 
 /// The result of a scan of a stream for unread messages.
@@ -138,12 +178,12 @@ impl PartitionLog {
         let Some(stream) = self.stream(key).filter(|_| self.reports_unread(key)) else {
             return UnreadScan::default();
         };
-        let late = arrivals(stream, overdue.after, overdue.through);
-        if late.is_empty() && !overdue.is_displaced {
+        let late = Arrivals::between(stream, overdue.after, overdue.through);
+        if late.list.is_empty() && !overdue.is_displaced {
             return UnreadScan::default();
         }
         let is_due = |reader: &Reader<'_>| {
-            reader.unread(&late, reader.notice).next().is_some()
+            reader.newest(&late, reader.notice).is_some()
                 || overdue.is_displaced && reader.read.max(reader.notice) <= overdue.after
         };
         let (mut due, others): (Vec<_>, Vec<_>) =
@@ -169,12 +209,15 @@ impl PartitionLog {
             let turn = usize::try_from(context.clock.0 % due.len() as u64).unwrap_or(0);
             due.rotate_left(turn);
         }
-        let all = arrivals_for(stream, &due, Offset::MAX);
-        let newest = |reader: Reader<'_>| reader.unread(&all, 0).next_back().copied();
-        let notices = due
-            .into_iter()
-            .filter_map(|reader| Some((reader, newest(reader)?)));
-        let mut operations = self.notice_operations(key, stream, notices, context);
+        for reader in due
+            .iter_mut()
+            .filter(|reader| replaced.contains(&reader.notice))
+        {
+            // The user has not been told of the mentions that this event stood for.
+            reader.notice = 0;
+        }
+        let all = Arrivals::of(stream, &due, Offset::MAX);
+        let mut operations = self.notice_operations(key, &all, due, context);
         operations.extend((!replaced.is_empty()).then(|| Operation::Settle {
             consumer: Consumer::Webhook,
             stream: key.clone(),
@@ -204,48 +247,51 @@ impl PartitionLog {
         let arrived = ending.map_or(record.position.offset, |ending| ending.offset);
         let mut readers = self.readers(&lost.stream, stream);
         readers.retain(|reader| reader.notice == notice);
-        let all = arrivals_for(stream, &readers, notice);
-        let mut of_others = arrivals_for(stream, &readers, Offset::MAX);
-        of_others.retain(|arrival| arrival.entry.message.from() != record.message.from());
+        let all = Arrivals::of(stream, &readers, notice);
+        let mut of_others = Arrivals::of(stream, &readers, Offset::MAX);
+        (of_others.list).retain(|arrival| arrival.entry.message.from() != record.message.from());
         // If the event had not the newest message, it was a substitute itself. It gets none, or a full feed would never shrink.
-        readers.retain(|reader| reader.unread(&all, arrived).next().is_none());
-        let newest = |reader: Reader<'_>| reader.unread(&of_others, 0).next_back().copied();
-        let notices = readers
-            .into_iter()
-            .filter_map(|reader| Some((reader, newest(reader)?)));
-        self.notice_operations(&lost.stream, stream, notices, context)
+        readers.retain(|reader| reader.newest(&all, arrived).is_none());
+        for reader in &mut readers {
+            reader.notice = 0;
+        }
+        self.notice_operations(&lost.stream, &of_others, readers, context)
     }
 
-    /// Returns one event for each of these messages, with all its users. Their memberships follow, so
-    /// no copy has the offset of a notice without its event.
-    fn notice_operations<'a>(
+    /// Returns one event for each of these arrivals that is the newest one for some of the readers.
+    /// Their memberships follow, so no copy has the offset of a notice without its event.
+    fn notice_operations(
         &self,
         key: &StreamKey,
-        stream: &Stream,
-        notices: impl Iterator<Item = (Reader<'a>, Arrival<'a>)>,
+        all: &Arrivals<'_>,
+        readers: Vec<Reader<'_>>,
         context: NoticeContext,
     ) -> Vec<Operation> {
         let mut by_message = BTreeMap::new();
-        for (reader, Arrival { offset, entry }) in notices {
-            by_message
-                .entry(offset)
-                .or_insert((entry, Vec::new()))
-                .1
-                .push(reader);
+        for reader in readers {
+            if let Some(Arrival { offset, entry }) = reader.newest(all, 0) {
+                let (_, readers) = by_message.entry(offset).or_insert((entry, Vec::new()));
+                readers.push(reader);
+            }
         }
         let tally = self.tally(key).filter(|_| !by_message.is_empty());
         let counter = tally.map(|tally| self.counter_for_all(tally, key));
+        let unread = |reader: &Reader<'_>| match counter.as_ref().zip(reader.member) {
+            Some((counter, (member, _))) => counter.unread(reader.user, member),
+            None => Arrivals::between(all.stream, reader.read, Offset::MAX)
+                .list
+                .len() as u64,
+        };
         let count = |reader: &Reader<'_>| UnreadCount {
             user: reader.user.clone(),
-            count: match counter.as_ref().zip(reader.member) {
-                Some((counter, (member, _))) => counter.unread(reader.user, member),
-                None => arrivals(stream, reader.read, Offset::MAX).len() as u64,
-            },
+            count: unread(reader).try_into().unwrap_or(u32::MAX),
+            is_mentioned: reader.newest_mention(all, reader.notice).is_some(),
         };
         let (mut events, mut memberships) = (Vec::<Operation>::new(), Vec::new());
         for (notice, (entry, readers)) in (self.end() + 1..).zip(by_message.into_values()) {
             let mut record = self.record_of(entry, Offset::MAX);
             record.message = record.message.preview(context.body_bytes_max);
+            record.reactions = Reactions::NONE;
             let users = readers.iter().map(count).collect();
             let event = FeedEvent {
                 stream: key.clone(),

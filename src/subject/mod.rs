@@ -31,6 +31,7 @@ use arc_swap::ArcSwap;
 pub(crate) use self::gather::{GatherId, Gathers};
 pub(crate) use self::session::OpenRequest;
 pub use self::session::{ProtocolNeeds, Queued, Recovery, SessionHandle};
+pub(crate) use self::subscriptions::WATCHED_MEMBERS_MAX;
 pub use self::subscriptions::{MemberStatus, SubscriptionCount, Subscriptions};
 use crate::auth::access::Access;
 use crate::config::Config;

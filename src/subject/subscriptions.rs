@@ -9,13 +9,15 @@ use std::time::{Duration, Instant};
 
 use crate::auth::access::{Basis, Lease, Leased};
 use crate::error::Refusal;
-use crate::id::{RoomName, StreamKey};
+use crate::id::{RoomName, StreamKey, UserId};
 use crate::link::MemberGrant;
 use crate::store::{Position, Resume};
 use crate::util::map::{Map, Set, secret_hash};
 
 /// Recent sends with `echo` off that are remembered. A guess at the sends without a receipt.
 const MUTED_MAX: usize = 1024;
+/// Maximum number of members that a session watches by their rooms. A user counts once for each room.
+pub(crate) const WATCHED_MEMBERS_MAX: usize = 8192;
 
 /// Whether the user of a session is a member of a room.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -61,6 +63,9 @@ pub struct Subscriptions {
     /// `None` until first used, to save memory.
     conversations: Option<Box<Conversations>>,
     watched: Set<StreamKey>,
+    /// The users that the client has asked to watch as members of rooms, each with at least one such room. While a user is here,
+    /// its subscription needs no other right: it falls back to [`Basis::Membership`].
+    watched_members: Map<UserId, Vec<RoomName>>,
     /// What the tokens for some of `rooms` say about the session.
     infos: Map<RoomName, Arc<str>>,
     /// The leases of `rooms` and `watched`, except those that are the default.
@@ -131,6 +136,7 @@ impl Subscriptions {
             && self.memberships.is_empty()
             && self.conversations.is_none()
             && self.watched.is_empty()
+            && self.watched_members.is_empty()
             && self.data.is_empty()
             && self.muted.is_empty()
     }
@@ -335,6 +341,57 @@ impl Subscriptions {
         self.remove(&Leased::Presence(key.clone()))
     }
 
+    /// Replaces the users that are watched as members of a room. Returns false, with none left, if they would be too many.
+    /// The caller changes the subscriptions themselves.
+    pub(crate) fn set_watched_members(&mut self, room: &RoomName, users: &[UserId]) -> bool {
+        self.watched_members.retain(|_, rooms| {
+            rooms.retain(|other| other != room);
+            !rooms.is_empty()
+        });
+        let others: usize = self.watched_members.values().map(Vec::len).sum();
+        if others + users.len() > WATCHED_MEMBERS_MAX {
+            return false;
+        }
+        for user in users {
+            (self.watched_members.entry(user.clone()).or_default()).push(room.clone());
+        }
+        true
+    }
+
+    /// Stops watching a user as a member of the rooms for which `ends` is true. Returns whether there was such a room.
+    pub(crate) fn unwatch_member(
+        &mut self,
+        user: &UserId,
+        mut ends: impl FnMut(&RoomName) -> bool,
+    ) -> bool {
+        let Some(rooms) = self.watched_members.get_mut(user) else {
+            return false;
+        };
+        let before = rooms.len();
+        rooms.retain(|room| !ends(room));
+        let left = rooms.len();
+        if left == 0 {
+            self.watched_members.swap_remove(user);
+        }
+        left < before
+    }
+
+    /// Returns whether the presence of this user is watched as that of a member of some room.
+    pub(crate) fn is_watched_member(&self, key: &StreamKey) -> bool {
+        matches!(key, StreamKey::Inbox(user) if self.watched_members.contains_key(user))
+    }
+
+    /// Returns the users that were watched only as members, and have no room left. Their subscriptions have to end.
+    pub(crate) fn former_members(&self) -> Vec<StreamKey> {
+        let former = |(leased, lease): (&Leased, &Lease)| match leased {
+            Leased::Presence(key @ StreamKey::Inbox(_)) if lease.basis == Basis::Membership => {
+                (!self.is_watched_member(key)).then(|| key.clone())
+            }
+            _ => None,
+        };
+        self.leases.iter().filter_map(former).collect()
+    }
+
     // ---- leases ---------------------------------------------------------------------------------
 
     /// Returns the rooms and presence subscriptions.
@@ -355,7 +412,7 @@ impl Subscriptions {
 
     /// Replaces a lease by the result of `change`, or removes the room or subscription if that is a refusal. Returns the
     /// result, or `None` if the session has no such room or subscription. `change` also gets the user's status in the room
-    /// whose lease this is.
+    /// whose lease this is. A refusal does not remove a user who is watched as a member.
     pub(crate) fn update_lease(
         &mut self,
         leased: &Leased,
@@ -366,7 +423,12 @@ impl Subscriptions {
             Leased::Presence(key) => self.is_watching(key).then_some(MemberStatus::NoMember),
         }?;
         let lease = self.leases.get(leased).copied().unwrap_or_default();
-        let changed = change(lease, status);
+        let changed = change(lease, status).or_else(|refusal| match leased {
+            Leased::Presence(key) if self.is_watched_member(key) => {
+                Ok(Lease::new(Basis::Membership, None))
+            }
+            _ => Err(refusal),
+        });
         match changed {
             Ok(lease) => self.set_lease(leased, lease),
             Err(_) => _ = self.remove(leased),

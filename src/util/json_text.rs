@@ -76,7 +76,7 @@ pub fn decoded_len(json: &str) -> usize {
 }
 
 /// Returns the index after the quote that ends the string whose text begins at `at`.
-fn string_end(json: &[u8], mut at: usize) -> usize {
+pub(crate) fn string_end(json: &[u8], mut at: usize) -> usize {
     while let Some(next) = json.get(at..).and_then(|rest| memchr2(b'"', b'\\', rest)) {
         at += next + 1;
         if json[at - 1] == b'"' {

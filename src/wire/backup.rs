@@ -16,6 +16,7 @@ impl Wire for SavedMessage {
             accepted_ms: self.accepted_ms,
             is_acked: self.is_acked,
             number: self.number,
+            reactions: self.reactions.into_proto(),
         }
     }
 
@@ -26,6 +27,7 @@ impl Wire for SavedMessage {
             accepted_ms: number(proto.accepted_ms)?,
             is_acked: proto.is_acked,
             number: number(proto.number)?,
+            reactions: Wire::from_proto(proto.reactions)?,
         })
     }
 }

@@ -48,6 +48,10 @@ impl Wire for ChangeKind {
             Self::Finish => Kind::Finish,
             Self::Cancel => Kind::Cancel,
             Self::Replace => Kind::Replace,
+            Self::React => Kind::React,
+            Self::Unreact => Kind::Unreact,
+            Self::RoomData => Kind::RoomData,
+            Self::Prefs => Kind::Prefs,
         })
     }
 
@@ -59,6 +63,10 @@ impl Wire for ChangeKind {
             Ok(Kind::Finish) => Ok(Self::Finish),
             Ok(Kind::Cancel) => Ok(Self::Cancel),
             Ok(Kind::Replace) => Ok(Self::Replace),
+            Ok(Kind::React) => Ok(Self::React),
+            Ok(Kind::Unreact) => Ok(Self::Unreact),
+            Ok(Kind::RoomData) => Ok(Self::RoomData),
+            Ok(Kind::Prefs) => Ok(Self::Prefs),
             Ok(Kind::Unspecified) | Err(_) => Err(WireError::UnknownKind("change")),
         }
     }
@@ -72,6 +80,7 @@ pub(super) fn write_change(change: MessageChange<'_>, text: &Bytes) -> proto::Me
         target: text.slice_ref(change.target.as_bytes()),
         offset: change.offset,
         version: change.version.into_proto(),
+        count: change.count,
     }
 }
 
@@ -79,9 +88,15 @@ pub(super) fn write_change(change: MessageChange<'_>, text: &Bytes) -> proto::Me
 pub(super) fn read_change(proto: &proto::MessageChange) -> Result<MessageChange<'_>, WireError> {
     let (author, target) = (text(&proto.author)?, text(&proto.target)?);
     ensure(author.is_empty() || UserId::check(author).is_ok(), "author")?;
-    ensure(is_request_id(target), "target")?;
+    let kind = ChangeKind::from_proto(proto.kind)?;
+    ensure(
+        is_request_id(target) || kind.is_patch() && target.is_empty(),
+        "target",
+    )?;
+    ensure(proto.count < 1 << 21, "count of a reaction")?;
     Ok(MessageChange {
-        kind: Wire::from_proto(proto.kind)?,
+        kind,
+        count: proto.count,
         author,
         target,
         offset: number(proto.offset)?,
@@ -89,10 +104,10 @@ pub(super) fn read_change(proto: &proto::MessageChange) -> Result<MessageChange<
     })
 }
 
-/// Reads a message that must be a change.
+/// Reads a message that must be the change of another.
 pub(super) fn read_change_message(proto: Option<proto::Message>) -> Result<Message, WireError> {
     let change: Message = required(proto)?;
-    ensure(change.is_change(), "change")?;
+    ensure(change.is_change() && !change.is_patch(), "change")?;
     Ok(change)
 }
 
@@ -103,11 +118,15 @@ pub(super) fn write_revision(revision: &Revision) -> proto::Revision {
         version: step.version.into_proto(),
         change: Some(step.change.clone().into_proto()),
     };
+    let reacted = revision.reactions.as_deref();
     proto::Revision {
+        reactions: reacted.and_then(|log| log.folded.clone().into_proto()),
+        reacted_offset: reacted.map_or(0, |log| log.offset),
+        reacted_version: reacted.map_or(0, |log| log.version.into_proto()),
         offset: revision.folded.offset,
         version: revision.folded.version.into_proto(),
         id: revision.folded.id.to_string(),
-        steps: revision.steps().iter().map(step).collect(),
+        steps: revision.all_steps().map(step).collect(),
         ending_offset: revision.ending.map_or(0, |ending| ending.offset),
         ending_version: revision
             .ending
@@ -133,14 +152,24 @@ pub(super) fn read_revision(proto: proto::Revision, entry: &mut Entry) -> Result
             change: read_change_message(step.change)?,
         })
     })?;
-    let offsets = [entry.offset]
-        .into_iter()
-        .chain((folded.offset > 0).then_some(folded.offset));
-    let offsets = offsets.chain(steps.iter().map(|step| step.offset));
-    ensure(
-        offsets.is_sorted_by(|one, next| one < next),
-        "order of changes",
-    )?;
+    let reacted = (
+        number(proto.reacted_offset)?,
+        Wire::from_proto(proto.reacted_version)?,
+    );
+    for (last_folded, are_reactions) in [(folded.offset, false), (reacted.0, true)] {
+        let own = steps
+            .iter()
+            .filter(|step| step.change.is_reaction() == are_reactions);
+        let offsets = [entry.offset]
+            .into_iter()
+            .chain((last_folded > 0).then_some(last_folded));
+        let offsets = offsets.chain(own.map(|step| step.offset));
+        ensure(
+            offsets.is_sorted_by(|one, next| one < next),
+            "order of changes",
+        )?;
+    }
+    entry.set_reactions(Wire::from_proto(proto.reactions)?, reacted);
     let (offset, version) = (proto.ending_offset, Wire::from_proto(proto.ending_version)?);
     entry.set_changes(
         folded,

@@ -70,6 +70,7 @@ impl Wire for Step {
                 remove: update.removed().to_vec().into_proto(),
                 may_write: update.options().rights.map(may_write),
                 shows_history: update.options().history,
+                data: update.options().data.clone().map(Wire::into_proto),
                 above: above.into_proto(),
             }),
             Self::Expel {
@@ -101,11 +102,14 @@ impl Wire for Step {
                 room,
                 user,
                 wants_last,
+                wants_data,
             } => step::Kind::Summary(step::Summary {
                 room: room.into_proto(),
                 user: user.into_proto(),
                 wants_last,
+                wants_data,
             }),
+            Self::Data(room) => step::Kind::Data(room.into_proto()),
             Self::Reserve { user, room } => step::Kind::Reserve(place(user, room)),
             Self::Release { user, room } => step::Kind::Release(place(user, room)),
             Self::Index(write) => step::Kind::Index(write.into_proto()),
@@ -121,6 +125,7 @@ impl Wire for Step {
                 let options = MemberOptions {
                     rights: request.may_write.map(rights),
                     history: request.shows_history,
+                    data: optional(request.data)?,
                 };
                 let (add, remove) = (
                     Vec::from_proto(request.add)?,
@@ -162,7 +167,9 @@ impl Wire for Step {
                 room: Wire::from_proto(summary.room)?,
                 user: Wire::from_proto(summary.user)?,
                 wants_last: summary.wants_last,
+                wants_data: summary.wants_data,
             },
+            step::Kind::Data(room) => Self::Data(Wire::from_proto(room)?),
             step::Kind::Reserve(reserve) => Self::Reserve {
                 user: Wire::from_proto(reserve.user)?,
                 room: Wire::from_proto(reserve.room)?,
@@ -242,6 +249,7 @@ impl Wire for StepAnswer {
                 more: page.more,
             }),
             Self::Summary(summary) => Kind::Summary(summary.into_proto()),
+            Self::Data(data) => Kind::Data(data.into_proto()),
             Self::Rooms(rooms) => Kind::Rooms(step_answer::Rooms {
                 rooms: rooms.into_proto(),
             }),
@@ -263,6 +271,7 @@ impl Wire for StepAnswer {
                 more: page.more,
             }),
             Kind::Summary(summary) => Self::Summary(Box::new(Wire::from_proto(summary)?)),
+            Kind::Data(data) => Self::Data(Wire::from_proto(data)?),
             Kind::Rooms(list) => Self::Rooms(Vec::from_proto(list.rooms)?),
         })
     }
@@ -276,6 +285,7 @@ impl Wire for Member {
             user: self.user.into_proto(),
             may_write: may_write(self.rights),
             read: Some(self.read.into_proto()),
+            data: self.data.into_proto(),
         }
     }
 
@@ -284,6 +294,7 @@ impl Wire for Member {
             user: Wire::from_proto(proto.user)?,
             rights: rights(proto.may_write),
             read: required(proto.read)?,
+            data: Wire::from_proto(proto.data)?,
         })
     }
 }
@@ -302,6 +313,10 @@ impl Wire for RoomSummary {
         step_answer::Summary {
             may_write: may_write(self.rights),
             unread: self.unread,
+            mentions: self.mentions,
+            data: self.data.into_proto(),
+            prefs: self.prefs.into_proto(),
+            data_bytes: self.data_bytes,
             read: Some(self.read.into_proto()),
             top: Some(self.top.into_proto()),
             last,
@@ -312,6 +327,10 @@ impl Wire for RoomSummary {
         let mut summary = Self {
             rights: rights(proto.may_write),
             unread: number(proto.unread)?,
+            mentions: number(proto.mentions)?,
+            data: Wire::from_proto(proto.data)?,
+            prefs: Wire::from_proto(proto.prefs)?,
+            data_bytes: proto.data_bytes,
             read: required(proto.read)?,
             top: required(proto.top)?,
             recency: None,

@@ -34,12 +34,13 @@ use crate::protocol::room::RosterPage;
 use crate::protocol::{Recipient, Shared, TransientMessages};
 use crate::ring::{Digest, PartitionId};
 use crate::store::{
-    AgePoint, Bookmark, ChangeKind, Chunk, CopyChange, CopyExtent, Count, Cursor, Entry, Epoch,
-    EpochId, Eviction, FeedOffsets, Folded, Forgotten, History, JournalRecord, KeptOperation, Key,
-    KeyedEntry, MembershipRecord, Message, MessageChange, MessageKey, MessageName, MessageState,
-    Meta, Milestone, Offset, Operation, Part, Position, RecordLocation, Recount, Resume, Rights,
-    Run, SavedMessage, SavedStream, SendCondition, SentMark, Skipped, SnapshotMeta, StreamHash,
-    StreamHistory, StreamState, Tally, Timeline, Value, Version, Versioned,
+    AgePoint, Alerts, Bookmark, ChangeKind, Chunk, CopyChange, CopyExtent, Count, Cursor, Data,
+    Entry, Epoch, EpochId, Eviction, FeedOffsets, Folded, Forgotten, History, JournalRecord,
+    KeptOperation, Key, KeyedEntry, MemberDetails, MembershipRecord, Mentions, Message,
+    MessageChange, MessageKey, MessageName, MessageState, Meta, Milestone, NumberSet, Offset,
+    Operation, Part, Position, Prefs, Reaction, Reactions, RecordLocation, Recount, Resume, Rights,
+    Run, SavedMessage, SavedStream, SendCondition, SentMark, Skipped, SnapshotMeta, Stamp,
+    StreamHash, StreamHistory, StreamState, Tally, Timeline, Value, Version, Versioned,
 };
 use crate::util::trace::TraceContext;
 
@@ -184,6 +185,7 @@ fn cursor(place: Bookmark) -> Cursor {
 
 pub fn saved_stream() -> SavedStream {
     let message = SavedMessage {
+        reactions: reactions(),
         number: 0,
         message: Message::new(&user("ann"), "m1", "1", 300, false),
         version: Version(301),
@@ -233,6 +235,7 @@ fn backup_answers() -> [(&'static str, Answer); 2] {
 fn steps() -> [(&'static str, Request); 3] {
     let room = || RoomName::new("lobby").unwrap();
     let options = MemberOptions {
+        data: Some(data()),
         rights: Some(Rights::Read),
         history: Some(false),
     };
@@ -267,10 +270,12 @@ fn steps() -> [(&'static str, Request); 3] {
             query,
         },
         Step::Summary {
+            wants_data: true,
             room: room(),
             user: user("bob"),
             wants_last: true,
         },
+        Step::Data(room()),
         Step::Reserve {
             user: user("bob"),
             room: room(),
@@ -322,11 +327,16 @@ fn inspections() -> [Inspection; 7] {
 fn step_results() -> Answer {
     let (rights, read) = (Rights::ReadWrite, position(4));
     let member = Member {
+        data: data(),
         user: user("bob"),
         rights,
         read,
     };
     let summary = RoomSummary {
+        mentions: 2,
+        data: data(),
+        prefs: prefs(),
+        data_bytes: 18,
         rights,
         unread: 300,
         read,
@@ -343,6 +353,7 @@ fn step_results() -> Answer {
     };
     Answer::Steps(vec![
         Err(Outcome::TooMany),
+        Ok(StepAnswer::Data(data())),
         Ok(StepAnswer::Done),
         Ok(StepAnswer::NotMember),
         Ok(StepAnswer::UnknownPosition),
@@ -574,6 +585,9 @@ fn requests_of_listeners() -> Vec<(&'static str, Request)> {
         UpdateKind::Read(18),
         UpdateKind::Removed,
         UpdateKind::RemovedLater,
+        UpdateKind::Data,
+        UpdateKind::Prefs(Prefs::default()),
+        UpdateKind::RoomData(data()),
     ];
     let news = MemberNews {
         changes: kinds
@@ -608,6 +622,7 @@ fn requests_of_listeners() -> Vec<(&'static str, Request)> {
         at: None,
         latest: 5,
         reads_archive: false,
+        around: Some(MessageName::new("alice", "m1")),
         reader: Some(Box::new(reader)),
     };
     let check = Question::Membership {
@@ -632,6 +647,10 @@ fn requests_of_listeners() -> Vec<(&'static str, Request)> {
 fn answers_for_listeners() -> [(&'static str, Answer); 5] {
     let check = |check| Answer::Membership(Box::new(check));
     let member = MemberCheck::Member {
+        changed: crate::link::ChangedData {
+            room: Some(data()),
+            prefs: Some(prefs()),
+        },
         grant: GRANT,
         start: position(17),
         has_gap: true,
@@ -667,6 +686,7 @@ fn requests_of_rooms() -> Vec<(&'static str, Request)> {
                 at: Some(position(17)),
                 latest: 0,
                 reads_archive: false,
+                around: None,
                 reader: None,
             }),
         ),
@@ -917,7 +937,7 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
     all
 }
 
-const OUTCOMES: [(&str, Outcome); 22] = [
+const OUTCOMES: [(&str, Outcome); 25] = [
     ("done", Outcome::Done),
     ("offline", Outcome::Offline),
     ("unreachable", Outcome::Unreachable),
@@ -938,6 +958,9 @@ const OUTCOMES: [(&str, Outcome); 22] = [
     ("wrong form", Outcome::WrongForm),
     ("too large", Outcome::TooLarge),
     ("not allowed", Outcome::NotAllowed),
+    ("no member", Outcome::NoMember),
+    ("data too large", Outcome::DataTooLarge),
+    ("too many reactions", Outcome::TooManyReactions),
     ("too many", Outcome::TooMany),
     ("rate limited", Outcome::RateLimited),
 ];
@@ -1115,6 +1138,7 @@ pub fn replicas() -> Vec<Request> {
     };
     let (stream, key) = (inbox("bob"), message().key(&inbox("bob")));
     let new = |is_restored| Operation::Append {
+        reactions: Reactions::default(),
         stream: stream.clone(),
         key,
         message: message(),
@@ -1144,7 +1168,7 @@ pub fn replicas() -> Vec<Request> {
             state: Versioned::removed(VERSION),
             through: 20,
         },
-        Operation::RememberId(key),
+        Operation::RememberId(key, Some(user("bob"))),
         Operation::ForgetIds(20),
         Operation::ForgetFloors(20),
         Operation::Barrier,
@@ -1190,7 +1214,14 @@ fn of_members() -> Vec<Operation> {
         has_read: true,
         is_pending: true,
         notice: 15,
-        own: crate::store::OwnMessages::new(vec![Run { first: 7, last: 7 }]),
+        details: MemberDetails {
+            own: NumberSet::new(vec![Run { first: 7, last: 7 }]),
+            mentioned: NumberSet::new(vec![Run { first: 8, last: 9 }]),
+            data: data(),
+            prefs: prefs(),
+            prefs_version: VERSION,
+        }
+        .into(),
     };
     let put = |(key, value)| Operation::Put {
         stream: stream.clone(),
@@ -1204,6 +1235,7 @@ fn of_members() -> Vec<Operation> {
     let entries = [
         (Key::Tally, Value::Tally(tally.into())),
         (Key::Members, Value::Removed),
+        (Key::Data, Value::Data(data())),
         (Key::Member(user("alice")), Value::Member(member)),
         (Key::Member(user("alice")), Value::Leaving),
         (Key::Rooms, Value::Removed),
@@ -1211,6 +1243,7 @@ fn of_members() -> Vec<Operation> {
     ];
     let mut operations = Vec::from(entries.map(put));
     operations.push(Operation::Append {
+        reactions: reactions(),
         stream: stream.clone(),
         key: message().key(&stream),
         message: message(),
@@ -1232,11 +1265,56 @@ fn of_members() -> Vec<Operation> {
 }
 
 /// Returns a change with every field.
+fn data() -> Data {
+    Data::parse(r#"{"title":"a"}"#).expect("an object")
+}
+
+fn prefs() -> Prefs {
+    Prefs {
+        alerts: Alerts::Mentions,
+        data: data(),
+    }
+}
+
+fn reactions() -> Reactions {
+    let (users, stamp) = (
+        [user("ann"), user("bob")],
+        Stamp {
+            version: VERSION,
+            is_of_backend: true,
+        },
+    );
+    let of = |name| users.iter().map(move |user| Reaction { name, user, stamp });
+    of("👍").chain(of("+1")).collect()
+}
+
+fn reaction() -> Message {
+    let change = Some(MessageChange {
+        author: "bob",
+        count: 2,
+        ..MessageChange::new(ChangeKind::React, "m1")
+    });
+    Message::joined(
+        "ann",
+        "r1",
+        Meta {
+            change,
+            ..Meta::default()
+        },
+        "\"+1\"",
+        300,
+        false,
+    )
+}
+
 fn message_change() -> Message {
     let meta = Meta {
         state: Some(MessageState::TimedOut),
         timeout: crate::store::OpenTimeout::from_seconds(600).expect("a timeout"),
         is_truncated: true,
+        is_silent: true,
+        mentions: Some(Mentions("ann\ncy")),
+        reactions: r#"{"+1":{"count":1,"users":["ann"]}}"#,
         change: Some(MessageChange {
             author: "bob",
             offset: 18,

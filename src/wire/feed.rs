@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::changes::read_change_message;
 use super::field::{ensure, list, number, optional, required};
 use super::proto::feed_event::Kind;
 use super::proto::{feed_event, message_page};
@@ -78,6 +79,8 @@ impl Wire for MessageRecord {
             position: Some(self.position.into_proto()),
             version: self.version.into_proto(),
             revision: self.revision.into_proto(),
+            reactions: self.reactions.into_proto(),
+            cause: self.cause.map(|cause| Box::new(cause.into_proto())),
         }
     }
 
@@ -98,6 +101,11 @@ fn read_record(
         position: required(proto.position)?,
         version: Wire::from_proto(proto.version)?,
         revision: Wire::from_proto(proto.revision)?,
+        reactions: Wire::from_proto(proto.reactions)?,
+        cause: proto
+            .cause
+            .map(|cause| read_change_message(Some(*cause)))
+            .transpose()?,
     })
 }
 
@@ -107,7 +115,8 @@ impl Wire for UnreadCount {
     fn into_proto(self) -> Self::Proto {
         feed_event::UnreadCount {
             user: self.user.into_proto(),
-            count: self.count,
+            count: self.count.into(),
+            is_mentioned: self.is_mentioned,
         }
     }
 
@@ -115,6 +124,7 @@ impl Wire for UnreadCount {
         Ok(Self {
             user: Wire::from_proto(proto.user)?,
             count: number(proto.count)?,
+            is_mentioned: proto.is_mentioned,
         })
     }
 }
@@ -126,6 +136,7 @@ impl Wire for FeedEvent {
         let kind = match self.kind {
             EventKind::Message(record) => Kind::Message(record.into_proto()),
             EventKind::Changed(record) => Kind::Changed(record.into_proto()),
+            EventKind::Reacted(record) => Kind::Reacted(record.into_proto()),
             EventKind::Unread { users, record } => Kind::Unread(feed_event::Unread {
                 users: users.to_vec().into_proto(),
                 record: Some(record.into_proto()),
@@ -170,6 +181,7 @@ fn read_event(proto: proto::FeedEvent, appended: Option<&Message>) -> Result<Fee
     let kind = match proto.kind.ok_or(WireError::UnknownKind("event"))? {
         Kind::Message(record) => EventKind::Message(read_record(record, appended)?),
         Kind::Changed(record) => EventKind::Changed(Wire::from_proto(record)?),
+        Kind::Reacted(record) => EventKind::Reacted(Wire::from_proto(record)?),
         Kind::Unread(unread) => {
             ensure(!unread.users.is_empty(), "users of an event")?;
             EventKind::Unread {
@@ -270,6 +282,7 @@ impl Wire for Messages {
             top: Some(self.top.into_proto()),
             recovered: self.recovered,
             more: self.more,
+            newer: self.newer,
         }
     }
 
@@ -283,6 +296,7 @@ impl Wire for Messages {
             top: required(proto.top)?,
             recovered: proto.recovered,
             more: proto.more,
+            newer: proto.newer,
         })
     }
 }

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use super::field::{ensure, number, required};
+use super::field::{at_most, ensure, number, required};
 use super::proto::{key, tally, versioned};
 use super::{Wire, WireError, proto};
 use crate::id::UserId;
 use crate::protocol::is_request_id;
 use crate::store::{
-    Key, KeyedEntry, MembershipRecord, MessageName, Milestone, OwnMessages, Rights, Run, TRAIL_MAX,
-    Tally, Value, Version, Versioned,
+    Key, KeyedEntry, MemberDetails, MembershipRecord, MessageName, Milestone, NumberSet, Rights,
+    Run, TRAIL_MAX, Tally, Value, Version, Versioned,
 };
 
 /// Maximum length of [`Key::Named`], in bytes.
@@ -36,6 +36,7 @@ impl Wire for Key {
             Self::MessagesFrom(sender) => key::Kind::MessagesFrom(sender.into_proto()),
             Self::Sent => key::Kind::Sent(proto::Empty {}),
             Self::Tally => key::Kind::Tally(proto::Empty {}),
+            Self::Data => key::Kind::Data(proto::Empty {}),
             Self::Members => key::Kind::Members(proto::Empty {}),
             Self::Member(user) => key::Kind::Member(user.into_proto()),
             Self::Rooms => key::Kind::Rooms(proto::Empty {}),
@@ -52,6 +53,7 @@ impl Wire for Key {
             key::Kind::MessagesFrom(sender) => Self::MessagesFrom(Wire::from_proto(sender)?),
             key::Kind::Sent(_) => Self::Sent,
             key::Kind::Tally(_) => Self::Tally,
+            key::Kind::Data(_) => Self::Data,
             key::Kind::Members(_) => Self::Members,
             key::Kind::Member(user) => Self::Member(Wire::from_proto(user)?),
             key::Kind::Rooms(_) => Self::Rooms,
@@ -92,6 +94,7 @@ impl Wire for Versioned {
                 versioned::Value::Tally(Arc::unwrap_or_clone(tally).into_proto())
             }
             Value::Member(record) => versioned::Value::Member(record.into_proto()),
+            Value::Data(data) => versioned::Value::Data(data.into_proto()),
             Value::Leaving => versioned::Value::Leaving(proto::Empty {}),
             Value::Indexed => versioned::Value::Indexed(proto::Empty {}),
             Value::Removed => versioned::Value::Removed(proto::Empty {}),
@@ -107,6 +110,7 @@ impl Wire for Versioned {
             versioned::Value::Number(number) => Value::Number(number),
             versioned::Value::Tally(tally) => Value::Tally(Arc::new(Wire::from_proto(tally)?)),
             versioned::Value::Member(record) => Value::Member(Wire::from_proto(record)?),
+            versioned::Value::Data(data) => Value::Data(Wire::from_proto(data)?),
             versioned::Value::Leaving(_) => Value::Leaving,
             versioned::Value::Indexed(_) => Value::Indexed,
             versioned::Value::Removed(_) | versioned::Value::Deleted(_) => Value::Removed,
@@ -151,17 +155,22 @@ impl Wire for MembershipRecord {
             has_read: self.has_read,
             is_pending: self.is_pending,
             notice: self.notice,
-            own: self.own.runs().to_vec().into_proto(),
+            own: self.details.own.clone().into_proto(),
+            mentioned: self.details.mentioned.clone().into_proto(),
+            data: self.details.data.clone().into_proto(),
+            prefs: self.details.prefs.clone().into_proto(),
+            prefs_version: self.details.prefs_version.into_proto(),
         }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        let own = Vec::<Run>::from_proto(proto.own)?;
-        let is_rising = own.is_sorted_by(|one, next| one.last < next.first);
-        ensure(
-            is_rising && own.len() <= OwnMessages::RUNS_MAX,
-            "own messages",
-        )?;
+        let details = MemberDetails {
+            own: Wire::from_proto(proto.own)?,
+            mentioned: Wire::from_proto(proto.mentioned)?,
+            data: Wire::from_proto(proto.data)?,
+            prefs: Wire::from_proto(proto.prefs)?,
+            prefs_version: Wire::from_proto(proto.prefs_version)?,
+        };
         Ok(Self {
             rights: if proto.is_read_only {
                 Rights::Read
@@ -175,8 +184,25 @@ impl Wire for MembershipRecord {
             has_read: proto.has_read,
             is_pending: proto.is_pending,
             notice: number(proto.notice)?,
-            own: OwnMessages::new(own),
+            details: details.into(),
         })
+    }
+}
+
+impl Wire for NumberSet {
+    type Proto = Vec<tally::Run>;
+
+    fn into_proto(self) -> Self::Proto {
+        self.runs().to_vec().into_proto()
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let runs: Vec<Run> = at_most(Self::RUNS_MAX, proto)?;
+        ensure(
+            runs.is_sorted_by(|one, next| one.last < next.first),
+            "order of runs",
+        )?;
+        Ok(Self::new(runs))
     }
 }
 

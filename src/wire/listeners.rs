@@ -4,10 +4,10 @@ use super::field::{ensure, list, number, optional, required};
 use super::proto::{member_check, member_event};
 use super::{Wire, WireError, proto};
 use crate::link::{
-    Announcement, IndexPage, MemberCheck, MemberEvent, MemberGrant, MemberNews, PageReader,
-    UpdateKind,
+    Announcement, ChangedData, IndexPage, MemberCheck, MemberEvent, MemberGrant, MemberNews,
+    PageReader, UpdateKind,
 };
-use crate::store::{Rights, Version};
+use crate::store::{Prefs, Rights, Version};
 
 fn rights(may_write: bool) -> Rights {
     if may_write {
@@ -15,6 +15,11 @@ fn rights(may_write: bool) -> Rights {
     } else {
         Rights::Read
     }
+}
+
+fn new_prefs(prefs: Prefs) -> proto::NewPrefs {
+    let prefs = prefs.into_proto();
+    proto::NewPrefs { prefs }
 }
 
 impl Wire for MemberGrant {
@@ -49,11 +54,14 @@ impl Wire for MemberCheck {
                 start,
                 has_gap,
                 now,
+                changed,
             } => member_check::Kind::Member(member_check::Member {
                 grant: Some(grant.into_proto()),
                 start: Some(start.into_proto()),
                 has_gap,
                 now: Some(now.into_proto()),
+                room_data: changed.room.map(Wire::into_proto),
+                prefs: changed.prefs.map(new_prefs),
             }),
         };
         proto::MemberCheck { kind: Some(kind) }
@@ -68,6 +76,10 @@ impl Wire for MemberCheck {
                 start: required(member.start)?,
                 has_gap: member.has_gap,
                 now: required(member.now)?,
+                changed: ChangedData {
+                    room: optional(member.room_data)?,
+                    prefs: optional(member.prefs.map(|new| new.prefs))?,
+                },
             },
         })
     }
@@ -125,6 +137,9 @@ impl Wire for MemberEvent {
             UpdateKind::Terms => member_event::Kind::Terms(proto::Empty {}),
             UpdateKind::Removed => member_event::Kind::Removed(proto::Empty {}),
             UpdateKind::Read(offset) => member_event::Kind::Read(offset),
+            UpdateKind::Data => member_event::Kind::Data(proto::Empty {}),
+            UpdateKind::Prefs(prefs) => member_event::Kind::Prefs(new_prefs(prefs)),
+            UpdateKind::RoomData(data) => member_event::Kind::RoomData(data.into_proto()),
             UpdateKind::RemovedLater => member_event::Kind::RemovedLater(proto::Empty {}),
         };
         proto::MemberEvent {
@@ -140,6 +155,9 @@ impl Wire for MemberEvent {
             member_event::Kind::Terms(_) => UpdateKind::Terms,
             member_event::Kind::Removed(_) => UpdateKind::Removed,
             member_event::Kind::Read(offset) => UpdateKind::Read(number(offset)?),
+            member_event::Kind::Data(_) => UpdateKind::Data,
+            member_event::Kind::Prefs(new) => UpdateKind::Prefs(Wire::from_proto(new.prefs)?),
+            member_event::Kind::RoomData(data) => UpdateKind::RoomData(Wire::from_proto(data)?),
             member_event::Kind::RemovedLater(_) => UpdateKind::RemovedLater,
         };
         Ok(Self {

@@ -8,6 +8,7 @@ mod backup;
 mod changes;
 mod codec;
 mod conversations;
+mod data;
 #[cfg(test)]
 pub(crate) mod examples;
 mod feed;
@@ -75,7 +76,7 @@ pub mod proto {
 }
 
 /// The version of the protocol between nodes. Each change of its messages raises it, and a node refuses peers with another one.
-pub const PROTOCOL_VERSION: u32 = 34;
+pub const PROTOCOL_VERSION: u32 = 35;
 
 /// Why a value from a peer or from the disk is refused. Nothing of it was used, and the same bytes would be refused again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -15,8 +15,8 @@ use crate::id::{RoomName, SessionId, StreamKey, UserId};
 use crate::protocol::is_request_id;
 use crate::store::{
     AgePoint, Chunk, CopyExtent, Count, Entry, Epoch, EpochId, Forgotten, History, KeptOperation,
-    Message, MessageKey, Meta, Offset, OpenTimeout, Operation, Position, Process, Recount,
-    ResumePoint, Sender, SnapshotMeta, StreamHash, StreamState, Timeline,
+    Mentions, Message, MessageKey, Meta, Offset, OpenTimeout, Operation, Position, Process,
+    Recount, ResumePoint, Sender, SnapshotMeta, StreamHash, StreamState, Timeline,
 };
 
 /// Returns true if these offsets rise strictly, and are between 1 and `end`.
@@ -84,8 +84,13 @@ impl Wire for Message {
 /// Converts the [`Meta`] of a message except its session. Returns `None` if there
 /// is nothing else. Its texts are slices of `text`, and are not copied.
 pub(super) fn write_meta(meta: Meta<'_>, text: &Bytes) -> Option<Box<proto::Meta>> {
-    let changes = meta.state.is_some() || meta.change.is_some();
-    (meta.is_unsigned || meta.is_truncated || meta.text_bytes() > 0 || changes).then(|| {
+    let session = meta.session;
+    (meta
+        != Meta {
+            session,
+            ..Meta::default()
+        })
+    .then(|| {
         let [session_info, room_info, tags] =
             meta.texts().map(|part| text.slice_ref(part.as_bytes()));
         Box::new(proto::Meta {
@@ -97,6 +102,11 @@ pub(super) fn write_meta(meta: Meta<'_>, text: &Bytes) -> Option<Box<proto::Meta
             timeout_s: (meta.timeout != OpenTimeout::default())
                 .then(|| meta.timeout.seconds().into()),
             is_truncated: meta.is_truncated,
+            is_silent: meta.is_silent,
+            mentions: meta
+                .mentions
+                .map(|users| text.slice_ref(users.0.as_bytes())),
+            reactions: text.slice_ref(meta.reactions.as_bytes()),
             change: meta.change.map(|change| write_change(change, text)),
         })
     })
@@ -126,13 +136,22 @@ pub(super) fn read_meta(
         state: optional(proto.state)?,
         timeout: timeout.ok_or(WireError::Invalid("timeout"))?,
         is_truncated: proto.is_truncated,
+        is_silent: proto.is_silent,
+        mentions: proto
+            .mentions
+            .as_deref()
+            .map(text)
+            .transpose()?
+            .map(Mentions),
+        reactions: text(&proto.reactions)?,
         change: proto.change.as_ref().map(read_change).transpose()?,
     };
     let is_short = |text: &&str| text.len() <= Meta::TEXT_BYTES_MAX;
     ensure(
-        meta.texts().iter().all(is_short),
-        "length of an info or of tags",
+        meta.texts().iter().chain([&meta.reactions]).all(is_short),
+        "length of an info, of tags or of reactions",
     )?;
+    ensure(meta.mentions.is_none_or(Mentions::is_valid), "mentions")?;
     Ok(meta)
 }
 
@@ -320,7 +339,9 @@ impl Wire for Operation {
                 age_ms,
                 is_restored,
                 count,
+                reactions,
             } => operation::Kind::Append(operation::Append {
+                reactions: reactions.into_proto(),
                 stream: Some(stream.into_proto()),
                 key: Some(key.into_proto()),
                 message: Some(message.into_proto()),
@@ -374,7 +395,10 @@ impl Wire for Operation {
                 offsets,
             }),
             Self::SkipTo(offset) => operation::Kind::SkipTo(offset),
-            Self::RememberId(id) => operation::Kind::RememberId(id.into_proto()),
+            Self::RememberId(id, user) => operation::Kind::RememberId(operation::RememberId {
+                key: Some(id.into_proto()),
+                user: user.map(Wire::into_proto),
+            }),
             Self::ForgetIds(through) => operation::Kind::ForgetIds(through),
             Self::ForgetFloors(through) => operation::Kind::ForgetFloors(through),
             Self::Put {
@@ -420,6 +444,7 @@ impl Wire for Operation {
                 version: Wire::from_proto(append.version)?,
                 age_ms: number(append.age_ms)?,
                 is_restored: append.is_restored,
+                reactions: Wire::from_proto(append.reactions)?,
                 count: Count {
                     number: number(append.number)?,
                     sender: match append.is_caught_up {
@@ -469,7 +494,9 @@ impl Wire for Operation {
                 offsets: list(evict.offsets, number)?,
             },
             operation::Kind::SkipTo(offset) => Self::SkipTo(number(offset)?),
-            operation::Kind::RememberId(id) => Self::RememberId(Wire::from_proto(id)?),
+            operation::Kind::RememberId(id) => {
+                Self::RememberId(required(id.key)?, optional(id.user)?)
+            }
             operation::Kind::ForgetIds(through) => Self::ForgetIds(number(through)?),
             operation::Kind::ForgetFloors(through) => Self::ForgetFloors(number(through)?),
             operation::Kind::Put(put) => Self::Put {

@@ -114,6 +114,7 @@ fn the_meta_of_a_message_survives_the_journal_and_a_backup() {
     let (mut journal, mut state) = (changes(), stream());
     state.entries[0].message = message.clone();
     let append = Operation::Append {
+        reactions: crate::store::Reactions::default(),
         stream: inbox("bob"),
         key: MessageKey([1; 16]),
         message: message.clone(),
@@ -302,6 +303,7 @@ fn a_replicated_message_is_little_larger_than_the_message_itself() {
     let message = Message::new(&from, id, &"1".repeat(128), message().ts_ms, true);
     let stream = inbox("user-000000000002");
     let operation = Operation::Append {
+        reactions: crate::store::Reactions::default(),
         key: message.key(&stream),
         stream,
         message,

@@ -8,7 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use ringpost::id::{StreamKey, UserId};
 use ringpost::protocol::api::backup::{Block, MEDIA_TYPE, RestoreRequest, RestoreStep};
-use ringpost::store::{Message, SavedMessage, SavedStream, Version};
+use ringpost::store::{Message, Reactions, SavedMessage, SavedStream, Version};
 use ringpost::wire::Wire as _;
 use serde_json::{Value, json};
 
@@ -561,6 +561,7 @@ fn a_block_is_refused_if_a_body_is_not_json_or_the_node_has_no_majority() {
             version: Version(1),
             accepted_ms: 0,
             is_acked: false,
+            reactions: Reactions::default(),
         }];
         let (stream, keyed) = (StreamKey::from(&bob), Vec::new());
         let block = Block(vec![SavedStream {

@@ -298,6 +298,7 @@ impl World {
         );
         let version = copy.next_version(node.members(self.cluster.now, partition).clock);
         let operation = Operation::Append {
+            reactions: ringpost::store::Reactions::default(),
             stream,
             key,
             message,

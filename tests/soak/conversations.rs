@@ -509,7 +509,14 @@ impl Desk {
             Action::Edit {
                 author: Author::User(user),
                 target,
-            } => (user, target, Change::Edit { body }),
+            } => (
+                user,
+                target,
+                Change::Edit {
+                    body,
+                    mentions: None,
+                },
+            ),
             Action::Delete {
                 author: Author::User(user),
                 target,

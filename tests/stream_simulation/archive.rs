@@ -21,7 +21,9 @@ fn read_pages(
 ) -> Vec<String> {
     let mut query = PageQuery {
         stream: stream.clone(),
+        around: None,
         before: None,
+        user: None,
         count,
         bytes_max: usize::MAX,
         visible_from: Version::default(),

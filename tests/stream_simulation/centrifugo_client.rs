@@ -12,8 +12,8 @@ use ringpost::store::{EpochId, Position};
 use serde_json::{Map, Value, json};
 
 use super::client::Library;
-use super::conversations::{Entry, Text};
-use super::ledger::Target;
+use super::conversations::{Entry, Text, joined_parts};
+use super::ledger::{Target, number_in};
 use super::observer::Delivery;
 use super::rooms::{Joined, Subscription};
 use super::scenario::{MS, SECOND};
@@ -377,17 +377,44 @@ impl World {
             body: &publication["data"],
         };
         self.observe_delivery(id, &delivery, publication);
-        let text = publication["data"].as_str().unwrap_or_default();
         match stream {
             _ if position.is_none() => self.take_transient(client, delivery.id),
             Target::Room(room) if self.scenario.conversations > 0 => {
-                let entry = match tag("ringpost.type") {
-                    "appended" => Entry::Appended(text),
-                    _ => Entry::Whole(Text::new(tag("ringpost.state"), text)),
-                };
-                self.take_entry(client, room, delivery.id, entry);
+                self.take_entry(client, room, delivery.id, entry_of(publication));
             }
             _ => self.take_message(client, delivery.id),
         }
+    }
+}
+
+/// Reads a publication in a conversation.
+fn entry_of(publication: &Value) -> Entry {
+    let data = &publication["data"];
+    let tag = |name: &str| {
+        publication["tags"][format!("ringpost.{name}")]
+            .as_str()
+            .unwrap_or_default()
+    };
+    // A tag that is missing is `null`.
+    let parsed = |name: &str| serde_json::from_str::<Value>(tag(name)).unwrap_or_default();
+    match tag("type") {
+        "appended" => Entry::Appended(
+            [data, &data["parts"], &data["text"]]
+                .map(joined_parts)
+                .concat(),
+        ),
+        "reacted" => Entry::Reacted {
+            name: tag("name").to_owned(),
+            user: number_in(tag("from"), "u").expect("the id of a user"),
+            is_on: parsed("on") == true,
+            count: tag("count").parse().expect("a number"),
+        },
+        _ => Entry::Whole(Text::of(&json!({
+            "state": tag("state"),
+            "body": data,
+            "silent": parsed("silent"),
+            "mentions": parsed("mentions"),
+            "reactions": parsed("reactions"),
+        }))),
     }
 }

@@ -163,6 +163,9 @@ impl World {
         for user in 0..self.scenario.users {
             for _ in 0..[1, 1, 2, 3][self.rng.random_range(0..4)] {
                 let mut habits = Habits::random(&mut self.rng);
+                if self.scenario.is_dense {
+                    habits.rhythm /= 4;
+                }
                 // The first client sends the last message to each room.
                 let is_first = self.clients.is_empty();
                 habits.speaks_centrifugo &= !is_first;
@@ -187,7 +190,12 @@ impl World {
                     fresh: (0, 0),
                 });
                 // The first nodes have started by then.
-                let first = self.rng.random_range(500 * MS..3 * SECOND);
+                let latest = if self.scenario.is_dense {
+                    SECOND
+                } else {
+                    3 * SECOND
+                };
+                let first = self.rng.random_range(500 * MS..latest);
                 self.after(first, world::Event::Wake(self.clients.len() - 1));
             }
         }
@@ -317,7 +325,8 @@ impl World {
         if self.quiet || habits.speaks_centrifugo {
             return;
         }
-        if self.rng.random_bool(0.25) {
+        // A dense run is short because it leaves these to the others.
+        if !self.scenario.is_dense && self.rng.random_bool(0.25) {
             let to = self.random_recipient();
             self.send_transient(client, to);
         }
@@ -504,7 +513,11 @@ impl World {
             Event::Message(message) if self.scenario.conversations == 0 => {
                 self.take_message(client, &message.id);
             }
-            Event::Message(_) | Event::Changed(_) | Event::Appended(_) | Event::Member { .. } => {
+            Event::Message(_)
+            | Event::Changed(_)
+            | Event::Appended(_)
+            | Event::Reacted(_)
+            | Event::Member { .. } => {
                 self.take_conversation_event(client, &event);
             }
             Event::Connected {
@@ -532,6 +545,8 @@ impl World {
             | Event::Error { .. }
             | Event::Joined { .. }
             | Event::Left { .. }
+            | Event::RoomData { .. }
+            | Event::Prefs { .. }
             | Event::Read { .. } => {}
             other => self.wrong_at(client, &format!("the unexpected event {other:?}")),
         }

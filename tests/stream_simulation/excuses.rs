@@ -43,6 +43,11 @@ pub enum Excuse {
     MissedRemoved,
     /// A member has missed a message: the room has dropped it, and the client was told of the gap.
     MissedDropped,
+    /// A count of mentions is too low: the owner had dropped messages, and had not committed that yet. The committed membership
+    /// does not have their mentions, and the stream no longer has them.
+    MentionWhileDropping,
+    /// A client counts a reaction of an erased user: its message is only in the archive, and readers get no event for those.
+    ErasedInArchive,
     /// One copy with `--min-copies auto`: the map had fewer than three members while the message was on its way.
     AloneInSmallCluster,
     /// A message has no outcome yet: an owner may have stored it, and it has found its stream full since. So it waits for its
@@ -61,7 +66,8 @@ pub enum Excuse {
     /// A removed member gets or sends a transient message: its node had lost touch with another one. No copy confirms these
     /// messages, so an owner that was replaced passes them on until it notices.
     RemovedWhileApart,
-    /// A new member gets `not_allowed`: it was added while its session was open, whose node had lost touch with another one.
+    /// A new member gets `not_allowed`: it was added while its session was open or just before, and the session's node had lost touch
+    /// with another one. The latter is a known fault: an owner that was replaced registers sessions without asking its replicas.
     AddedWhileApart,
     /// A session gets a message after the end of its token: its node has stood still since.
     ExpiredWhileApart,

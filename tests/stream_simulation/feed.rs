@@ -5,15 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::RngExt as _;
-use ringpost::config::WebhookEvent::{Changed, Member, Message, Read, Removed, Unread};
+use ringpost::config::WebhookEvent::{Changed, Member, Message, Reacted, Read, Removed, Unread};
 use ringpost::feed::{Health, QueueConfig, Response};
 use ringpost::id::{StreamKey, UserId};
 use ringpost::partition::FeedConfig;
 use ringpost::router::{FeedReader, Router};
 use ringpost::store::{
-    Consumer, EventKind, FeedEvent, FeedFilter, Key, MessageRecord, PartitionLog, Value, Version,
+    Alerts, Consumer, EventKind, FeedEvent, FeedFilter, Key, MessageRecord, PartitionLog, Value,
+    Version,
 };
 
+use super::conversations::Text;
 use super::excuses::Excuse;
 use super::ledger::Target;
 use super::scenario::{MEMORY_AMPLE, SECOND, Scenario};
@@ -31,7 +33,10 @@ const QUEUE: QueueConfig = QueueConfig {
 /// Returns the settings of all nodes.
 pub fn config(scenario: &Scenario) -> FeedConfig {
     let all = FeedConfig {
-        filter: FeedFilter::new(&[Message, Changed, Member, Read, Removed, Unread], true),
+        filter: FeedFilter::new(
+            &[Message, Changed, Reacted, Member, Read, Removed, Unread],
+            true,
+        ),
         bytes_max: scenario.memory / 4,
         unread_after_ms: 700,
     };
@@ -70,6 +75,8 @@ pub struct Told {
     /// The highest version of each membership, and whether that has ended it.
     members: BTreeMap<UserId, (Version, bool)>,
     notified: BTreeSet<UserId>,
+    /// The last `reacted` for each message, name and user: its version, and whether the reaction is on.
+    reactions: BTreeMap<(String, String, UserId), (Version, bool)>,
     /// The versions of the marks.
     removals: BTreeMap<Key, Version>,
 }
@@ -112,6 +119,18 @@ impl Told {
                 let known = self.removals.entry(key.clone()).or_default();
                 *known = (*version).max(*known);
             }
+            EventKind::Reacted(MessageRecord {
+                message, version, ..
+            }) => {
+                // The reaction of an erased user has lost its name, as its messages have lost their text.
+                let (name, is_on) = message.reaction()?;
+                let target = message.change().expect("a reaction is a change").target;
+                let known = self
+                    .reactions
+                    .entry((target.to_owned(), name.into_owned(), message.sender()))
+                    .or_default();
+                *known = (*version, is_on).max(*known);
+            }
             EventKind::Read { .. } | EventKind::Gap(_) => {}
         }
         None
@@ -121,11 +140,32 @@ impl Told {
     fn differs(&self, consumer: Consumer, key: &StreamKey, copy: &PartitionLog) -> Option<String> {
         for entry in copy.messages(key) {
             let (stored, told) = (entry.as_of(u64::MAX), self.messages.get(entry.message.id()));
+            let reactions = entry.reactions_as_of(u64::MAX);
             let is_same = |record: &MessageRecord| {
                 (record.message.state(), record.message.body()) == (stored.state(), stored.body())
+                    && record.message.mentions() == stored.mentions()
+                    && record.message.is_silent() == stored.is_silent()
+                    && (consumer == Consumer::Webhook || record.reactions == reactions)
             };
             if !told.is_some_and(|told| entry.is_open() || is_same(told)) {
                 return Some(format!("has {told:?} for {entry:?}"));
+            }
+            // The event of a removal stands for those of the reactions that it takes off.
+            let reacted = self
+                .reactions
+                .iter()
+                .filter(|((target, _, user), (version, is_on))| {
+                    let removal = self.removals.get(&Key::MessagesFrom(user.clone()));
+                    *is_on && target == stored.id() && removal < Some(version)
+                });
+            let reacted: BTreeSet<_> = reacted
+                .map(|((_, name, user), _)| (name.as_str(), user))
+                .collect();
+            let kept = reactions
+                .iter()
+                .map(|reaction| (reaction.name, reaction.user));
+            if consumer == Consumer::Webhook && !stored.is_deleted() && reacted != kept.collect() {
+                return Some(format!("has the reactions {reacted:?} for {entry:?}"));
             }
         }
         if consumer != Consumer::Webhook {
@@ -149,6 +189,19 @@ impl Told {
                     let arrival = entry.ending().map(|ending| ending.offset);
                     let arrival = arrival.or((entry.number > member.count).then_some(entry.offset));
                     let is_news = entry.version >= member.since && message.from() != user.as_str();
+                    // Earlier settings may have kept an earlier message from causing an event, and an edit causes none.
+                    let is_wanted = entry.version > member.details.prefs_version
+                        && match member.details.prefs.alerts {
+                            Alerts::All => true,
+                            Alerts::Mentions => {
+                                message.state().is_none()
+                                    && (message.mentions()).is_some_and(|all| {
+                                        all.users().any(|one| one == user.as_str())
+                                    })
+                            }
+                            Alerts::None => false,
+                        };
+                    let is_news = is_news && is_wanted && !message.is_silent();
                     arrival.filter(|_| is_news && !entry.is_open() && !message.is_deleted())
                 });
                 let newest = newest.max().filter(|arrival| *arrival > member.read);
@@ -212,6 +265,17 @@ impl World {
     }
 
     fn consume(&mut self, consumer: usize, event: &Arc<FeedEvent>) {
+        if let (EventKind::Unread { users, record }, Target::Room(room)) =
+            (&event.kind, target(&event.stream))
+        {
+            let (made_at, text) = (
+                self.time_of(event.at),
+                Text::of_stored(&record.message, &record.reactions),
+            );
+            if let Err(wrong) = self.check_alerted(room, &users[0], made_at, &text) {
+                self.ledger.fail(format!("{wrong}, and gets {event:?}"));
+            }
+        }
         let backend = &mut self.backends[consumer];
         if let EventKind::Gap(_) = event.kind {
             backend.gaps.push(Arc::clone(event));

@@ -19,7 +19,8 @@
 //! | `stories`, `narrow` | single scenarios that are written by hand |
 //!
 //! `RINGPOST_SIM_RUNS=10000 cargo test --profile checked --test stream_simulation` runs 10,000 seeds. `RINGPOST_SIM_SEED=7`
-//! runs one seed and prints its events.
+//! runs one seed and prints its events. `RINGPOST_SIM_FIRST` is the first seed of a range. The test `dense_chats` has the checks of
+//! conversations in short runs.
 
 #[path = "../simulation/agreed.rs"]
 mod agreed;
@@ -69,6 +70,7 @@ use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use conversations::Checks;
 use run::{Run, run};
 use scenario::Workload;
 
@@ -81,6 +83,8 @@ const RUNS: u64 = if cfg!(debug_assertions) { 8 } else { 100 };
 
 /// A seed makes about five times as many checks of each kind.
 const CHECKS_MIN: u64 = 20;
+/// A seed of the dense conversations is far shorter, and makes about ten exact counts.
+const DENSE_CHECKS_MIN: u64 = 4;
 
 fn number(name: &str) -> Option<u64> {
     let value = std::env::var(name).ok();
@@ -131,11 +135,25 @@ fn simulate(workload: Workload) {
         "{count} seeds: {} messages, {} of them accepted, {} found at consumers of the feed; {} deliveries of transient ones",
         sum.messages, sum.accepted, sum.checks.events, sum.transients
     );
-    if workload == Workload::Conversations {
+    if workload != Workload::Messages {
         println!("{:?}", sum.checks);
         // A cluster that refuses everything would agree with the model.
         let is_typical = count >= RUNS && failed.is_empty();
-        assert!(!is_typical || sum.checks.exact_counts.min(sum.checks.texts) >= CHECKS_MIN * count);
+        let least = match workload {
+            Workload::DenseConversations => DENSE_CHECKS_MIN,
+            _ => CHECKS_MIN,
+        };
+        assert!(!is_typical || sum.checks.exact_counts.min(sum.checks.texts) >= least * count);
+        let Checks {
+            exact_mentions,
+            exact_reactions,
+            exact_data,
+            reacted,
+            told,
+            ..
+        } = sum.checks;
+        let rarer = [exact_mentions, exact_reactions, exact_data, reacted, told];
+        assert!(!is_typical || rarer.iter().all(|checks| *checks >= count / 2));
     }
     println!("excuses: {:#?}", sum.excuses);
     assert!(
@@ -152,6 +170,11 @@ fn accepted_messages_arrive_despite_faults() {
 #[test]
 fn conversations_agree_with_their_model_despite_faults() {
     simulate(Workload::Conversations);
+}
+
+#[test]
+fn dense_chats_agree_with_their_model_despite_faults() {
+    simulate(Workload::DenseConversations);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use ringpost::config::MinCopies;
 use ringpost::store::{EpochId, Position};
 use serde_json::Value;
 
-use super::conversations::LiveRoom;
+use super::conversations::{LiveData, LiveRoom};
 use super::excuses::Excuse;
 use super::ledger::{Sent, Target, number_in};
 use super::rooms::Subscription;
@@ -35,6 +35,7 @@ pub struct Observed {
     /// Those of them that were unavailable at the join, until the client hears of the gap.
     pub joined_while_waiting: BTreeSet<usize>,
     pub conversations: BTreeMap<usize, LiveRoom>,
+    pub data: BTreeMap<usize, LiveData>,
     /// The transient messages that have come.
     pub transients: BTreeSet<usize>,
 }
@@ -164,19 +165,20 @@ impl World {
                 let recovered = value["recovered"].as_bool();
                 self.observe_welcome(id, &value["session"], position_of(value), recovered, value);
             }
-            "message" | "changed" | "appended" => {
+            "message" | "changed" | "appended" | "reacted" => {
                 let delivery = self.delivery_of(id, value);
                 self.observe_delivery(id, &delivery, value);
             }
-            "receipt" | "rooms" | "history" => self.observe_reply(id, value),
+            "receipt" | "rooms" | "members" | "history" => self.observe_reply(id, value),
             "joined" | "left" => self.observe_presence(id, kind == "joined", value),
             "error" => self.observe_error(id, value),
-            "delivered" | "member" | "read" | "redirect" | "token_expiring" | "pong" => {}
+            "room" | "prefs" | "member" => self.observe_data_event(id, value),
+            "delivered" | "read" | "redirect" | "token_expiring" | "pong" => {}
             _ => self.wrong(id, "an unknown type", value),
         }
     }
 
-    /// Reads a `message`, a `changed` or an `appended`.
+    /// Reads a `message`, a `changed`, an `appended` or a `reacted`.
     pub fn delivery_of<'a>(&self, id: usize, entry: &'a Value) -> Delivery<'a> {
         let inbox = Target::User(self.clients[self.connections[id].client].user);
         let message = entry.get("message").unwrap_or(entry);
@@ -296,6 +298,10 @@ impl World {
             "leave" => self.observe_left(id, &request.json, reply),
             "rooms" if self.scenario.conversations > 0 => {
                 self.listed(id, request.written_at, reply);
+            }
+            "members" => {
+                let room = number_in(text_of(&request.json["room"]), "r").expect("a room");
+                self.observe_members(id, room, request.written_at, reply);
             }
             "history" => self.observe_page(id, &request, reply),
             // The program checks the outcomes of the others.

@@ -11,6 +11,7 @@ use ringpost::link::{Answer, Remove};
 use ringpost::store::{Key, SentMark, Version};
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 
+use super::conversations::Fact;
 use super::excuses::Excuse;
 use super::gossip::Known;
 use super::ledger::user_id;
@@ -60,7 +61,7 @@ pub struct Removal {
     answers: Vec<Receiver<(Outcome, Answer)>>,
     /// The members when the present search began.
     members: Known,
-    is_confirmed: bool,
+    confirmed_at: Option<u64>,
 }
 
 impl World {
@@ -72,6 +73,7 @@ impl World {
             1 if rooms > 0 => Scope::AllIn(Target::Room(self.rng.random_range(0..rooms))),
             _ => Scope::AllIn(Target::User(self.rng.random_range(0..users))),
         };
+        let scope = self.scenario.erasable_user().map_or(scope, Scope::SentBy);
         if let Some(&via) = self.pids().choose(&mut self.rng) {
             self.remove(via, scope);
         }
@@ -90,7 +92,7 @@ impl World {
             version: None,
             answers: Vec::new(),
             members: Known::new(),
-            is_confirmed: false,
+            confirmed_at: None,
         });
         self.continue_removal(self.removals.len() - 1);
     }
@@ -128,7 +130,7 @@ impl World {
             let has_searched = removal.version.is_some() && removal.members == members;
             removal.version.get_or_insert(version);
             if has_searched || matches!(removal.scope, Scope::AllIn(_)) {
-                removal.is_confirmed = true;
+                removal.confirmed_at = Some(self.now);
                 return self
                     .trace
                     .say(format_args!("== removal {index} is confirmed"));
@@ -201,10 +203,30 @@ impl World {
         scopes.any(|scope| !matches!(scope, Scope::AllIn(other) if other != stream))
     }
 
+    /// Returns the removals of all that a user has sent. One whose mark may be lost counts as not confirmed.
+    pub fn erasures_of_sent(&self, user: usize) -> Vec<Fact> {
+        let of_user = (self.removals.iter())
+            .filter(|removal| matches!(removal.scope, Scope::SentBy(by) if by == user));
+        let fact_of = |removal: &Removal| {
+            let mut fact = Fact::begin(removal.began);
+            if let Some(at) = removal.confirmed_at
+                && !self.is_lost_since(Target::User(user), removal.began)
+            {
+                fact.end(at, true);
+            }
+            fact
+        };
+        of_user.map(fact_of).collect()
+    }
+
     /// Checks that no owner serves a message that a confirmed removal has covered.
     pub fn check_removed(&mut self) {
         let mut found = Vec::new();
-        for removal in self.removals.iter().filter(|removal| removal.is_confirmed) {
+        for removal in self
+            .removals
+            .iter()
+            .filter(|removal| removal.confirmed_at.is_some())
+        {
             let doomed = removal.doomed.iter();
             let streams = doomed.map(|number| self.ledger.messages[*number].to.key());
             for key in streams.collect::<BTreeSet<_>>() {

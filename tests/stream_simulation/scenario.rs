@@ -169,6 +169,8 @@ pub enum Workload {
     Messages,
     /// They are members of rooms, and their messages change.
     Conversations,
+    /// The same in a short run of few nodes and users, who act often.
+    DenseConversations,
 }
 
 /// A cluster, its clients and its faults.
@@ -189,6 +191,8 @@ pub struct Scenario {
     pub rooms: usize,
     /// Number of rooms with members. A scenario that has some has no other rooms.
     pub conversations: usize,
+    /// See [`Workload::DenseConversations`].
+    pub is_dense: bool,
     /// Nodes have data directories.
     pub has_disks: bool,
     /// The nodes have a webhook and an archive.
@@ -244,6 +248,12 @@ impl Scenario {
         rooms.chain((0..self.users).map(Target::User))
     }
 
+    /// Returns the user whom the removals in conversations erase. It reacts, but sends no stored message, because the model
+    /// does not know of erased ones.
+    pub fn erasable_user(&self) -> Option<usize> {
+        (self.conversations > 0).then(|| self.users - 1)
+    }
+
     /// Returns whether inboxes may be full, and may drop acked messages.
     pub fn may_fill(&self) -> bool {
         self.inbox_max == INBOX_SMALL || self.memory < MEMORY_AMPLE
@@ -295,11 +305,17 @@ impl fmt::Display for Scenario {
 impl Scenario {
     /// Returns a random scenario.
     pub fn random(workload: Workload, rng: &mut StdRng) -> Self {
-        let nodes = rng.random_range(3..=7);
-        let machines = nodes + rng.random_range(0..=2);
+        let is_dense = workload == Workload::DenseConversations;
+        let (nodes_max, spare_max, seconds) = if is_dense {
+            (3, 1, 8..=9)
+        } else {
+            (7, 2, 12..=40)
+        };
+        let nodes = rng.random_range(3..=nodes_max);
+        let machines = nodes + rng.random_range(0..=spare_max);
         let splits = rng.random_bool(0.6);
         let careful = rng.random_bool(0.7);
-        let end = rng.random_range(12..=40) * SECOND;
+        let end = rng.random_range(seconds) * SECOND;
         let mut scenario = Self {
             nodes,
             machines,
@@ -314,6 +330,7 @@ impl Scenario {
             zones: 0,
             rooms: 0,
             conversations: 0,
+            is_dense,
             has_disks: rng.random_bool(0.4),
             has_feed: false,
             room_max: 10_000,
@@ -329,7 +346,7 @@ impl Scenario {
             end,
             faults: Vec::new(),
         };
-        let mut at = rng.random_range(2 * SECOND..5 * SECOND);
+        let mut at = rng.random_range(2 * SECOND..if is_dense { 3 } else { 5 } * SECOND);
         for machine in nodes..machines {
             let at = rng.random_range(2 * SECOND..end);
             scenario.faults.push((at, Fault::Start { machine }));
@@ -337,7 +354,11 @@ impl Scenario {
         // Faults come in groups, because simultaneous faults are the difficult ones. With `churn`, nodes only come and
         // go, and the next one does so before the cluster has settled.
         let churn = rng.random_bool(0.25);
-        let (within, between) = if churn { (600, 1500) } else { (1500, 6000) };
+        let (within, between) = if churn || is_dense {
+            (600, 1500)
+        } else {
+            (1500, 6000)
+        };
         while at < end {
             for _ in 0..rng.random_range(1..=3) {
                 let fault = scenario.fault(rng, churn, splits);
@@ -365,7 +386,7 @@ impl Scenario {
             }
         }
         scenario.vary_storage(rng);
-        if workload == Workload::Conversations {
+        if workload != Workload::Messages {
             scenario.converse(rng);
         } else if !scenario.has_large_bodies() && rng.random_bool(0.15) {
             let (at, time) = (rng.random_range(3..8), rng.random_range(3..6));
@@ -423,8 +444,16 @@ impl Scenario {
     fn converse(&mut self, rng: &mut StdRng) {
         (self.rooms, self.conversations) = (0, rng.random_range(1..=3));
         self.users = rng.random_range(3..=8);
-        self.faults
-            .retain(|(_, fault)| !matches!(fault, Fault::Removal));
+        if self.is_dense {
+            (self.conversations, self.users) = (
+                1 + usize::from(rng.random_bool(0.25)),
+                rng.random_range(3..=4),
+            );
+            // A short run would seldom drop a message otherwise.
+            if rng.random_bool(0.25) {
+                self.room_max = ROOM_SMALL;
+            }
+        }
     }
 
     /// Lets some nodes leave at the same time as soon as they have joined, again and again. The next owner may then

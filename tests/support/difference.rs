@@ -37,6 +37,15 @@ pub fn difference(one: &PartitionLog, other: &PartitionLog) -> Option<String> {
         streams
     };
     let mut pairs = streams(one).into_iter().zip(streams(other));
-    let (mine, theirs) = pairs.find(|(mine, theirs)| mine != theirs)?;
+    // Readers see the order of a reaction's users, which the equality of reactions ignores.
+    let reactions = |stream: &StreamState| {
+        let all = stream
+            .entries
+            .iter()
+            .map(|entry| entry.reactions_as_of(u64::MAX));
+        all.map(|reactions| reactions.to_json()).collect::<Vec<_>>()
+    };
+    let (mine, theirs) =
+        pairs.find(|(mine, theirs)| mine != theirs || reactions(mine) != reactions(theirs))?;
     Some(format!("{mine:?} {theirs:?}"))
 }

@@ -93,8 +93,8 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
 #[derive(IntoParams)]
 #[into_params(names("Idempotency-Key"), parameter_in = Header)]
 pub(super) struct IdempotencyHeader(
-    /// Names this removal. A repeat of the call with the same key, at any node and within the dedupe window, succeeds and
-    /// removes nothing newer.
+    /// Names this call. A repeat with the same key, at any node and within the dedupe window, succeeds, and removes or
+    /// replaces nothing newer.
     #[param(value_type = Option<String>, nullable = false, min_length = 1, max_length = 255)]
     pub Option<IdempotencyKey>,
 );

@@ -19,7 +19,7 @@ use crate::protocol::json::conversations::{
 
 /// Returns the members of a room, with their read positions
 ///
-/// They are sorted by the bytes of their ids.
+/// They are sorted by the bytes of their ids. A page also ends when their data has about 512 KB.
 #[utoipa::path(
     get,
     path = "/v1/rooms/{room}/members",
@@ -60,7 +60,7 @@ struct MemberCount<'a> {
     responses(
         (status = 200, body = MemberCount, description = "The change is stored, and open sessions have it"),
         (status = 413,
-            description = "`too_large`: more than 1,000 users, or over --max-room-members or --max-rooms-per-user; nothing has \
+            description = "`too_large`: more than 1,000 users, over 1 KiB of data, or over --max-room-members or --max-rooms-per-user; nothing has \
                            changed"),
         (status = 415, description = "`bad_request`: the body is not JSON by its Content-Type"),
         (status = 429, description = "`rate_limited`: the node has too many calls about members; nothing has changed"),
@@ -101,7 +101,7 @@ struct Membership<'a> {
     request_body = Option<schemas::MemberOptions>,
     responses(
         (status = 200, body = Membership, description = "The membership is stored, and open sessions have it"),
-        (status = 413, description = "`too_large`: over --max-room-members or --max-rooms-per-user; nothing has changed"),
+        (status = 413, description = "`too_large`: over 1 KiB of data, --max-room-members or --max-rooms-per-user; nothing has changed"),
         (status = 415, description = "`bad_request`: the body is not JSON by its Content-Type"),
         (status = 429, description = "`rate_limited`: the node has too many calls about members; nothing has changed"),
         (status = 503, description = "`unreachable`: an owner or enough copies did not answer in time; repeat the call"),
@@ -166,7 +166,7 @@ pub(super) struct RoomPageQuery {
 
 /// Returns the rooms of which a user is a member, the newest last message first
 ///
-/// A page also ends when its last messages have about 512 KB.
+/// A page also ends when its last messages and its data have about 512 KB.
 #[utoipa::path(
     get,
     path = "/v1/users/{user}/rooms",

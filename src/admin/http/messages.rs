@@ -7,10 +7,12 @@ use utoipa::{IntoParams, ToSchema};
 use super::extract::{AdminState, IdempotencyHeader, Query, RoomPath, UserPath};
 use crate::admin::Admin;
 use crate::admin::response::{Answer, json};
+use crate::error::ErrorCode;
 use crate::id::StreamKey::{self, Inbox, Room};
 use crate::protocol::api::query::Limit;
 use crate::protocol::api::user::{IdempotencyKey, Removal};
 use crate::protocol::api::{Fault, bad};
+use crate::protocol::checked_around;
 use crate::protocol::json::objects::History;
 use crate::protocol::{PAGE_MESSAGES_MAX, Page};
 use crate::store::{OFFSET_END, Resume, is_epoch};
@@ -22,6 +24,10 @@ pub(super) struct MessagesQuery {
     before: Option<String>,
     /// Return the messages after this position, as `EPOCH:OFFSET`.
     since: Option<String>,
+    /// With `around_id`: return the page around the message of this sender.
+    around_from: Option<String>,
+    /// With `around_from`: return the page around the message with this id.
+    around_id: Option<String>,
     /// Return at most this many messages. A page has about 64 KB.
     #[param(value_type = Option<u32>, maximum = 1000, default = 50)]
     limit: Option<Limit<0, PAGE_MESSAGES_MAX>>,
@@ -38,6 +44,16 @@ impl MessagesQuery {
             (None, Some(since)) => (page.at, page.is_latest) = (since.position(), false),
             (None, None) => {}
         }
+        page.around = match (&self.around_from, &self.around_id) {
+            (None, None) => None,
+            _ if self.before.is_some() || self.since.is_some() => {
+                return Err(bad(
+                    "`around_from` and `around_id` exclude `before` and `since`",
+                ));
+            }
+            (Some(from), Some(id)) => Some(checked_around(from, id)?),
+            _ => return Err(bad("`around_from` and `around_id` need each other")),
+        };
         page.limit = self.limit.map_or(page.limit, Limit::get);
         Ok(page)
     }
@@ -60,6 +76,7 @@ fn position(name: &str, text: &str) -> Result<Resume, Fault> {
     params(UserPath, MessagesQuery),
     responses(
         (status = 200, body = History, description = "The messages, the oldest first"),
+        (status = 404, description = "`not_found`: the message that the page should be around is not stored"),
         (status = 503, description = "`unreachable`: the owner of the messages did not answer in time"),
     ),
 )]
@@ -79,6 +96,7 @@ pub(super) async fn get_messages(
     params(RoomPath, MessagesQuery),
     responses(
         (status = 200, body = History, description = "The messages, the oldest first"),
+        (status = 404, description = "`not_found`: the message that the page should be around is not stored"),
         (status = 503, description = "`unreachable`: the owner of the messages did not answer in time"),
     ),
 )]
@@ -92,8 +110,13 @@ pub(super) async fn get_room_messages(
 
 async fn read(admin: &Admin, stream: &StreamKey, page: Page) -> Answer {
     let messages = admin.service.messages(stream, page).await;
-    let message = "the node that owns the messages, or the archive, has not answered";
-    let messages = messages.map_err(|code| Fault::new(code, message))?;
+    let messages = messages.map_err(|code| {
+        let message = match code {
+            ErrorCode::NotFound => "there is no such message",
+            _ => "the node that owns the messages, or the archive, has not answered",
+        };
+        Fault::new(code, message)
+    })?;
     Ok(json(&History::new(stream, &messages)))
 }
 
@@ -236,5 +259,9 @@ mod tests {
         let page = |query| parse_query::<MessagesQuery>(query)?.page();
         assert!(page("since=0:0&limit=5").is_ok_and(|page| page.limit == 5 && !page.is_latest));
         assert_eq!(page("since=0:0&before=0:0").unwrap_err().status, 400);
+        assert!(page("around_from=ann&around_id=1").is_ok_and(|page| page.around.is_some()));
+        for query in ["around_id=1", "around_from=ann&around_id=1&since=0:0"] {
+            assert_eq!(page(query).unwrap_err().status, 400, "{query}");
+        }
     }
 }

@@ -8,6 +8,7 @@
 
 mod backup;
 mod cluster;
+mod data;
 mod extract;
 mod inspection;
 mod members;
@@ -61,6 +62,8 @@ fn calls() -> Vec<UtoipaMethodRouter<Arc<Admin>>> {
         routes!(rooms::get_room, rooms::erase_room),
         routes!(members::get_members, members::update_members),
         routes!(members::add_member, members::remove_member),
+        routes!(data::patch_prefs),
+        routes!(data::get_room_data, data::patch_room_data),
         routes!(messages::get_room_messages, messages::clear_room),
         routes!(messages::compact),
         routes!(backup::backup),

@@ -11,7 +11,7 @@ use utoipa::openapi::schema::{ObjectBuilder, Type};
 
 use crate::protocol::api::reply::ErrorBody;
 use crate::protocol::json::objects::ErrorFields;
-use crate::protocol::json::schemas::Rights;
+use crate::protocol::json::schemas::{Alerts, Data, Rights};
 
 #[derive(ToSchema)]
 #[serde(untagged)]
@@ -62,8 +62,18 @@ pub(super) struct Message {
     text: Option<String>,
     /// With `append`: the message is complete.
     done: Option<bool>,
-    /// With `cancel`: the sender of the message, if that is not `from`.
+    /// With `cancel` and `react`: the sender of the message, if that is not `from`.
     author: Option<String>,
+    /// With `send` and `edit`: the users that the message mentions. An edit without it keeps them.
+    #[schema(max_items = 50)]
+    mentions: Option<Vec<String>>,
+    /// With `send`: the message is never unread, never `last`, and causes no event `unread`.
+    silent: Option<bool>,
+    /// Required for `react`: the name of the reaction, 1 to 64 bytes without control characters.
+    #[schema(min_length = 1, max_length = 64)]
+    name: Option<String>,
+    /// With `react`: false takes the reaction off. Without it: true.
+    on: Option<bool>,
 }
 
 fn qos() -> ObjectBuilder {
@@ -83,6 +93,7 @@ enum MessageType {
     Delete,
     Append,
     Cancel,
+    React,
 }
 
 #[derive(ToSchema)]
@@ -203,12 +214,14 @@ pub(super) struct MemberOptions {
     rights: Option<Rights>,
     /// false hides the messages from before the membership. Without it a member keeps what it has, and a new one sees them.
     history: Option<bool>,
+    /// For all members, such as a name: up to 1 KiB. It replaces the old data as a whole. Without it a member keeps what it has.
+    data: Option<Data>,
 }
 
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct MemberUpdate {
-    /// Users to add. `rights` and `history` apply to all of them.
+    /// Users to add. `rights`, `history` and `data` apply to all of them.
     add: Option<Vec<String>>,
     /// Users to remove. None may be in `add`.
     remove: Option<Vec<String>>,
@@ -216,6 +229,17 @@ pub(super) struct MemberUpdate {
     rights: Option<Rights>,
     /// false hides the messages from before the membership. Without it a member keeps what it has, and a new one sees them.
     history: Option<bool>,
+    /// For all members, such as a name: up to 1 KiB. It replaces the old data as a whole. Without it a member keeps what it has.
+    data: Option<Data>,
+}
+
+#[derive(ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct PrefsPatch {
+    /// Without it the member keeps what it has.
+    alerts: Option<Alerts>,
+    /// Each key replaces the old one, and `null` removes it.
+    data: Option<Data>,
 }
 
 #[derive(ToSchema)]

@@ -33,6 +33,7 @@ pub enum Basis {
     #[default]
     Request,
     /// The client has asked, and may only because its user is a member. The subscription ends with the membership.
+    /// For the presence of a user: the client has asked only for the members of rooms that it shares with this user.
     Membership,
     /// The node has subscribed the session because its user is a member, and the client's protocol has no notion
     /// of membership. The subscription ends with the membership, and does not count towards any limit of rooms.

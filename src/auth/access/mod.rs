@@ -31,6 +31,7 @@ use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::protocol::json::objects::{self, CheckedJson};
 use crate::protocol::{Qos, Recipient, SendKind, SendRequest};
+use crate::store::Mentions;
 use crate::store::{self, LimitRules, Millis, SendCondition, StreamLimits, WhenFull};
 use crate::util::json::Verbatim;
 use crate::util::map::Map;
@@ -156,6 +157,11 @@ impl Access {
         // This runs for each recipient of a presence event. So match the patterns only if some rule could hide users.
         self.rules.room.iter().any(may_hide)
             && self.decide_by_rules(subject, presence).is_for_nobody()
+    }
+
+    /// Returns whether a rule lets nobody see if this user is online, not even the members of the user's rooms.
+    pub fn hides_user(&self, subject: &Subject<'_>, user: &UserId) -> bool {
+        (self.decide_by_rules(subject, Action::UserPresence(user))).is_for_nobody()
     }
 
     /// Decides by the settings, the rules and the token, without regard to a membership.
@@ -908,6 +914,16 @@ enum ObjectJson<'a> {
         id: &'a str,
         #[serde(skip_serializing_if = "Option::is_none")]
         target: Option<&'a str>,
+        /// For a reaction: the sender of its target.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        author: Option<&'a str>,
+        /// The name of a reaction. It is the body, too, so that a filter of words need not know reactions.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        reaction: Option<Verbatim<'a>>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        mentions: Option<Mentions<'a>>,
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        silent: bool,
         /// 0 for a transient message.
         #[serde(skip_serializing_if = "Option::is_none")]
         qos: Option<u8>,
@@ -952,9 +968,19 @@ impl Question {
         Self::about(subject, "call", object, "call a method".to_owned())
     }
 
-    /// Asks the backend to check a message or an edit. It answers with a [`CheckAnswer`].
+    /// Asks the backend to check a message, an edit or a reaction. It answers with a [`CheckAnswer`].
     pub fn check(subject: &Subject<'_>, send: &SendRequest<'_>) -> Self {
+        let author = match &send.meta.kind {
+            SendKind::React { author, .. } => {
+                Some(author.as_ref().unwrap_or(subject.user).as_str())
+            }
+            _ => None,
+        };
         let message = ObjectJson::Message {
+            author,
+            reaction: author.map(|_| Verbatim(&send.body)),
+            mentions: send.meta.view().mentions,
+            silent: send.meta.is_silent,
             to: match send.to.key() {
                 Some(StreamKey::Inbox(user)) => RecipientJson::User(user.as_str()),
                 Some(StreamKey::Room(room)) => RecipientJson::Room(room.as_str()),
@@ -962,7 +988,7 @@ impl Question {
             },
             id: &send.id,
             target: match &send.meta.kind {
-                SendKind::Edit { target } => Some(target),
+                SendKind::Edit { target } | SendKind::React { target, .. } => Some(target),
                 _ => None,
             },
             qos: (send.qos == Qos::AtMostOnce).then_some(0),

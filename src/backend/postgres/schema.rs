@@ -14,10 +14,11 @@ use crate::util::lock::locked;
 
 /// Each runs once in a schema, in this order. A released one never changes, and a new one must let the nodes of the
 /// release before it go on.
-const MIGRATIONS: [&str; 3] = [
+const MIGRATIONS: [&str; 4] = [
     include_str!("migrations/1_outbox.sql"),
     include_str!("migrations/2_archive.sql"),
     include_str!("migrations/3_checks.sql"),
+    include_str!("migrations/4_reactions.sql"),
 ];
 
 /// The advisory lock under which one node migrates at a time.

@@ -230,6 +230,7 @@ mod tests {
     fn blocks() -> Vec<Block> {
         let bob = UserId::new("bob").unwrap();
         let message = SavedMessage {
+            reactions: ringpost::store::Reactions::default(),
             number: 0,
             message: Message::new(&bob, "m1", "[1]", 5, true),
             version: Version(6),

@@ -675,6 +675,8 @@ impl Machine {
                 user,
                 position,
             }),
+            ServerMessage::RoomData { room, data } => self.notice(Event::RoomData { room, data }),
+            ServerMessage::Prefs { room, prefs } => self.notice(Event::Prefs { room, prefs }),
             ServerMessage::Subscribed { room } => {
                 if self.catches_up() && !self.rooms.contains_key(&room) {
                     self.catch_up.subscribed(&room);

@@ -166,6 +166,9 @@ mod tests {
             ts: 0,
             state: None,
             truncated: false,
+            mentions: Vec::new(),
+            silent: false,
+            reactions: std::collections::BTreeMap::new(),
             position: offset.map(at),
         }
     }

@@ -32,6 +32,7 @@ impl SplitSurrogates {
     pub fn complete(&mut self, entry: &mut Entry) {
         match entry {
             Entry::Message(message) if message.state.is_none() => {}
+            Entry::Reacted(_) => {}
             Entry::Message(message) => self.replaced(message),
             Entry::Changed(changed) => self.replaced(&changed.message),
             Entry::Appended(appended, ends) => {

@@ -32,7 +32,7 @@ use crate::auth::access::Access;
 use crate::error::{CloseCode, ErrorCode, Refusal};
 use crate::id::{RoomName, SessionId, StreamKey, UserId};
 use crate::protocol::centrifugo::stream_of;
-use crate::protocol::json::objects::Object;
+use crate::protocol::json::objects::{CheckedJson, Object};
 use crate::protocol::{
     Abort, ClientProtocol, Close, Decoded, Event, Input, InvalidRequest, Join, JoinRoom, Outgoing,
     RawMessage, Reply, Request, RequestLimits, Shared, StoredMessages, Welcome, checked_room,
@@ -204,7 +204,7 @@ impl Client {
         } else if let Some(publish) = command.publish {
             commands::publish(token, publish, self.format, &mut self.message_ids)
         } else if let Some(rpc) = command.rpc {
-            commands::rpc(token, rpc)
+            commands::rpc(token, rpc, &mut self.message_ids)
         } else if let Some(presence) = command.presence {
             commands::presence(token, &presence.channel)
         } else if let Some(stats) = command.presence_stats {
@@ -615,6 +615,20 @@ impl Client {
                     room: room.as_str(),
                     user: user.as_str(),
                     position: (*position).into(),
+                };
+                self.send_conversation_event(room, event, &object, out);
+            }
+            Event::RoomData { room, data } => {
+                let object = Object::Room {
+                    room: room.as_str(),
+                    data: CheckedJson(data.as_str()),
+                };
+                self.send_conversation_event(room, event, &object, out);
+            }
+            Event::Prefs { room, prefs } => {
+                let object = Object::Prefs {
+                    room: room.as_str(),
+                    prefs: prefs.into(),
                 };
                 self.send_conversation_event(room, event, &object, out);
             }

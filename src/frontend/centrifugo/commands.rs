@@ -14,7 +14,7 @@ use super::proto::{Command, PublishRequest, RpcRequest, SubscribeRequest};
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::protocol::centrifugo::stream_of;
-use crate::protocol::json::{parse_read, parse_rooms};
+use crate::protocol::json::{parse_prefs, parse_react, parse_read, parse_rooms};
 use crate::protocol::{
     BodyError, Byline, Call, JOIN_DATA_BYTES_MAX, Qos, REQUEST_ID_BYTES_MAX, Recipient, Request,
     SendMeta, SendRequest, check_body, checked_method, within_limits,
@@ -133,8 +133,8 @@ pub(super) fn publish(
     Ok((Request::Send(send), Method::Publish))
 }
 
-/// Translates `rpc`. The node has two methods of its own; all others are calls of the handler or the backend.
-pub(super) fn rpc(token: Token, command: RpcRequest) -> Translated {
+/// Translates `rpc`. The node has four methods of its own; all others are calls of the handler or the backend.
+pub(super) fn rpc(token: Token, command: RpcRequest, ids: &mut MessageIds) -> Translated {
     // Clients may call a method without data.
     let body = match &*command.data {
         [] => "null".into(),
@@ -146,7 +146,15 @@ pub(super) fn rpc(token: Token, command: RpcRequest) -> Translated {
     );
     Ok(match command.method.as_str() {
         "ringpost.rooms" => (parse_rooms(id, fields)?, Method::Other),
-        "ringpost.read" => (parse_read(id, fields)?, Method::MarkRead),
+        "ringpost.read" => (parse_read(id, fields)?, Method::Change),
+        "ringpost.react" => (
+            parse_react(ids.for_command(token.command_id()).into(), fields)?,
+            Method::Change,
+        ),
+        "ringpost.prefs" => (
+            parse_prefs(ids.for_command(token.command_id()).into(), fields)?,
+            Method::Change,
+        ),
         _ => {
             let method = checked_method(command.method.into())?;
             (Request::Call(Call { id, method, body }), Method::Other)

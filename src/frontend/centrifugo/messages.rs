@@ -7,7 +7,7 @@ use super::proto::{self, Push, Reply};
 use crate::error::ErrorCode;
 use crate::id::{RoomName, SessionId, StreamKey};
 use crate::protocol::centrifugo::{channel_of, number_of, tags_of};
-use crate::protocol::json::objects::{self, Object};
+use crate::protocol::json::objects::{self, Object, ReactionFields};
 use crate::protocol::presence::{ClientChanges, ClientEntry, Clients};
 use crate::protocol::room::Start;
 use crate::protocol::{Message, Subscribed};
@@ -109,8 +109,12 @@ pub(super) fn delivered(message: Message<'_>) -> Reply {
 pub(super) fn publication(message: Message<'_>) -> proto::Publication {
     let Message { from, meta, .. } = message;
     let sender = || client_info(from, meta.session, meta.session_info, meta.room_info);
+    let reaction = meta.change.filter(|change| change.kind.is_reaction());
     proto::Publication {
-        data: data(message.body),
+        data: reaction.map_or_else(
+            || data(message.body),
+            |change| data_of(&ReactionFields::new(&message, change)),
+        ),
         info: (!meta.is_unsigned).then(sender),
         offset: message.position.map_or(0, |at| at.offset),
         tags: tags_of(&message),

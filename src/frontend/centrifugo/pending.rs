@@ -40,8 +40,8 @@ pub(super) enum Method {
     Connect,
     Subscribe(RoomName),
     Publish,
-    /// The RPC `ringpost.read`. The node answers it with a receipt, as it does `publish`.
-    MarkRead,
+    /// The RPCs `ringpost.read`, `ringpost.react` and `ringpost.prefs`. The node answers them with a receipt, as it does `publish`.
+    Change,
     PresenceStats,
     /// `history`, with the pages that are read so far.
     History(Box<HistoryRead>),

@@ -17,7 +17,7 @@ pub(super) fn translate(id: u32, method: &Method, reply: &Reply) -> proto::Reply
     match reply {
         Reply::Receipts { receipt, .. } => match (method, receipt) {
             (_, Receipt::Failed { code, message, .. }) => refused(id, *code, message),
-            (Method::MarkRead, _) => rpc_result(id, &Status::from(receipt)),
+            (Method::Change, _) => rpc_result(id, &Status::from(receipt)),
             _ => answer(id, |reply| reply.publish = empty),
         },
         Reply::Failed { refusal, .. } => match (method, refusal.code) {

@@ -12,11 +12,15 @@ use crate::partition::context::Context;
 use crate::partition::machine::Partition;
 use crate::partition::step::Step;
 use crate::ring::PartitionId;
-use crate::store::{ChangeKind, Message, Offset, Operation, PartitionLog, Version};
+use crate::store::{
+    ChangeKind, Message, MessageKey, Offset, Operation, PartitionLog, Stream, Version,
+};
 
 /// The message that an accepted change is about.
 #[derive(Debug)]
 pub(super) struct ChangeTarget {
+    /// The change as it is stored.
+    pub change: Message,
     pub offset: Offset,
     /// Offset of its last change so far.
     pub after: Offset,
@@ -36,11 +40,19 @@ impl ChangeTarget {
         machine: &mut Partition<T>,
         step: &mut Step<'_, T>,
         stream: &StreamKey,
-        operation: Operation,
+        (key, version): (MessageKey, Version),
         urgent: &mut Vec<UrgentFold>,
     ) -> Option<Offset> {
         // The sender's change comes last, because it has the id. So a repeat is recognised only if
         // the older messages are deleted, too.
+        let operation = Operation::Change {
+            stream: stream.clone(),
+            key: Some(key),
+            target: self.offset,
+            after: self.after,
+            change: self.change,
+            version,
+        };
         let mut last = None;
         for (target, operation) in self.namesakes.into_iter().chain([(self.offset, operation)]) {
             last = machine.append(step, &operation);
@@ -88,6 +100,24 @@ impl<T> PartitionSet<T> {
         }
     }
 
+    /// Folds the reactions in a stream as soon as they are committed, because some of them take off
+    /// those of an erased user.
+    pub(super) fn fold_reactions_soon(&mut self, ctx: &Context<'_>, key: &StreamKey) {
+        let partition = ctx.partition(key);
+        let copy = self.all[self.index_of(partition)].copy();
+        let Some((copy, upkeep)) = copy.zip(self.changing.get_mut(&partition)) else {
+            return;
+        };
+        let changing = copy.stream(key).into_iter().flat_map(Stream::changing);
+        let reacted = changing.filter(|entry| !entry.reaction_steps().is_empty());
+        upkeep.urgent.extend(reacted.map(|entry| UrgentFold {
+            offset: copy.end(),
+            target: entry.offset,
+            stream: key.clone(),
+        }));
+        self.fold_urgent(ctx, partition);
+    }
+
     /// Folds the urgent changes of a partition that are committed.
     pub(super) fn fold_urgent(&mut self, ctx: &Context<'_>, partition: PartitionId) {
         let index = self.index_of(partition);
@@ -125,16 +155,15 @@ impl<T> PartitionSet<T> {
     }
 }
 
-/// Checks whether a change fits its target and the limits. `is_next` is false if an earlier message
-/// of its sender has not been accepted yet. That message may be the target, so a refusal is not
-/// final then.
+/// Checks whether a change fits its target and the limits. Returns `None` for a reaction that changes
+/// nothing. `is_next` is as in [`in_order`].
 pub(super) fn check(
     ctx: &Context<'_>,
     copy: &PartitionLog,
     key: &StreamKey,
     (change, version): (&Message, Version),
     is_next: bool,
-) -> Result<ChangeTarget, Outcome> {
+) -> Result<Option<ChangeTarget>, Outcome> {
     let found = copy
         .stream(key)
         .ok_or(Outcome::NotFound)
@@ -146,14 +175,9 @@ pub(super) fn check(
             )?;
             Ok((stream, entry))
         });
-    let (stream, entry) = found.map_err(|outcome| match outcome {
-        Outcome::NotFound | Outcome::WrongForm | Outcome::TooLarge if !is_next => {
-            Outcome::OutOfOrder
-        }
-        outcome => outcome,
-    })?;
-    let kind = change.change().map(|change| change.kind);
-    let mut namesakes = Vec::new();
+    let (stream, entry) = found.map_err(|outcome| in_order(outcome, is_next))?;
+    let kind = change.kind();
+    let (mut namesakes, mut stored) = (Vec::new(), Some(change.clone()));
     if kind == Some(ChangeKind::Delete) {
         let older = stream.namesakes(entry);
         namesakes.extend(
@@ -170,16 +194,39 @@ pub(super) fn check(
         // A message is deleted or cancelled only once, and it already counts in its sender's share.
         // So these changes need no limit, and text can be deleted even in a full node.
         Some(ChangeKind::Delete | ChangeKind::Cancel) => {}
+        Some(ChangeKind::React | ChangeKind::Unreact) => {
+            let accepted = copy.accepted_reaction(key, entry, change);
+            stored = accepted.map_err(|outcome| in_order(outcome, is_next))?;
+            stream.admit_change(key, entry, change, &ctx.limits(key), ctx.config.shares)?;
+        }
         _ => {
             copy.budget.check_fits(entry.charge_of(change))?;
             stream.admit_change(key, entry, change, &ctx.limits(key), ctx.config.shares)?;
         }
     }
-    Ok(ChangeTarget {
+    Ok(stored.map(|change| ChangeTarget {
+        change,
         offset: entry.offset,
         after: entry.last_change(),
         is_urgent: matches!(kind, Some(ChangeKind::Edit | ChangeKind::Delete))
             || stream.step_bytes() >= STEP_BYTES_MAX / 2,
         namesakes,
-    })
+    }))
+}
+
+/// Returns the outcome for a change that does not fit what it is about. If an earlier message of its
+/// sender has not been accepted yet, that may make it fit, so the refusal is not final.
+pub(super) fn in_order(outcome: Outcome, is_next: bool) -> Outcome {
+    match outcome {
+        Outcome::NotFound
+        | Outcome::WrongForm
+        | Outcome::TooLarge
+        | Outcome::DataTooLarge
+        | Outcome::TooManyReactions
+            if !is_next =>
+        {
+            Outcome::OutOfOrder
+        }
+        outcome => outcome,
+    }
 }

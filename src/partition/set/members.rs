@@ -15,8 +15,8 @@ use crate::partition::conversation::Conversation;
 use crate::partition::machine::Partition;
 use crate::ring::PartitionId;
 use crate::store::{
-    Grant, IndexChange, Key, MessageKey, Offset, PartitionLog, Position, Served, Value, Version,
-    size_of_member,
+    Data, Grant, IndexChange, Key, MessageKey, Offset, PartitionLog, Position, Served, Value,
+    Version, size_of_member,
 };
 
 /// A backend's change of the members of one room. A user is in at most one of the lists.
@@ -115,7 +115,12 @@ fn admit(
     }
     let all = update.add.iter().chain(&update.remove);
     let unknown = all.filter(|user| copy.keyed(room, &Key::Member((*user).clone())).is_none());
-    match unknown.map(|user| size_of_member(user.as_str())).sum() {
+    let data = update.add.len() * update.grant.data.as_ref().map_or(0, Data::size);
+    match unknown
+        .map(|user| size_of_member(user.as_str()))
+        .sum::<usize>()
+        + data
+    {
         0 => Ok(()),
         bytes => copy.check_fits(bytes),
     }
@@ -188,7 +193,7 @@ impl<T> PartitionSet<T> {
             let version = copy.next_version(step.clock.max(update.above.next()));
             let removal = |user| match copy.member(&stream, user) {
                 Some(later) if update.only_up_to.is_some_and(|bound| later.version > bound) => {
-                    copy.add_member_operation(&stream, user, Grant::default(), later.version)
+                    copy.add_member_operation(&stream, user, &Grant::default(), later.version)
                 }
                 // A removal with a bound gets that version instead of a new one, so that a later
                 // addition which is still on its way wins over it.
@@ -206,7 +211,7 @@ impl<T> PartitionSet<T> {
             }
             machine.append_all(step, &operations);
             let addition = |user| {
-                owner_copy(machine).add_member_operation(&stream, user, update.grant, version)
+                owner_copy(machine).add_member_operation(&stream, user, &update.grant, version)
             };
             let operations: Vec<_> = update.add.iter().map(addition).collect();
             machine.append_all(step, &operations);
@@ -222,7 +227,7 @@ impl<T> PartitionSet<T> {
         })
     }
 
-    /// Removes all members and all committed messages of a room. The members become
+    /// Removes the members, the data and all committed messages of a room. The members become
     /// [pending](Self::pending_changes) removals. `waiter` gets the numbers of messages and of
     /// members. The sender that it returns is answered once enough disks have the marks. A repeat,
     /// which has a known `id`, removes nothing.
@@ -253,7 +258,11 @@ impl<T> PartitionSet<T> {
             if messages + members == 0 && copy.erased(&stream).is_none() {
                 copy.check_fits(2 * size_of_member(room.as_str()))?;
             }
+            let has_data = copy.keyed(&stream, &Key::Data).is_some();
             machine.put(step, &stream, Key::Members, Value::Removed);
+            if has_data {
+                machine.put(step, &stream, Key::Data, Value::Removed);
+            }
             machine.put(step, &stream, Key::Messages, Value::Removed);
             let end = finish_removal(machine, step, id)?;
             machine.wait_for_disks(step, waiter(messages as u64, members as u64), end);

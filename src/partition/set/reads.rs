@@ -7,7 +7,8 @@ use crate::id::StreamKey;
 use crate::partition::context::Context;
 use crate::partition::machine::Partition;
 use crate::store::{
-    Offset, Position, Resume, Resumed, Served, StreamHistory, Version, next_messages,
+    MessageName, Position, Resume, Resumed, Served, StreamHistory, Viewer, later_half,
+    next_messages,
 };
 
 impl<T> PartitionSet<T> {
@@ -45,24 +46,19 @@ impl<T> PartitionSet<T> {
     }
 
     /// Returns the messages and changes after a position, without appends: about `bytes_max` bytes,
-    /// and at least one if there is any. It leaves out messages with a version before
-    /// `visible_from`, and their changes.
+    /// and at least one if there is any.
     pub fn history(
         &self,
         ctx: &Context<'_>,
         key: &StreamKey,
         resume: Resume,
         bytes_max: usize,
-        visible_from: Version,
+        viewer: Viewer<'_>,
     ) -> Result<StreamHistory, Outcome> {
         let resumed = self.subscribe(ctx, key, resume, false)?;
         let served = self.served(ctx, key).ok_or(Outcome::Busy)?;
-        let served = Served {
-            visible_from,
-            ..served
-        };
-        let (messages, cursor) =
-            next_messages(&served, resumed.cursor, Offset::MAX, bytes_max, |_| ());
+        let served = Served { viewer, ..served };
+        let (messages, cursor) = next_messages(&served, resumed.cursor, None, bytes_max, |_| ());
         Ok(StreamHistory {
             position: served.position(resumed.cursor),
             recovered: resumed.recovered.unwrap_or(true),
@@ -74,14 +70,14 @@ impl<T> PartitionSet<T> {
 
     /// Returns the last messages before a position, or of all if the position is unknown: at most
     /// `count`, and about `bytes_max` bytes. The offset of the result's position is 0 if there are
-    /// no older messages. `visible_from` is as in [`Self::history`].
+    /// no older messages.
     pub fn latest(
         &self,
         ctx: &Context<'_>,
         key: &StreamKey,
         before: Option<Position>,
         (count, bytes_max): (usize, usize),
-        visible_from: Version,
+        viewer: Viewer<'_>,
     ) -> Result<StreamHistory, Outcome> {
         let served = self.served_or_refusal(ctx, key)?;
         let wanted = before.map(|at| served.copy.with_epoch(at));
@@ -90,13 +86,13 @@ impl<T> PartitionSet<T> {
         let end = end.min(served.committed);
         let stream = served.stream.into_iter();
         let mut older = stream
-            .flat_map(|stream| stream.visible(visible_from, end))
+            .flat_map(|stream| stream.visible(viewer.visible_from, end))
             .rev();
         let (mut messages, mut bytes) = (Vec::new(), 0);
         let next = older.find(|entry| {
             let is_full = messages.len() >= count || bytes >= bytes_max;
             if !is_full {
-                let message = entry.as_of(served.committed);
+                let message = entry.shown(served.committed, viewer.user);
                 bytes += message.size();
                 messages.push((entry.offset, message));
             }
@@ -110,6 +106,33 @@ impl<T> PartitionSet<T> {
             upto: served.position(end),
             top: served.top(),
         })
+    }
+
+    /// Like [`Self::latest`], for the page around the last message with this name.
+    ///
+    /// # Errors
+    /// [`Outcome::NotFound`] if the viewer cannot see such a message.
+    pub fn around(
+        &self,
+        ctx: &Context<'_>,
+        key: &StreamKey,
+        name: &MessageName,
+        (count, bytes_max): (usize, usize),
+        viewer: Viewer<'_>,
+    ) -> Result<StreamHistory, Outcome> {
+        let served = self.served_or_refusal(ctx, key)?;
+        let is_visible = |version| version >= viewer.visible_from;
+        let target = served.named(name).filter(|entry| is_visible(entry.version));
+        let (stream, target) = served.stream.zip(target).ok_or(Outcome::NotFound)?;
+        let later = || {
+            (stream.after(target.offset))
+                .take_while(|entry| entry.offset <= served.committed)
+                .filter(|entry| is_visible(entry.version))
+        };
+        let sizes = later().map(|entry| entry.shown(served.committed, viewer.user).size());
+        let (taken, bytes_max) = later_half(sizes, count, bytes_max);
+        let before = later().nth(taken).map(|next| served.position(next.offset));
+        self.latest(ctx, key, before, (count, bytes_max), viewer)
     }
 
     /// Like [`Self::served`], but returns the outcome for the request if this node does not serve
@@ -132,7 +155,7 @@ impl<T> PartitionSet<T> {
             stream: copy.stream(key),
             amendments: copy.amendments(key),
             committed,
-            visible_from: Version::default(),
+            viewer: Viewer::default(),
         })
     }
 }

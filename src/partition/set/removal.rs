@@ -55,7 +55,7 @@ pub(super) fn finish_removal<T>(
         // A repeat needs an operation to wait for, because the first try may not be on enough disks
         // yet. Remembering the id again would extend its dedupe window.
         Some(_) if is_repeat(machine, id) => machine.append(step, &Operation::Barrier),
-        Some(id) => machine.append(step, &Operation::RememberId(id)),
+        Some(id) => machine.append(step, &Operation::RememberId(id, None)),
     };
     offset.ok_or(Outcome::Busy)
 }
@@ -132,7 +132,9 @@ impl<T> PartitionSet<T> {
             let offset = finish_removal(machine, step, id)?;
             machine.wait_for_disks(step, waiter(count as u64, version), offset);
             Ok(())
-        })
+        })?;
+        self.fold_reactions_soon(ctx, stream);
+        Ok(())
     }
 
     /// Adds the marks about senders in a partition's inboxes to the node's index.

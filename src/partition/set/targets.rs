@@ -1,4 +1,4 @@
-//! Looks up the archived messages that edits and deletes are about.
+//! Looks up the archived messages that edits, deletes and reactions are about.
 //!
 //! An owner cannot wait for a database. So it answers such a change with `Busy`, and asks for the
 //! message to be looked up. The sender's queue repeats the change until the answer is there, which
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
-use crate::store::{MessageKey, MessageName, MessageRecord, Millis};
+use crate::store::{MessageKey, MessageName, MessageRecord, Millis, Offset};
 
 /// Maximum number of lookups of one shard, under way or answered. Further changes wait.
 const LOOKUPS_MAX: usize = 256;
@@ -33,6 +33,8 @@ pub struct Lookup {
 #[derive(Debug)]
 struct PendingLookup {
     at_ms: Millis,
+    /// The end of the copy at that time. The answer has the changes up to there.
+    since: Offset,
     target: MessageName,
     /// The account of [`Lookup::user`]. The anonymous clients of one address share one.
     account: Option<UserId>,
@@ -51,7 +53,12 @@ impl ArchivedTargets {
     /// Starts a lookup, unless its change has one. A change that is not next in its sender's queue
     /// may use only half of the sender's limit, so that later changes cannot block the one that
     /// they wait for.
-    pub(super) fn look_up(&mut self, now: Millis, lookup: Lookup, is_next: bool) {
+    pub(super) fn look_up(
+        &mut self,
+        (now, since): (Millis, Offset),
+        lookup: Lookup,
+        is_next: bool,
+    ) {
         if self.by_change.len() >= LOOKUPS_MAX || self.by_change.contains_key(&lookup.change) {
             return;
         }
@@ -60,6 +67,7 @@ impl ArchivedTargets {
         if own.count() < SENDER_LOOKUPS_MAX / if is_next { 1 } else { 2 } {
             let started = PendingLookup {
                 at_ms: now,
+                since,
                 target: lookup.target.clone(),
                 account,
                 answer: None,
@@ -69,7 +77,7 @@ impl ArchivedTargets {
         }
     }
 
-    /// Keeps the answer to a lookup. Its body is not needed. After [`Outcome::Busy`] the next
+    /// Keeps the answer to a lookup. After [`Outcome::Busy`] the next
     /// repeat starts another one.
     pub fn answer(&mut self, change: MessageKey, answer: Result<MessageRecord, Outcome>) {
         if answer == Err(Outcome::Busy) {
@@ -79,14 +87,15 @@ impl ArchivedTargets {
         }
     }
 
-    /// Takes the answer for a change. It is [`Outcome::Busy`] while there is none.
+    /// Takes the answer for a change, and the offset at which its lookup began. It is [`Outcome::Busy`] while there is none.
     pub(super) fn take(
         &mut self,
         change: MessageKey,
         target: &MessageName,
-    ) -> Result<MessageRecord, Outcome> {
+    ) -> Result<(MessageRecord, Offset), Outcome> {
         let started = self.by_change.get_mut(&change).ok_or(Outcome::Busy)?;
         let answer = started.answer.take().ok_or(Outcome::Busy)?;
+        let answer = answer.map(|record| (record, started.since));
         // A sender may have given one id to two changes.
         let is_right = started.target == *target;
         self.by_change.remove(&change);
@@ -117,10 +126,10 @@ mod tests {
         };
         let mut targets = ArchivedTargets::default();
         for number in 1..=u8::MAX {
-            targets.look_up(0, lookup(1, number), true);
+            targets.look_up((0, 0), lookup(1, number), true);
         }
         assert_eq!(targets.new.len(), SENDER_LOOKUPS_MAX);
-        targets.look_up(0, lookup(2, 0), true);
+        targets.look_up((0, 0), lookup(2, 0), true);
         assert_eq!(targets.new.len(), SENDER_LOOKUPS_MAX + 1);
     }
 }

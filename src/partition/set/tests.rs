@@ -410,6 +410,7 @@ fn a_replica_whose_disk_is_behind_holds_back_its_acks_and_then_takes_no_operatio
     let message = Message::new(&user, "m", &"1".repeat(1 << 20), 0, false);
     let stream = StreamKey::from(&user);
     let operation = Operation::Append {
+        reactions: crate::store::Reactions::default(),
         key: message.key(&stream),
         stream,
         message,

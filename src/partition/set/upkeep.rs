@@ -11,6 +11,9 @@ pub(super) const STEP_BYTES_MAX: usize = 1024 * 1024;
 /// Interval between two visits of the messages that change. An append is not folded before the second visit
 /// after it, so live readers have at least this long to get it as an append.
 const VISIT_MS: Millis = 1000;
+/// Number of visits for which reactions wait until all nodes have them. A node that misses a reaction
+/// gets the whole message instead, and so do all its listeners.
+const REACTION_VISITS: usize = 5;
 
 /// A change that is folded as soon as it is committed.
 #[derive(Debug)]
@@ -33,8 +36,8 @@ struct Silence {
 pub(super) struct Upkeep {
     /// Time of the next visit.
     pub(super) due_ms: Millis,
-    /// What was committed at the last visit.
-    committed: Offset,
+    /// What was committed at the last visits, the latest first.
+    committed: [Offset; REACTION_VISITS],
     /// The open messages, by offset.
     open: BTreeMap<Offset, Silence>,
     /// By rising offset. Each is a step in its stream, so [`STEP_BYTES_MAX`] bounds
@@ -54,12 +57,18 @@ impl Upkeep {
     ) -> Vec<Operation> {
         self.due_ms = now + VISIT_MS;
         // Fold only what was committed at the previous visit; see `VISIT_MS`.
-        let through = std::mem::replace(&mut self.committed, committed).min(committed);
+        let [previous, .., oldest] = self.committed.map(|offset| offset.min(committed));
+        self.committed.rotate_right(1);
+        self.committed[0] = committed;
         let (known, mut operations) = (std::mem::take(&mut self.open), Vec::new());
         for (key, stream) in copy.changing_streams() {
             // Long messages that wait for their next append must not keep the room for steps from the others.
             let is_crowded = stream.step_bytes() >= STEP_BYTES_MAX / 4;
             for entry in stream.changing() {
+                let through = match entry.reaction_steps() {
+                    [] => previous,
+                    _ => previous.min(stream.read).max(oldest),
+                };
                 if entry.can_fold(through) && (is_crowded || entry.is_worth_folding()) {
                     operations.push(Operation::Fold {
                         stream: key.clone(),
@@ -70,7 +79,7 @@ impl Upkeep {
                 if !entry.is_open() {
                     continue;
                 }
-                let after = entry.last_change();
+                let after = entry.text_changed_at(Offset::MAX);
                 let known = known
                     .get(&entry.offset)
                     .filter(|silence| silence.after == after);

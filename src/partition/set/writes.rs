@@ -11,7 +11,7 @@ use crate::partition::machine::Partition;
 use crate::ring::PartitionId;
 use crate::store::{
     Consumer, Eviction, Journal, Message, MessageKey, Offset, Operation, PartitionLog, Position,
-    SendCondition, Stream, Sweep, Version,
+    Reactions, SendCondition, Stream, Sweep, Version,
 };
 
 impl<T> PartitionSet<T> {
@@ -85,26 +85,18 @@ impl<T> PartitionSet<T> {
                             version,
                             age_ms: 0,
                             is_restored: false,
+                            reactions: Reactions::default(),
                         };
                         appended(machine.append(step, &operation))
                     }
-                    Ok(Admission::Amendment(amendment)) => {
-                        let limiting = machine
-                            .copy()
-                            .and_then(|copy| copy.limit_amendments_operation(stream));
-                        machine.append_all(step, limiting.as_slice());
-                        appended(machine.append(step, &amendment))
+                    Ok(Admission::Other(operations)) => {
+                        let offsets = operations
+                            .iter()
+                            .map(|operation| machine.append(step, operation));
+                        appended(offsets.reduce(Option::and).flatten())
                     }
                     Ok(Admission::Change { version, target }) => {
-                        let operation = Operation::Change {
-                            stream: stream.clone(),
-                            key: Some(key),
-                            target: target.offset,
-                            after: target.after,
-                            change: message,
-                            version,
-                        };
-                        appended(target.apply(machine, step, stream, operation, &mut urgent))
+                        appended(target.apply(machine, step, stream, (key, version), &mut urgent))
                     }
                     // The sender does not repeat a message after a final refusal, so later messages
                     // may pass it. The exception is an append that is too large: a shorter one
@@ -249,8 +241,21 @@ enum Admission {
         version: Version,
         target: ChangeTarget,
     },
-    /// The message is a change of an archived one, which this operation makes.
-    Amendment(Box<Operation>),
+    /// The message is another change, which these operations make. One of them has its key.
+    Other(Vec<Operation>),
+}
+
+impl Admission {
+    /// Returns the admission of a change that this operation makes, or that changes nothing.
+    fn with_id(operation: Option<Operation>, key: MessageKey, change: &Message) -> Self {
+        let user = (!change.is_of_backend()).then(|| change.sender());
+        Self::Other(
+            operation
+                .into_iter()
+                .chain([Operation::RememberId(key, user)])
+                .collect(),
+        )
+    }
 }
 
 /// Returns the offset and the outcome of a message whose operation has got this offset.
@@ -282,7 +287,14 @@ fn check<T>(
     let is_next = previous.is_none_or(|previous| copy.accepted(&previous).is_some());
     let version = copy.next_version(ctx.clock());
     let has_archive = ctx.config.feed.filter.serves(Consumer::Archive);
-    let admission = if has_archive && let Some(target) = copy.absent_target(stream, message) {
+    let admission = if message.is_patch() {
+        let operation = copy.patch_operation(stream, message, version);
+        Admission::with_id(
+            operation.map_err(|outcome| changes::in_order(outcome, is_next))?,
+            key,
+            message,
+        )
+    } else if has_archive && let Some(target) = copy.absent_target(stream, message) {
         let lookup = Lookup {
             stream: stream.clone(),
             target: target.clone(),
@@ -291,19 +303,24 @@ fn check<T>(
         };
         // Start the lookup even if the change is out of order, so that the lookups of a burst run
         // in parallel.
-        targets.look_up(millis(ctx.now), lookup, is_next);
+        targets.look_up((millis(ctx.now), copy.end()), lookup, is_next);
         if !is_next {
             return Err(Outcome::OutOfOrder);
         }
-        let (both, config) = ((&targets.take(key, &target)?, message), ctx.config);
+        let (mut target, since) = targets.take(key, &target)?;
+        copy.update_target(stream, &mut target, since, ctx.sent)?;
+        let (both, config) = ((&target, message), ctx.config);
         copy.admit_amendment(stream, both, ctx.sent, config.message_bytes_max)?;
         copy.admit_among_amendments(stream, message, config.shares.user_of_inbox)?;
-        Admission::Amendment(
-            PartitionLog::amend_operation(stream, both, key, version, config.feed.filter).into(),
-        )
+        match copy.amend_operations(stream, both, (key, version), config.feed.filter)? {
+            none if none.is_empty() => Admission::with_id(None, key, message),
+            operations => Admission::Other(operations),
+        }
     } else if message.is_change() {
-        let target = changes::check(ctx, copy, stream, (message, version), is_next)?;
-        Admission::Change { version, target }
+        match changes::check(ctx, copy, stream, (message, version), is_next)? {
+            Some(target) => Admission::Change { version, target },
+            None => Admission::with_id(None, key, message),
+        }
     } else {
         let there = copy.stream(stream);
         let last = there.and_then(Stream::kept);

@@ -44,7 +44,7 @@ pub enum Removal {
     SentBy(UserId),
 }
 
-/// A backend's name for one removal, which it also gives to the repeats of that call.
+/// A backend's name for one removal or patch, which it also gives to the repeats of that call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IdempotencyKey(String);
 
@@ -67,5 +67,10 @@ impl IdempotencyKey {
     /// differently, so a key that is used for another call does not keep that from being carried out.
     pub fn id(&self, stream: &StreamKey, part: &str) -> MessageKey {
         MessageKey::of_removal(stream, part, &self.0)
+    }
+
+    /// Returns the id of the change that carries a patch for `stream`.
+    pub fn id_of_patch(&self, stream: &StreamKey) -> String {
+        format!("{:x}", u128::from_be_bytes(self.id(stream, "patch").0))
     }
 }

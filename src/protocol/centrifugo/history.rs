@@ -65,6 +65,7 @@ impl HistoryReader {
             is_latest: self.is_reversed || self.left == 0,
             with_changes: self.with_changes,
             limit: self.left.min(PAGE_MESSAGES_MAX),
+            around: None,
         }
     }
 
@@ -124,6 +125,7 @@ mod tests {
                     top: Position::in_any_epoch(offset),
                     recovered: None,
                     more: true,
+                    newer: false,
                 };
                 reader.add(&page).unwrap();
             }

@@ -12,29 +12,50 @@ use crate::store::ChangeKind;
 /// the tags that were given, unless it is changed.
 pub fn tags_of(message: &Message<'_>) -> BTreeMap<String, String> {
     let Message { id, from, meta, .. } = *message;
-    let is_append = meta
-        .change
-        .is_some_and(|change| change.kind == ChangeKind::Append);
+    let kind = meta.change.map(|change| match change.kind {
+        ChangeKind::Append => "appended",
+        ChangeKind::React | ChangeKind::Unreact => "reacted",
+        _ => "changed",
+    });
+    let is_whole = kind.is_none_or(|kind| kind == "changed");
     let mut tags = BTreeMap::<String, String>::new();
     if !meta.tags.is_empty() {
         tags = serde_json::from_str(meta.tags).unwrap_or_default();
         // Such names are refused in requests, but a restored backup may contain them.
         tags.retain(|name, _| !name.starts_with(RESERVED_PREFIX));
-    } else if !meta.is_unsigned && !is_append {
+    } else if !meta.is_unsigned && is_whole {
         let id = meta.change.map_or(id, |change| change.target);
         tags.insert("id".to_owned(), id.to_owned());
     }
     let mut own = |name, value: &str| {
         tags.insert([RESERVED_PREFIX, name].concat(), value.to_owned());
     };
-    if let Some(change) = meta.change {
-        own("type", if is_append { "appended" } else { "changed" });
+    if let Some((change, kind)) = meta.change.zip(kind) {
+        own("type", kind);
         own("from", from);
         own("target", change.target);
         own("offset", itoa::Buffer::new().format(change.offset));
+        if change.kind.is_reaction() {
+            own("author", change.author);
+            own(
+                "name",
+                &serde_json::from_str::<String>(message.body).unwrap_or_default(),
+            );
+            own("on", &(change.kind == ChangeKind::React).to_string());
+            own("count", itoa::Buffer::new().format(change.count));
+        }
     }
-    if let Some(state) = meta.state.filter(|_| !is_append) {
+    if let Some(state) = meta.state.filter(|_| is_whole) {
         own("state", state.as_str());
+    }
+    if let Some(mentions) = meta.mentions {
+        own("mentions", &serde_json::json!(mentions).to_string());
+    }
+    if meta.is_silent {
+        own("silent", "true");
+    }
+    if !meta.reactions.is_empty() {
+        own("reactions", meta.reactions);
     }
     tags
 }

@@ -4,15 +4,16 @@ use serde::{Serialize, Serializer};
 use utoipa::ToSchema;
 
 use super::fields::{Fields, Text};
-use super::objects::{MessageObject, PositionFields};
+use super::objects::{CheckedJson, MessageObject, PositionFields, PrefsFields};
 use super::schemas;
-use crate::error::Refusal;
+use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
+use crate::protocol::body::check_body;
 use crate::protocol::conversation::{
     Conversation, Conversations, MemberOptions, MemberPage, MemberUpdate, RoomCursor, name_of,
 };
 use crate::protocol::request::{bad, checked_user};
-use crate::store::Rights;
+use crate::store::{Data, PrefsPatch, Rights};
 use crate::util::json::AsText;
 
 /// The reply to `members` or `rooms`: a page with the type and the id of the request.
@@ -46,6 +47,8 @@ struct MemberObject<'a> {
     #[schema(value_type = schemas::Rights)]
     rights: &'static str,
     read: PositionFields,
+    #[schema(value_type = schemas::Data)]
+    data: CheckedJson<'a>,
 }
 
 impl<'a> MemberList<'a> {
@@ -55,6 +58,7 @@ impl<'a> MemberList<'a> {
             user: member.user.as_str(),
             rights: name_of(member.rights),
             read: member.read.into(),
+            data: CheckedJson(member.data.as_str()),
         });
         Self {
             room: room.as_str(),
@@ -69,7 +73,7 @@ impl<'a> MemberList<'a> {
 #[derive(Serialize, ToSchema)]
 #[schema(as = UserRooms)]
 pub struct RoomList<'a> {
-    /// Number of unread messages in the rooms of all pages.
+    /// Number of unread messages in the rooms of all pages, as far as the `alerts` of each room count them.
     unread: u64,
     /// Rooms without `last` come last.
     #[schema(value_type = Vec<UserRoom>)]
@@ -102,6 +106,8 @@ struct UserRoom<'a> {
     rights: &'static str,
     /// Number of others' messages after `read`, also those that are no longer stored. One that grows counts from its end.
     unread: u64,
+    /// Number of those that mention the user.
+    mentions: u64,
     read: PositionFields,
     /// The position for which the other fields are true.
     top: PositionFields,
@@ -109,7 +115,10 @@ struct UserRoom<'a> {
     #[schema(ignore)]
     #[serde(skip_serializing_if = "Option::is_none")]
     start: Option<PositionFields>,
-    /// Absent if the member may see no message.
+    #[schema(value_type = schemas::Data)]
+    data: CheckedJson<'a>,
+    prefs: PrefsFields<'a>,
+    /// The last message that is not silent. Absent if the member may see none.
     #[serde(skip_serializing_if = "Option::is_none")]
     last: Option<MessageObject<'a>>,
 }
@@ -124,6 +133,9 @@ impl Serialize for RoomObject<'_> {
             room: conversation.room.as_str(),
             rights: name_of(conversation.rights),
             unread: conversation.unread,
+            mentions: conversation.mentions,
+            data: CheckedJson(conversation.data.as_str()),
+            prefs: (&conversation.prefs).into(),
             read: conversation.read.into(),
             top: conversation.top.into(),
             start: conversation.start.map(Into::into),
@@ -142,14 +154,14 @@ pub(crate) fn parse_member_options(body: &[u8]) -> Result<MemberOptions, Refusal
         return Ok(MemberOptions::default());
     }
     let fields = object(body)?;
-    fields.allow_only(&["rights", "history"])?;
+    fields.allow_only(&["rights", "history", "data"])?;
     options(&fields)
 }
 
 /// Parses the body of a backend's call that adds and removes members. Unknown fields are refused.
 pub(crate) fn parse_member_update(body: &[u8]) -> Result<MemberUpdate, Refusal> {
     let fields = object(body)?;
-    fields.allow_only(&["add", "remove", "rights", "history"])?;
+    fields.allow_only(&["add", "remove", "rights", "history", "data"])?;
     if fields.get("add")?.or(fields.get("remove")?).is_none() {
         return Err(bad("`add` or `remove` is needed"));
     }
@@ -159,6 +171,49 @@ pub(crate) fn parse_member_update(body: &[u8]) -> Result<MemberUpdate, Refusal> 
         names.iter().map(|name| checked_user(&name.0)).collect()
     };
     MemberUpdate::new(users("add")?, users("remove")?, options(&fields)?)
+}
+
+/// Parses the body of a backend's call that patches the data of a room.
+pub(crate) fn parse_data(body: &[u8]) -> Result<Data, Refusal> {
+    let text = std::str::from_utf8(body).map_err(|_| bad("the body is not UTF-8"))?;
+    data(text, "the body")
+}
+
+/// Parses the body of a backend's call that patches the settings of a member. Unknown fields are refused.
+pub(crate) fn parse_prefs_patch(body: &[u8]) -> Result<PrefsPatch, Refusal> {
+    let fields = object(body)?;
+    fields.allow_only(&["alerts", "data"])?;
+    prefs_patch(&fields)
+}
+
+/// Reads the fields `alerts` and `data`.
+pub(super) fn prefs_patch(fields: &Fields<'_>) -> Result<PrefsPatch, Refusal> {
+    let wrong = |_| bad(r#"`alerts` must be "all", "mentions" or "none""#);
+    let alerts = fields.get("alerts")?.map(|_| {
+        let name = serde_json::Value::from(fields.string("alerts")?);
+        serde_json::from_value(name).map_err(wrong)
+    });
+    Ok(PrefsPatch {
+        alerts: alerts.transpose()?,
+        data: data_field(fields)?.unwrap_or_default(),
+    })
+}
+
+fn data_field(fields: &Fields<'_>) -> Result<Option<Data>, Refusal> {
+    (fields.get("data")?.map(|json| data(json, "`data`"))).transpose()
+}
+
+/// Reads data, or a patch of it. The owner parses a patch under a lock, so even one that only removes keys is bounded.
+fn data(json: &str, what: &str) -> Result<Data, Refusal> {
+    const PATCH_BYTES_MAX: usize = 32 * 1024;
+    let data = Data::parse(check_body(json)?);
+    let data = data.ok_or_else(|| bad(format!("{what} must be a JSON object")))?;
+    if data.size() > PATCH_BYTES_MAX {
+        let message =
+            "the data of a room may have 8 KiB, and that of a member or of settings 1 KiB";
+        return Err(Refusal::new(ErrorCode::TooLarge, message));
+    }
+    Ok(data)
 }
 
 fn object(body: &[u8]) -> Result<Fields<'_>, Refusal> {
@@ -176,6 +231,7 @@ fn options(fields: &Fields<'_>) -> Result<MemberOptions, Refusal> {
         options.rights = Some(rights.ok_or_else(|| bad("`rights` must be \"rw\" or \"r\""))?);
     }
     options.history = fields.flag("history")?;
+    options.data = data_field(fields)?;
     Ok(options)
 }
 
@@ -189,12 +245,20 @@ mod tests {
         assert_eq!(parse(""), Ok(MemberOptions::default()));
         let (rights, history) = (Some(Rights::Read), Some(false));
         let given = parse(r#"{"rights":"r","history":false}"#);
-        assert_eq!(given, Ok(MemberOptions { rights, history }));
+        assert_eq!(
+            given,
+            Ok(MemberOptions {
+                rights,
+                history,
+                data: None
+            })
+        );
         for wrong in [
             "[]",
             r#"{"rights":"w"}"#,
             r#"{"rights":null}"#,
             r#"{"history":0}"#,
+            r#"{"data":[]}"#,
             r#"{"add":[]}"#,
         ] {
             assert!(parse(wrong).is_err(), "{wrong}");

@@ -130,6 +130,7 @@ fn reply(reply: &Reply) -> Bytes {
     }
 }
 
+#[expect(clippy::too_many_lines, reason = "one arm for each kind of event")]
 fn event(event: &Event) -> Bytes {
     let object = |object: Object<'_>| frames([object], event.size());
     match event {
@@ -161,6 +162,14 @@ fn event(event: &Event) -> Bytes {
             room: room.as_str(),
             user: user.as_str(),
             position: (*position).into(),
+        }),
+        Event::RoomData { room, data } => object(Object::Room {
+            room: room.as_str(),
+            data: CheckedJson(data.as_str()),
+        }),
+        Event::Prefs { room, prefs } => object(Object::Prefs {
+            room: room.as_str(),
+            prefs: prefs.into(),
         }),
         Event::UserChanged { user, online } => object(Object::UserChanged {
             user: user.as_str(),

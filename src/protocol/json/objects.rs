@@ -15,7 +15,9 @@ use crate::protocol::message::Message;
 use crate::protocol::page::Messages;
 use crate::protocol::reply::{JoinedRoom, Receipt};
 use crate::protocol::room::{RosterPage, Start};
-use crate::store::{Addition, ChangeKind, EpochId, MessageState, Position};
+use crate::store::{
+    Addition, Alerts, ChangeKind, EpochId, Mentions, MessageChange, MessageState, Position, Prefs,
+};
 use crate::util::json::AsText;
 
 /// Appends an object in compact JSON.
@@ -81,6 +83,15 @@ pub enum Object<'a> {
         user: &'a str,
         #[serde(flatten)]
         position: PositionFields,
+    },
+    Room {
+        room: &'a str,
+        data: CheckedJson<'a>,
+    },
+    Prefs {
+        room: &'a str,
+        #[serde(flatten)]
+        prefs: PrefsFields<'a>,
     },
     Subscribed {
         room: &'a str,
@@ -203,6 +214,18 @@ pub struct MessageObject<'a> {
     #[schema(value_type = Option<bool>)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     truncated: bool,
+    /// The users that it mentions, if there are any.
+    #[schema(value_type = Option<Vec<String>>)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mentions: Option<Mentions<'a>>,
+    /// It is never unread, and causes no push.
+    #[schema(value_type = Option<bool>)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    silent: bool,
+    /// Its reactions by their names, if there are any.
+    #[schema(value_type = Option<BTreeMap<String, schemas::Reaction>>)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reactions: Option<CheckedJson<'a>>,
     /// When it was accepted, in milliseconds since the Unix epoch.
     ts: u64,
 }
@@ -216,7 +239,7 @@ enum MessageTag {
 
 impl<'a> From<Message<'a>> for MessageObject<'a> {
     fn from(message: Message<'a>) -> Self {
-        let tags = message.meta.tags;
+        let (tags, reactions) = (message.meta.tags, message.meta.reactions);
         Self {
             r#type: MessageTag::Message,
             stream: StreamName(message.to),
@@ -228,18 +251,58 @@ impl<'a> From<Message<'a>> for MessageObject<'a> {
             tags: (!tags.is_empty()).then_some(CheckedJson(tags)),
             state: message.meta.state.map(MessageState::as_str),
             truncated: message.meta.is_truncated,
+            mentions: message.meta.mentions,
+            silent: message.meta.is_silent,
+            reactions: (!reactions.is_empty()).then_some(CheckedJson(reactions)),
             ts: message.ts_ms,
         }
     }
 }
 
-/// What a stream has for a client: a `message`, a `changed` or an `appended`.
+/// What a stream has for a client: a `message`, a `changed`, an `appended` or a `reacted`.
 #[derive(Serialize)]
 #[serde(untagged)]
 pub enum StreamObject<'a> {
     Message(MessageObject<'a>),
     Changed(Changed<'a>),
     Appended(Appended<'a>),
+    Reacted(Reacted<'a>),
+}
+
+/// A `reacted`.
+#[derive(Serialize)]
+#[serde(tag = "type", rename = "reacted")]
+pub struct Reacted<'a> {
+    stream: StreamName<'a>,
+    #[serde(flatten)]
+    position: Option<PositionFields>,
+    #[serde(flatten)]
+    reaction: ReactionFields<'a>,
+}
+
+/// Says who has turned which reaction on or off.
+#[derive(Serialize)]
+pub struct ReactionFields<'a> {
+    author: &'a str,
+    target: &'a str,
+    from: &'a str,
+    name: CheckedJson<'a>,
+    on: bool,
+    count: u32,
+}
+
+impl<'a> ReactionFields<'a> {
+    /// Describes a message whose change is a reaction.
+    pub fn new(message: &Message<'a>, change: MessageChange<'a>) -> Self {
+        Self {
+            author: change.author,
+            target: change.target,
+            from: message.from,
+            name: CheckedJson(message.body),
+            on: change.kind == ChangeKind::React,
+            count: change.count,
+        }
+    }
 }
 
 /// A `changed`.
@@ -276,6 +339,14 @@ impl<'a> From<Message<'a>> for StreamObject<'a> {
             StreamName(message.to),
             message.position.map(PositionFields::from),
         );
+        if change.kind.is_reaction() {
+            let reaction = ReactionFields::new(&message, change);
+            return Self::Reacted(Reacted {
+                stream,
+                position,
+                reaction,
+            });
+        }
         if change.kind == ChangeKind::Append {
             let addition = Addition::of(message.body);
             return Self::Appended(Appended {
@@ -438,6 +509,25 @@ impl<'a> From<&'a Refusal> for ErrorFields<'a> {
     }
 }
 
+/// A member's own settings for a room.
+#[derive(Serialize, ToSchema)]
+#[schema(as = Prefs)]
+pub struct PrefsFields<'a> {
+    #[schema(value_type = schemas::Alerts)]
+    alerts: Alerts,
+    #[schema(value_type = schemas::Data)]
+    data: CheckedJson<'a>,
+}
+
+impl<'a> From<&'a Prefs> for PrefsFields<'a> {
+    fn from(prefs: &'a Prefs) -> Self {
+        Self {
+            alerts: prefs.alerts,
+            data: CheckedJson(prefs.data.as_str()),
+        }
+    }
+}
+
 /// The fields of a position.
 #[derive(Serialize, ToSchema)]
 #[schema(as = Position)]
@@ -513,6 +603,10 @@ pub struct History<'a> {
     messages: Vec<StreamObject<'a>>,
     /// There are older messages, or with `since` later ones.
     more: bool,
+    /// Later messages follow a page around a message.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    newer: bool,
     /// The messages have all their changes up to this position, and no later ones.
     #[schema(inline)]
     top: PositionFields,
@@ -529,6 +623,7 @@ impl<'a> History<'a> {
                 .map(|stored| stored.view(stream).into()))
             .collect(),
             more: page.more,
+            newer: page.newer,
             top: page.top.into(),
         }
     }

@@ -5,6 +5,7 @@ use std::collections::HashSet;
 
 use serde_json::value::RawValue;
 
+use super::conversations::prefs_patch;
 use super::fields::{Fields, Text, text_of};
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{StreamKey, UserId};
@@ -12,14 +13,16 @@ use crate::protocol::body::within_limits;
 use crate::protocol::conversation::{
     ENTRIES_MAX, MembersQuery, NOT_A_CURSOR, RoomCursor, RoomsQuery,
 };
+use crate::protocol::mentions::MentionList;
 use crate::protocol::message::Recipient;
 use crate::protocol::page::{PAGE_MESSAGES_MAX, Page};
 use crate::protocol::request::{
     Call, InvalidRequest, Join, JoinRoom, NO_ADDITION, Qos, REQUEST_ID_BYTES_MAX, Request,
-    RequestLimits, SendKind, SendMeta, SendRequest, bad, check_qos, checked_method,
-    checked_position, checked_room, checked_target, checked_timeout, checked_user, is_request_id,
+    RequestLimits, SendKind, SendMeta, SendRequest, bad, check_qos, checked_around, checked_method,
+    checked_position, checked_reaction, checked_room, checked_target, checked_timeout,
+    checked_user, is_request_id,
 };
-use crate::store::{Addition, Resume};
+use crate::store::{Addition, MessageName, Resume};
 use crate::util::hidden::Hidden;
 
 /// Parses a text message of a client. Unknown fields are ignored.
@@ -42,6 +45,35 @@ pub(crate) fn parse_read<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>
     read(id, &fields_of(text).map_err(|invalid| invalid.refusal)?)
 }
 
+/// Like [`parse_rooms`], for `prefs`.
+pub(crate) fn parse_prefs<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Refusal> {
+    prefs(id, &fields_of(text).map_err(|invalid| invalid.refusal)?)
+}
+
+/// Like [`parse_rooms`], for `react`. The room may be in `room`, as in the others.
+pub(crate) fn parse_react<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Refusal> {
+    let fields = fields_of(text).map_err(|invalid| invalid.refusal)?;
+    let to = match fields.get("to")? {
+        Some(to) => recipient(to)?,
+        None => Recipient::from(&checked_room(&fields.string("room")?)?),
+    };
+    let (kind, body) = reaction(&fields)?;
+    let mut send = SendRequest {
+        id,
+        to,
+        body: body.into(),
+        qos: Qos::AtLeastOnce,
+        notify: false,
+        echo: true,
+        meta: SendMeta {
+            kind,
+            ..SendMeta::default()
+        },
+    };
+    send.prepare().map_err(bad)?;
+    Ok(Request::Send(send))
+}
+
 /// Returns the fields that a backend's message with this `type` may have. `echo` is
 /// accepted but has no effect, because a backend has no session.
 fn backend_fields(kind: &str) -> Result<&'static [&'static str], Refusal> {
@@ -55,10 +87,14 @@ fn backend_fields(kind: &str) -> Result<&'static [&'static str], Refusal> {
             "notify",
             "open",
             "timeout_s",
+            "mentions",
+            "silent",
             "echo",
             "type",
         ],
-        "edit" => &["from", "to", "id", "target", "body", "qos", "echo", "type"],
+        "edit" => &[
+            "from", "to", "id", "target", "body", "mentions", "qos", "echo", "type",
+        ],
         "delete" => &["from", "to", "id", "target", "qos", "echo", "type"],
         "append" => &[
             "from", "to", "id", "target", "text", "parts", "done", "qos", "echo", "type",
@@ -66,9 +102,12 @@ fn backend_fields(kind: &str) -> Result<&'static [&'static str], Refusal> {
         "cancel" => &[
             "from", "to", "id", "target", "author", "qos", "echo", "type",
         ],
+        "react" => &[
+            "from", "to", "id", "target", "author", "name", "on", "qos", "echo", "type",
+        ],
         _ => {
             return Err(bad(
-                "`type` must be send, edit, delete, append or cancel, or absent",
+                "`type` must be send, edit, delete, append, cancel or react, or absent",
             ));
         }
     })
@@ -130,7 +169,10 @@ fn request<'a>(
     limits: &RequestLimits,
 ) -> Result<Request<'a>, Refusal> {
     Ok(match kind {
-        "send" | "edit" | "delete" | "append" | "cancel" => Request::Send(send(kind, fields)?),
+        "send" | "edit" | "delete" | "append" | "cancel" | "react" => {
+            Request::Send(send(kind, fields)?)
+        }
+        "prefs" => prefs(id(fields)?, fields)?,
         "join" => Request::Join(join(fields, limits.rooms_max)?),
         "leave" => Request::Leave {
             id: id(fields)?,
@@ -154,8 +196,8 @@ fn request<'a>(
             token: Hidden::new(fields.string("token")?),
         },
         _ => {
-            let kinds = "send, edit, delete, append, cancel, ack, join, leave, presence, history, \
-                         rooms, members, read, call, auth or ping";
+            let kinds = "send, edit, delete, append, cancel, react, ack, join, leave, presence, history, \
+                         rooms, members, read, prefs, call, auth or ping";
             return Err(bad(format!("unknown `type`: it must be {kinds}")));
         }
     })
@@ -197,15 +239,45 @@ fn content<'a>(kind: &str, fields: &Fields<'a>) -> Result<(SendKind, Cow<'a, str
             ));
         }
         "cancel" => {
-            let author = fields
-                .get("author")?
-                .map(|_| checked_user(&fields.string("author")?));
-            let (target, author) = (target()?, author.transpose()?);
+            let (target, author) = (target()?, author(fields)?);
             (SendKind::Cancel { target, author }, "null")
         }
+        "react" => return reaction(fields).map(|(kind, body)| (kind, body.into())),
         _ => (opening(fields)?, fields.required("body")?),
     };
     Ok((kind, body.into()))
+}
+
+fn author(fields: &Fields<'_>) -> Result<Option<UserId>, Refusal> {
+    let author = fields.get("author")?;
+    (author.map(|_| checked_user(&fields.string("author")?))).transpose()
+}
+
+/// Like [`content`], for a `react`.
+fn reaction(fields: &Fields<'_>) -> Result<(SendKind, String), Refusal> {
+    let kind = SendKind::React {
+        target: checked_target(&fields.string("target")?)?,
+        author: author(fields)?,
+        is_on: fields.flag("on")?.unwrap_or(true),
+    };
+    Ok((kind, checked_reaction(&fields.string("name")?)?))
+}
+
+fn mentions(list: &str) -> Result<MentionList, Refusal> {
+    let names = serde_json::from_str::<Vec<Text<'_>>>(list);
+    let names = names.map_err(|_| bad("`mentions` must be a list of strings"))?;
+    let users = names.iter().map(|name| checked_user(&name.0));
+    MentionList::new(&users.collect::<Result<Vec<_>, _>>()?)
+}
+
+fn prefs<'a>(id: Cow<'a, str>, fields: &Fields<'_>) -> Result<Request<'a>, Refusal> {
+    let (room, patch) = (checked_room(&fields.string("room")?)?, prefs_patch(fields)?);
+    Ok(Request::Send(SendRequest::patch(
+        id,
+        &room,
+        SendKind::Prefs,
+        patch.body(),
+    )))
 }
 
 /// Reads whether a `send` makes a complete message or an open one.
@@ -247,6 +319,8 @@ fn send_to<'a>(kind: &str, fields: &Fields<'a>, to: Recipient) -> Result<SendReq
         echo,
         meta: SendMeta {
             kind,
+            mentions: fields.get("mentions")?.map(mentions).transpose()?,
+            is_silent: fields.flag("silent")?.unwrap_or(false),
             ..SendMeta::default()
         },
     };
@@ -338,12 +412,16 @@ fn history<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Refusal> {
         return Err(bad("`before` excludes `since`"));
     }
     let wrong = |_| bad("a position must be {\"epoch\":…,\"offset\":…}");
-    let at = before.or(since);
+    let (at, named) = (before.or(since), fields.get("around")?);
+    if at.and(named).is_some() {
+        return Err(bad("`around` excludes `before` and `since`"));
+    }
     let at = at.map(|raw| position(&Fields::of(raw).map_err(wrong)?));
     let mut page = Page {
         at: at.transpose()?.and_then(Resume::position),
         is_latest: since.is_none(),
         with_changes: fields.flag("changes")?.unwrap_or(false),
+        around: named.map(around).transpose()?,
         ..Page::default()
     };
     if let Some(limit) = fields.get("limit")? {
@@ -356,6 +434,11 @@ fn history<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Refusal> {
     }
     let id = id(fields)?;
     Ok(Request::History { id, room, page })
+}
+
+fn around(json: &str) -> Result<MessageName, Refusal> {
+    let name = Fields::of(json).map_err(|_| bad("`around` must be {\"from\":…,\"id\":…}"))?;
+    checked_around(&name.string("from")?, &name.string("id")?)
 }
 
 fn rooms_query(fields: &Fields<'_>) -> Result<RoomsQuery, Refusal> {
@@ -408,7 +491,14 @@ fn position(fields: &Fields<'_>) -> Result<Resume, Refusal> {
 fn presence<'a>(fields: &Fields<'a>, users_max: usize) -> Result<Request<'a>, Refusal> {
     let id = id(fields)?;
     let subscribe = fields.flag("subscribe")?;
+    let is_of_members = fields.flag("members")? == Some(true);
     match (fields.get("users")?, fields.get("room")?) {
+        (None, Some(_)) if is_of_members => Ok(Request::MembersPresence {
+            id,
+            room: checked_room(&fields.string("room")?)?,
+            subscribe,
+        }),
+        _ if is_of_members => Err(bad("`members` needs `room`, and excludes `users`")),
         (None, Some(_)) => {
             let after = fields.get("after")?;
             let after = after.map(|_| checked_user(&fields.string("after")?));

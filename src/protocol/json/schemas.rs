@@ -40,3 +40,26 @@ pub(super) fn error_code() -> ObjectBuilder {
         .schema_type(Type::String)
         .enum_values(Some(codes))
 }
+
+/// A JSON object that the node stores and does not interpret.
+#[derive(ToSchema)]
+#[schema(value_type = std::collections::BTreeMap<String, serde_json::Value>)]
+pub struct Data(());
+
+/// Which unread messages of a room count in the total, and cause the event `unread`.
+#[derive(ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Alerts {
+    All,
+    Mentions,
+    None,
+}
+
+/// The users who have one reaction.
+#[derive(ToSchema)]
+pub struct Reaction {
+    /// Their number.
+    count: u64,
+    /// The first 20 of them. A client's page also has the client's own user, if that is a later one.
+    users: Vec<String>,
+}

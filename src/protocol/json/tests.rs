@@ -817,6 +817,7 @@ fn other_replies_have_the_documented_order() {
         top: AT,
         recovered: Some(true),
         more: false,
+        newer: false,
     };
     assert_texts([
         (

@@ -97,6 +97,7 @@ impl Chat {
         let change = self.write(&MemberUpdate {
             add: vec![self.user.clone()],
             grant: Grant {
+                data: None,
                 rights: None,
                 hides_history: Some(hides_history),
             },
@@ -473,6 +474,7 @@ fn only_a_real_change_of_rights_is_an_event_and_only_for_that_user() {
         chat.write(&MemberUpdate {
             add: vec![user.unwrap_or(&chat.user).clone()],
             grant: Grant {
+                data: None,
                 rights: Some(rights),
                 hides_history: Some(hides_history),
             },
@@ -853,6 +855,7 @@ fn the_owner_refuses_a_send_whose_right_has_ended_before_the_node_of_the_session
                     chat.write(&MemberUpdate {
                         add: vec![chat.user.clone()],
                         grant: Grant {
+                            data: None,
                             rights: Some(Rights::Read),
                             hides_history: None,
                         },

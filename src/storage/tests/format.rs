@@ -33,6 +33,7 @@ fn operations() -> Vec<Operation> {
             message.mark_of_backend();
         }
         Operation::Append {
+            reactions: crate::store::Reactions::default(),
             key: message.key(&stream),
             stream,
             message,

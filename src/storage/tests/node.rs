@@ -194,6 +194,7 @@ impl Node {
             let from = UserId::new("alice").unwrap();
             let message = Message::new(&from, &end.to_string(), body, 0, false);
             Operation::Append {
+                reactions: crate::store::Reactions::default(),
                 stream: inbox(),
                 key: message.key(&inbox()),
                 message,

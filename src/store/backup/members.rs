@@ -18,7 +18,6 @@ use crate::store::log::PartitionLog;
 use crate::store::member::MembershipRecord;
 use crate::store::members::record;
 use crate::store::operation::Operation;
-use crate::store::own_messages::OwnMessages;
 use crate::store::tally::{Recount, Tally};
 use crate::store::version::Version;
 
@@ -43,7 +42,7 @@ fn restored(own: Option<&Versioned>, saved: &Versioned) -> Versioned {
         has_read: false,
         is_pending: true,
         notice: 0,
-        own: OwnMessages::default(),
+        details: member.details.between(0, 0),
         ..*member
     };
     unread.at(version)
@@ -158,7 +157,7 @@ impl PartitionLog {
                 member.read = member.read.max(self.offset_of(room, count));
             }
             if is_taken {
-                member.own = saved.own.between(member.count, self.last_number(room));
+                member.details = saved.details.between(member.count, self.last_number(room));
                 // The restored messages must not cause the same push again.
                 member.notice = if saved.notice > 0 { self.end() } else { 0 };
             }

@@ -33,6 +33,7 @@ fn open(round: u32, budget: Budget) -> PartitionLog {
 fn send(copy: &mut PartitionLog, stream: &StreamKey, id: &str, bytes: usize) -> Offset {
     let message = Message::new(&user("ann"), id, &"1".repeat(bytes), 7, true);
     let operation = Operation::Append {
+        reactions: crate::store::Reactions::default(),
         stream: stream.clone(),
         key: message.key(stream),
         message,

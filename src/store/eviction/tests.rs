@@ -48,6 +48,7 @@ impl Node {
 
     fn append(&mut self, partition: usize, stream: &StreamKey, message: Message) -> Offset {
         let append = Operation::Append {
+            reactions: crate::store::Reactions::default(),
             stream: stream.clone(),
             key: message.key(stream),
             message,

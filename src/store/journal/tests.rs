@@ -24,6 +24,7 @@ fn inbox(number: u64) -> StreamKey {
 fn append(copy: &mut PartitionLog, to: u64, bytes: usize) {
     let (stream, message) = (inbox(to), message("alice", copy.end(), bytes));
     let operation = Operation::Append {
+        reactions: crate::store::Reactions::default(),
         key: message.key(&stream),
         stream,
         message,

@@ -56,6 +56,7 @@ fn copy() -> PartitionLog {
 
 fn appending(message: Message) -> Operation {
     Operation::Append {
+        reactions: crate::store::Reactions::default(),
         stream: room("a"),
         key: message.key(&room("a")),
         message,
@@ -144,6 +145,7 @@ fn copies_return_all_memory_to_the_budget() {
     let inbox = StreamKey::from(&user);
     for message in messages {
         let append = Operation::Append {
+            reactions: crate::store::Reactions::default(),
             stream: inbox.clone(),
             key: message.key(&inbox),
             message,

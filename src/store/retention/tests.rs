@@ -48,6 +48,7 @@ impl Aging {
             false,
         );
         let append = Operation::Append {
+            reactions: crate::store::Reactions::default(),
             stream: inbox(),
             key: message.key(&inbox()),
             message,

@@ -100,7 +100,7 @@ fn the_oldest_read_messages_and_all_expired_ones_are_removed() {
     assert!(!stream.has_surplus(&LIMITS));
     assert_eq!(stream.mark_read(4), 4);
     assert!(stream.has_surplus(&LIMITS));
-    assert_eq!(stream.surplus(&LIMITS, 30, Offset::MAX), [1, 2]);
+    assert_eq!(stream.surplus(&LIMITS, 30, (Offset::MAX, None)), [1, 2]);
     assert_eq!(offsets(&stream.remove(2, |_| true)), [1, 2]);
     assert_eq!((stream.has_surplus(&LIMITS), stream.floor), (false, 2));
     assert_eq!(stream.expired(1002, &LIMITS), None);
@@ -119,7 +119,7 @@ fn history_gives_way_from_a_user_over_its_share_first_and_then_from_its_beginnin
             (0..*count).for_each(|_| _ = append_to(&mut stream, from));
         }
         stream.mark_read(Offset::MAX);
-        stream.surplus(&limits, 50, Offset::MAX)
+        stream.surplus(&limits, 50, (Offset::MAX, None))
     };
     assert_eq!(surplus(&[("ann", 10), ("eve", 93)]), [11, 12, 13]);
     assert_eq!(

@@ -8,6 +8,8 @@ use crate::store::{
 
 fn record() -> MessageRecord {
     MessageRecord {
+        reactions: super::reactions(),
+        cause: Some(super::reaction()),
         message: message(),
         position: position(18),
         version: VERSION,
@@ -25,6 +27,7 @@ fn event(kind: EventKind) -> FeedEvent {
 
 fn append() -> Operation {
     Operation::Append {
+        reactions: crate::store::Reactions::default(),
         stream: room("lobby"),
         key: MessageKey([1; 16]),
         message: message(),
@@ -54,6 +57,7 @@ fn operations() -> Vec<Operation> {
     };
     let notified = Operation::Notified(inbox("bob"));
     let count = |name| UnreadCount {
+        is_mentioned: true,
         user: user(name),
         count: 3,
     };
@@ -64,6 +68,7 @@ fn operations() -> Vec<Operation> {
     let alone = [
         EventKind::Message(record()),
         EventKind::Changed(record()),
+        EventKind::Reacted(MessageRecord::new(super::reaction(), position(19), VERSION)),
         member(None),
         member(Some(Rights::ReadWrite)),
         EventKind::Read {
@@ -132,7 +137,7 @@ pub fn requests() -> Vec<(&'static str, Request)> {
         ("trim feed", Request::TrimFeed(trim)),
         (
             "page",
-            Request::Ask(Question::page(room("lobby"), Page::default(), None)),
+            Request::Ask(Question::page(room("lobby"), &Page::default(), None)),
         ),
     ]
 }
@@ -147,5 +152,6 @@ pub fn page() -> Answer {
         top: position(20),
         recovered: Some(false),
         more: true,
+        newer: true,
     }))
 }

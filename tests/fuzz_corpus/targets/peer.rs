@@ -289,6 +289,10 @@ impl Node {
                 self.router
                     .query_presence(Query::users(session, &id, room, after));
             }
+            Asked::MembersPresence { room, .. } => {
+                let call = requests::members_for_presence(&**session, room, |_| ());
+                self.router.call_conversations(call);
+            }
             // Without authentication there are no tokens, and there is no backend for calls. JSON has no `Clients`.
             Asked::Ping { .. }
             | Asked::Auth { .. }

@@ -35,6 +35,7 @@ fn check_request(request: &Request<'_>) {
         }
         Request::Leave { id, .. }
         | Request::RoomPresence { id, .. }
+        | Request::MembersPresence { id, .. }
         | Request::Clients { id, .. }
         | Request::Rooms { id, .. }
         | Request::Members { id, .. }

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use ringpost::api::api_client::ApiClient;
 use ringpost::api::{self, SendBatchRequest, SendRequest};
+use serde_json::json;
 use tokio::runtime::Runtime;
 use tonic::Code;
 use tonic::transport::Channel;
@@ -190,4 +191,83 @@ fn the_service_is_healthy_when_the_node_is_ready() {
     wait_until(3 * PATIENCE, "the node is ready", || {
         all_are(&cluster.nodes[0], ServingStatus::Serving)
     });
+}
+
+#[test]
+fn grpc_has_parts_timeouts_mentions_silent_messages_and_reactions() {
+    use api::change::Type;
+
+    let cluster = Cluster::of(1, &[]);
+    let node = &cluster.nodes[0];
+    node.call_admin("PUT", "/v1/rooms/r/members/bob", "");
+    let mut bob = session_at(&cluster, 0, "bob").0;
+    let plain = |id: &str, body: &str| SendRequest {
+        to: Some(api::Target {
+            to: Some(api::target::To::Room("r".to_owned())),
+        }),
+        ..request("", id, body)
+    };
+    let open = |id, timeout_s| SendRequest {
+        open: true,
+        timeout_s: Some(timeout_s),
+        ..plain(id, "[]")
+    };
+    let change = |id, kind: Type, target: &str, body| SendRequest {
+        change: Some(api::Change {
+            r#type: kind.into(),
+            target: target.to_owned(),
+            ..api::Change::default()
+        }),
+        ..plain(id, body)
+    };
+    let react = |id, kind, name| {
+        let mut request = change(id, kind, "note", name);
+        request.from = "bob".to_owned();
+        request.change.as_mut().expect("a change").author = "shop".to_owned();
+        request
+    };
+    let silent = SendRequest {
+        silent: true,
+        mentions: Some(api::Users {
+            users: vec!["bob".to_owned()],
+        }),
+        ..plain("note", "1")
+    };
+    let parts = r#"{"parts":[{"type":"tool-call"},{"text":"It"}],"text":" works"}"#;
+    let runtime = runtime();
+    let mut client = ApiClient::new(runtime.block_on(channel(node)));
+    let mut error_of = |request: SendRequest| {
+        let receipt = runtime.block_on(client.send(request)).expect("a receipt");
+        receipt.into_inner().error.unwrap_or_default()
+    };
+    for (request, code) in [
+        (silent, ""),
+        (react("1", Type::React, r#""👍""#), ""),
+        (react("2", Type::React, r#""🎉""#), ""),
+        (react("3", Type::Unreact, r#""🎉""#), ""),
+        (react("4", Type::React, "7"), "bad_request"),
+        (open("answer", 0), "bad_request"),
+        (open("answer", 65_536 + 60), "bad_request"),
+        (open("answer", 3600), ""),
+        (
+            change("5", Type::Append, "answer", r#"{"parts":[1]}"#),
+            "bad_request",
+        ),
+        (change("6", Type::Append, "answer", parts), ""),
+        (change("7", Type::Append, "answer", r#""!""#), ""),
+        (open("slow", 1), ""),
+    ] {
+        assert_eq!(error_of(request.clone()).code, code, "{request:?}");
+    }
+    let timed_out = bob.find(PATIENCE, |frame| frame["message"]["state"] == "timed_out");
+    assert_eq!(timed_out.expect("a change")["message"]["id"], "slow");
+    let late = error_of(change("8", Type::Append, "slow", parts));
+    assert_eq!([late.code, late.state], ["closed", "timed_out"]);
+
+    let page = node.call_admin("GET", "/v1/rooms/r/messages", "");
+    let fields = ["silent", "mentions", "reactions"].map(|field| &page["messages"][0][field]);
+    let reactions = json!({"👍": {"count": 1, "users": ["bob"]}});
+    assert_eq!(json!(fields), json!([true, ["bob"], reactions]));
+    let whole = json!([{"type": "tool-call"}, {"text": "It works!"}]);
+    assert_eq!(page["messages"][1]["body"], whole);
 }

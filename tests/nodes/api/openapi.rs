@@ -103,6 +103,8 @@ fn the_server_has_exactly_the_described_paths_and_methods() {
             .replace("{member}", "n9");
         assert!(!target.contains('{'), "an unknown parameter in {path}");
         for method in METHODS {
+            // The calls about data answer 404 for a room without members, and other calls remove the member.
+            node.call_admin("PUT", "/v1/rooms/lobby/members/bob", "");
             let response = call(node, method, &target, "");
             if methods.contains(method) {
                 assert!(![404, 405].contains(&response.status), "{method} {path}");
@@ -141,11 +143,23 @@ fn every_call_refuses_what_it_does_not_take_and_changes_nothing() {
             .replace("{room}", "lobby")
             .replace("{member}", "n9");
         for method in methods.iter().filter(|method| *method != "HEAD") {
-            let body = if method == "POST" { &*new } else { "" };
+            let body = match &**method {
+                "POST" => &*new,
+                "PATCH" => "{}",
+                _ => "",
+            };
             let mut requests = vec![
                 ("?id=m1", body),
                 ("?limit=1&limit=2", body),
-                ("", &with_ttl),
+                // The data of a room may have any field.
+                (
+                    "",
+                    if path.ends_with("/data") {
+                        "[5]"
+                    } else {
+                        &with_ttl
+                    },
+                ),
             ];
             if method != "GET" {
                 requests.extend([("?limit=1", body), ("?before=0:0", body)]);
@@ -230,6 +244,64 @@ fn answers_fit_their_schemas() {
         ),
     ] {
         let response = call(node, method, &target, "");
+        assert_described(&root, path, method, &response);
+    }
+}
+
+#[test]
+fn requests_and_answers_with_data_settings_and_reactions_fit_their_schemas() {
+    let cluster = Cluster::of(1, &[]);
+    let (node, root) = (&cluster.nodes[0], description());
+    let (data, prefs) = (
+        "/v1/rooms/{room}/data",
+        "/v1/rooms/{room}/members/{user}/prefs",
+    );
+    let (small, large) = (json!({"a": [1], "b": null}), json!({"a": "x".repeat(9000)}));
+    let from_ann = |mut request: Value| {
+        (request["from"], request["to"]) = (json!("ann"), json!({"room": "lobby"}));
+        request
+    };
+    let named = from_ann(json!({"id": "m", "body": 1, "mentions": ["bob"]}));
+    let silent = from_ann(json!({"id": "s", "body": 1, "silent": true}));
+    let react =
+        from_ann(json!({"type": "react", "id": "r", "target": "m", "name": "👍", "on": true}));
+    for (method, path, body, status) in [
+        ("GET", data, Value::Null, 404),
+        ("PATCH", data, small.clone(), 404),
+        ("PATCH", prefs, json!({}), 404),
+        (
+            "PUT",
+            "/v1/rooms/{room}/members/{user}",
+            json!({"data": small}),
+            200,
+        ),
+        ("PATCH", data, small.clone(), 200),
+        ("PATCH", data, large.clone(), 413),
+        ("GET", data, Value::Null, 200),
+        (
+            "PATCH",
+            prefs,
+            json!({"alerts": "none", "data": small}),
+            200,
+        ),
+        ("PATCH", prefs, json!({"data": large}), 413),
+        ("POST", "/v1/send", named, 200),
+        ("POST", "/v1/send", silent, 200),
+        ("POST", "/v1/send", react, 200),
+        ("GET", "/v1/rooms/{room}/members", Value::Null, 200),
+        ("GET", "/v1/rooms/{room}/messages", Value::Null, 200),
+        ("GET", "/v1/users/{user}/rooms", Value::Null, 200),
+    ] {
+        let mut text = String::new();
+        if !body.is_null() {
+            let request = &root["paths"][path][method.to_lowercase()]["requestBody"];
+            let schema = &request["content"]["application/json"]["schema"];
+            assert_eq!(fits(&root, schema, &body), Ok(()), "{method} {path}");
+            text = body.to_string();
+        }
+        let target = path.replace("{user}", "bob").replace("{room}", "lobby");
+        let response = call(node, method, &target, &text);
+        assert_eq!(response.status, status, "{method} {path}");
         assert_described(&root, path, method, &response);
     }
 }

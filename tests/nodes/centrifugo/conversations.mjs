@@ -129,7 +129,60 @@ async function chat(protocol) {
   client.disconnect();
 }
 
+async function reactions(protocol) {
+  const encode = (data) => (protocol === "json" ? data : new TextEncoder().encode(JSON.stringify(data)));
+  const decode = (data) => (protocol === "json" ? data : JSON.parse(new TextDecoder().decode(data)));
+  const room = protocol;
+  const send = (fields) => call("POST", "send", { from: "bob", id: randomUUID(), to: { room }, ...fields });
+  const tagsOf = ({ tags }, ...names) => names.map((name) => tags[`ringpost.${name}`]).join(" ");
+  await call("PUT", `rooms/${room}/members/alice`);
+  const client = await create(protocol, { sub: "alice" });
+  const rpc = async (method, data) => decode((await client.rpc(`ringpost.${method}`, encode(data))).data);
+  const [publications, events] = [[], []];
+  const take = async (list) => (await until(() => list.length > 0), list.shift());
+  client.on("publication", (publication) => publications.push(publication));
+  client.on("message", ({ data }) => events.push(decode(data)));
+  client.connect();
+  await next(client, "subscribed");
+
+  await send({ id: "m", body: "hello", mentions: ["alice"], silent: true });
+  say("message", tagsOf(await take(publications), "mentions", "silent"));
+  const reaction = { room, author: "bob", target: "m", name: "👍" };
+  for (const on of [undefined, false, true]) {
+    const { status } = await rpc("react", { ...reaction, on });
+    const publication = await take(publications);
+    const tags = tagsOf(publication, "type", "from", "author", "target", "name", "on", "count");
+    say(status, [tags, decode(publication.data).count]);
+  }
+
+  await call("PATCH", `rooms/${room}/data`, { title: "Tea" });
+  const { status } = await rpc("prefs", { room, alerts: "none", data: { pinned: true } });
+  for (const event of [await take(events), await take(events)]) say(event.type, [event.room === room, event.alerts, event.data]);
+  const [entry] = (await rpc("rooms", {})).rooms;
+  say(status, [entry.data, entry.prefs]);
+  const wrong = [
+    rpc("react", { ...reaction, name: "" }),
+    rpc("react", { ...reaction, room: "other" }),
+    rpc("prefs", { room, alerts: "some" }),
+    rpc("prefs", { room: "other", alerts: "none" }),
+  ];
+  say("refused", await Promise.all(wrong.map(codeOf)));
+
+  client.disconnect();
+  await send({ type: "react", target: "m", name: "👍" });
+  client.connect();
+  const recovered = await take(publications);
+  say(tagsOf(recovered, "type", "target", "reactions"), decode(recovered.data));
+  client.disconnect();
+  await call("DELETE", `rooms/${room}`);
+}
+
 const scenes = {
+  async reactions() {
+    await reactions("json");
+    await reactions("protobuf");
+  },
+
   async chat() {
     await chat("json");
     await chat("protobuf");

@@ -53,6 +53,24 @@ not a member [103,103]
 }
 
 #[test]
+fn a_member_reacts_and_has_settings_and_the_data_of_its_room_in_both_encodings() {
+    let Some((_sandbox, running)) = start(Cluster::reserve(2), "reactions") else {
+        return;
+    };
+    let expected = r#"message "[\"alice\"] true"
+accepted ["reacted alice bob m 👍 true 1",1]
+accepted ["reacted alice bob m 👍 false 0",0]
+accepted ["reacted alice bob m 👍 true 1",1]
+room [true,null,{"title":"Tea"}]
+prefs [true,"none",{"pinned":true}]
+accepted [{"title":"Tea"},{"alerts":"none","data":{"pinned":true}}]
+refused [107,103,107,103]
+changed m {"👍":{"count":2,"users":["alice","bob"]}} "hello"
+"#;
+    assert_eq!(output_of(running), expected.repeat(2));
+}
+
+#[test]
 fn a_program_that_subscribes_by_itself_goes_on_when_its_user_is_a_member() {
     let Some((_sandbox, running)) = start(Cluster::reserve(1), "own") else {
         return;

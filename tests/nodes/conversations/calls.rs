@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::support::{Client, Cluster, Node, PATIENCE, Response, Signal, http, wait_until};
 
-fn call(node: &Node, method: &str, target: &str, body: &Value) -> Response {
+pub(super) fn call(node: &Node, method: &str, target: &str, body: &Value) -> Response {
     let headers = [("Content-Type", "application/json")];
     let body = if body.is_null() {
         String::new()
@@ -39,7 +39,7 @@ pub(super) fn send(node: &Node, from: &str, room: &str, id: &str) {
 }
 
 /// Returns one field of each entry of a list.
-fn each(list: &Value, field: &str) -> Value {
+pub(super) fn each(list: &Value, field: &str) -> Value {
     let entries = list.as_array().expect("a list").iter();
     entries.map(|entry| entry[field].clone()).collect()
 }

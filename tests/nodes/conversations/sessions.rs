@@ -10,7 +10,7 @@ use crate::support::client::outcome;
 use crate::support::{Client, Cluster, Node, PATIENCE, Signal, wait_until};
 use crate::tokens::issuer::{Issuer, KeyFile, now};
 
-fn session_at(node: &Node, user: &str) -> Client {
+pub(super) fn session_at(node: &Node, user: &str) -> Client {
     Client::welcomed(&format!("{}&redirect=never", node.url(user))).0
 }
 
@@ -24,7 +24,7 @@ fn ids_until_end(client: &mut Client) -> Vec<String> {
 }
 
 #[track_caller]
-fn event(client: &mut Client, kind: &str) -> Value {
+pub(super) fn event(client: &mut Client, kind: &str) -> Value {
     let found = client.find(6 * PATIENCE, |message| message["type"] == kind);
     found.unwrap_or_else(|| panic!("no {kind}"))
 }

@@ -32,7 +32,7 @@ const COMMANDS: [&str; 18] = [
 ];
 
 /// Flags of other programs in the documents.
-const FOREIGN: [&str; 21] = [
+const FOREIGN: [&str; 23] = [
     "--bind",
     "--profile",
     "--release",
@@ -54,6 +54,8 @@ const FOREIGN: [&str; 21] = [
     "--proto",
     "--features",
     "--python",
+    "--gen",
+    "--applicationServerKey",
 ];
 
 fn help(command: &str) -> String {
@@ -228,7 +230,8 @@ fn every_metric_and_table_in_the_documents_exists() {
         + include_str!("../../../src/backend/postgres/schema.rs")
         + include_str!("../../../src/backend/postgres/migrations/1_outbox.sql")
         + include_str!("../../../src/backend/postgres/migrations/2_archive.sql")
-        + include_str!("../../../src/backend/postgres/migrations/3_checks.sql");
+        + include_str!("../../../src/backend/postgres/migrations/3_checks.sql")
+        + include_str!("../../../src/backend/postgres/migrations/4_reactions.sql");
     let names: BTreeSet<&str> = known
         .split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
         .collect();

@@ -55,3 +55,18 @@ const user = await api.GET("/v1/users/{user}", ofBob);
 for (const rooms of [list.data?.rooms, user.data?.conversations?.rooms]) {
   assert.deepEqual(rooms?.map(({ unread, last }) => [unread, last && shown(last)]), [[2, ["growing", room, "cancelled", "ab"]]]);
 }
+
+const inRoom = { params: { path: { room } } };
+await api.PATCH("/v1/rooms/{room}/data", { ...inRoom, body: { title: "Team", pins: null } });
+assert.deepEqual((await api.GET("/v1/rooms/{room}/data", inRoom)).data?.data, { title: "Team" });
+const prefs = await api.PATCH("/v1/rooms/{room}/members/{user}/prefs", {
+  params: { path: { room, user: "bob" } },
+  body: { alerts: "mentions", data: { pinned: true } },
+});
+assert.equal(prefs.data?.alerts, "mentions");
+await api.POST("/v1/send", { body: { ...common, id: "named", body: 8, mentions: ["bob"] } });
+await api.POST("/v1/send", { body: { ...common, id: "silent", body: 9, silent: true } });
+await api.POST("/v1/send", { body: { ...common, id: "10", type: "react", target: "named", name: "👍" } });
+const entry = (await api.GET("/v1/users/{user}/rooms", ofBob)).data?.rooms[0];
+assert.deepEqual([entry?.data.title, entry?.prefs.data.pinned, entry?.mentions], ["Team", true, 1]);
+assert.deepEqual([entry?.last?.mentions, entry?.last?.reactions?.["👍"].users], [["bob"], ["shop"]]);

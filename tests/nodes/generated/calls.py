@@ -81,6 +81,20 @@ assert [member.user for member in call("get_members", ROOM).members] == ["bob", 
 assert call("get_room", ROOM, details=True).members == 3
 assert [room.room for room in call("list_rooms").rooms] == [ROOM]
 
+data = models.Data.from_dict({"title": "Team", "pins": [1]})
+assert call("patch_room_data", ROOM, body=data, idempotency_key="title").data == data
+assert call("get_room_data", ROOM).data == data
+prefs = models.PrefsPatch(alerts=models.Alerts.MENTIONS, data=data)
+assert call("patch_prefs", ROOM, "bob", body=prefs).alerts == "mentions"
+call("add_member", ROOM, "bob", body=models.MemberOptions(data=data))
+assert call("get_members", ROOM).members[0].data == data
+send("named", body=12, mentions=["bob"])
+send("silent", body=13, silent=True)
+send("14", type_=MessageType.REACT, target="named", name="👍")
+[room] = call("get_user_rooms", "bob").rooms
+assert (room.data, room.prefs.data, room.mentions) == (data, data, 1)
+assert (room.last.mentions, room.last.reactions["👍"].users) == (["bob"], ["shop"])
+
 assert len(call("cluster").members) == 2
 for name in "get_stats", "get_config", "healthz", "readyz", "metrics", "compact":
     call(name)

@@ -56,7 +56,7 @@ fn a_handle_returns_the_receipt_of_a_message() {
     let options = |id: &str, qos| SendOptions {
         id: Some(id.to_owned()),
         qos,
-        notify: false,
+        ..SendOptions::default()
     };
     let once = Some(Qos::AtMostOnce);
     ring.runtime.block_on(async {
@@ -220,9 +220,9 @@ fn a_handle_keeps_a_conversation_and_changes_its_messages() {
     ring.runtime.block_on(async {
         let reader = MemberOptions {
             rights: Some(Rights::Read),
-            history: None,
+            ..MemberOptions::default()
         };
-        assert_eq!(ticket.add_member(&ann, reader).await, Ok(1));
+        assert_eq!(ticket.add_member(&ann, reader.clone()).await, Ok(1));
         assert_eq!(ticket.add_member(&bob, reader).await, Ok(2));
         let page = ticket.memberships(MembersQuery::default()).await.unwrap();
         assert_eq!(

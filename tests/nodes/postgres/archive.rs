@@ -5,6 +5,9 @@ use std::ops::Range;
 use serde_json::{Value, json};
 
 use super::connect;
+use crate::conversations::around::{
+    around, assert_all_pages, assert_large_messages_are_passed, outline,
+};
 use crate::support::client::outcome;
 use crate::support::node::run;
 use crate::support::postgres::{Postgres, wait_archived, with_archive};
@@ -12,12 +15,12 @@ use crate::support::{Client, Cluster, PATIENCE, Signal, wait_until};
 use crate::tokens::issuer::{Issuer, KeyFile, now};
 
 /// Returns nodes whose rooms keep five messages.
-fn small(count: usize, flags: &[&str]) -> Option<(Cluster, Postgres)> {
+pub(super) fn small(count: usize, flags: &[&str]) -> Option<(Cluster, Postgres)> {
     let limits = ["--max-room-messages=5", "--max-conversation-messages=5"];
     with_archive(Cluster::reserve(count).with(&limits).with(flags))
 }
 
-fn post(cluster: &Cluster, numbers: Range<u64>) {
+pub(super) fn post(cluster: &Cluster, numbers: Range<u64>) {
     cluster.nodes[0].post_numbered(&json!({"room": "r"}), numbers);
 }
 
@@ -54,7 +57,7 @@ fn bodies(messages: &[Value]) -> Value {
         .collect()
 }
 
-fn change(client: &mut Client, kind: &str, id: &str, target: &str) -> String {
+pub(super) fn change(client: &mut Client, kind: &str, id: &str, target: &str) -> String {
     let mut request = json!({"type": kind, "id": id, "to": {"room": "r"}, "target": target});
     if kind == "edit" {
         request["body"] = id.into();
@@ -92,6 +95,36 @@ fn pages_have_each_message_once_also_while_the_archive_lags() {
     );
     let page = cluster.nodes[1].call_admin("GET", "/v1/rooms/r/messages", "");
     assert_eq!(page["messages"][0]["body"], 0);
+}
+
+#[test]
+fn a_page_around_a_message_spans_rows_waiting_events_and_the_stream() {
+    let Some((cluster, database)) = small(2, &[]) else {
+        return;
+    };
+    post(&cluster, 0..8);
+    wait_archived(&cluster);
+    let mut sql = database.session();
+    sql.run("BEGIN; LOCK ringpost_messages IN SHARE MODE");
+    post(&cluster, 8..18);
+    for node in 0..2 {
+        assert_all_pages(&mut connect(&cluster, &cluster.user_of(node, "u")), 18);
+    }
+    let mut ann = connect(&cluster, "ann");
+    assert_eq!(change(&mut ann, "delete", "d", "1"), "accepted");
+    assert_eq!(around(&mut ann, 1, 1)["messages"][0]["state"], "deleted");
+    // The rows are still there.
+    cluster.nodes[0].call_admin("DELETE", "/v1/users/ann/sent", "");
+    assert_eq!(outcome(&around(&mut ann, 2, 5)), "not_found");
+}
+
+#[test]
+fn large_rows_neither_push_out_the_message_of_a_page_nor_stop_a_reader() {
+    let Some((cluster, _database)) = small(1, &[]) else {
+        return;
+    };
+    let mut bob = connect(&cluster, "bob");
+    assert_large_messages_are_passed(&cluster, &mut bob, || wait_archived(&cluster));
 }
 
 #[test]
@@ -190,6 +223,11 @@ fn rights_and_hidden_history_hold_in_the_archive() {
     let token = issuer.sign(&json!({"sub": "bob", "exp": now() + 600}));
     let mut bob = Client::welcomed(&format!("{}&token={token}", cluster.nodes[0].url("bob"))).0;
     assert_eq!(bodies(&history(&mut bob, 3)), (10..20).collect::<Value>());
+    assert_eq!(outcome(&around(&mut bob, 9, 5)), "not_found");
+    assert_eq!(
+        outline(&around(&mut bob, 10, 5)),
+        (vec![10, 11, 12], false, true)
+    );
     let refusal = bob.request(&json!({"type": "history", "id": "s", "stream": "room:secret"}));
     assert!(refusal.to_string().contains("not_allowed"), "{refusal}");
 }

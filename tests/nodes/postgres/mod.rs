@@ -7,6 +7,7 @@ mod failover;
 mod faults;
 mod outbox;
 mod partitions;
+mod reactions;
 mod survival;
 
 use serde_json::{Value, json};

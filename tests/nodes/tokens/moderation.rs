@@ -210,3 +210,28 @@ fn the_backend_sees_only_the_text_of_clients_that_may_send_to_a_moderated_stream
     }
     assert_eq!(chat.questions(), [] as [Value; 0]);
 }
+
+#[test]
+fn the_backend_sees_the_name_of_a_reaction_unless_it_is_taken_off() {
+    let mut chat = Moderated::start();
+    let message = json!({"from": "bob", "to": {"room": "checked"}, "id": "m", "body": 1});
+    chat.cluster.nodes[0].call_admin("POST", "/v1/send", &message.to_string());
+    let react =
+        |name, on| json!({"type": "react", "author": "bob", "target": "m", "name": name, "on": on});
+    assert_refused(&chat.request(&react("spam", true)), "no spam");
+    assert_eq!(chat.request(&react("huge", true))["status"], "failed");
+    for (name, on) in [("rude", true), ("nice", true), ("nice", false)] {
+        assert_eq!(chat.request(&react(name, on))["status"], "accepted");
+    }
+    let page = chat.cluster.nodes[0].call_admin("GET", "/v1/rooms/checked/messages", "");
+    let expected = json!({"***": {"count": 1, "users": ["alice"]}});
+    assert_eq!(page["messages"][0]["reactions"], expected);
+
+    let fields = |question: &Value| {
+        json!(["action", "user", "author", "target", "reaction"].map(|field| &question[field]))
+    };
+    let asked: Vec<_> = chat.questions().iter().map(fields).collect();
+    let expected =
+        ["spam", "huge", "rude", "nice"].map(|name| json!(["check", "alice", "bob", "m", name]));
+    assert_eq!(asked, expected);
+}

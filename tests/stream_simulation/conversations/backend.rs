@@ -7,10 +7,11 @@ use rand::seq::IndexedRandom as _;
 use ringpost::conversations;
 use ringpost::error::Refusal;
 use ringpost::protocol::conversation::{MemberOptions, MemberUpdate};
+use ringpost::store::Data;
 use ringpost::subject::Caller;
 
 use super::fact::Fact;
-use super::model::Change;
+use super::model::{Change, member_data};
 use crate::ledger::Target;
 use crate::ledger::room_name;
 use crate::ledger::user_id;
@@ -60,9 +61,12 @@ impl World {
         }
         // Most members come at first.
         let chance = if self.now < 3 * SECOND { 0.4 } else { 0.06 };
-        if !self.quiet && self.rng.random_bool(chance) {
+        // A change of members makes programs ask for their lists, which would hide that they have missed data.
+        let has_ended = self.quiet || self.scenario.is_dense && self.calm;
+        if !has_ended && self.rng.random_bool(chance) {
             self.begin_call();
         }
+        self.patch_room_data();
         self.after(STEP, Event::Backend);
     }
 
@@ -88,6 +92,7 @@ impl World {
             3..=25 => Change::Remove,
             _ => Change::Add {
                 hides_history: (room + user).is_multiple_of(3) && self.rng.random_bool(0.9),
+                data: self.rng.random_bool(0.3).then_some(self.now),
             },
         };
         (Kind::Update { room, user, change }, vec![(room, user)])
@@ -176,7 +181,11 @@ impl World {
 fn update_for(user: usize, change: Change) -> MemberUpdate {
     let (users, mut options) = (vec![user_id(user)], MemberOptions::default());
     let update = match change {
-        Change::Add { hides_history } => {
+        Change::Add {
+            hides_history,
+            data,
+        } => {
+            options.data = data.and_then(|number| Data::parse(&member_data(number).to_string()));
             options.history = Some(!hides_history);
             MemberUpdate::new(users, Vec::new(), options)
         }

@@ -1,8 +1,10 @@
-//! Checks each list of a user's rooms: which rooms it has, their order, their counts and their last messages.
+//! Checks each list of a user's rooms: which rooms it has, their order, their counts, their data and their last messages.
 
 use serde_json::Value;
 
 use super::fact::LastLoss;
+use super::model::Counts;
+use super::values::{prefs_fields, room_fields};
 use super::viewer::message_number;
 use crate::excuses::Excuse;
 use crate::ledger::{Target, number_in};
@@ -24,7 +26,11 @@ impl World {
         };
         let sum: u64 = entries
             .iter()
-            .filter_map(|entry| entry["unread"].as_u64())
+            .filter_map(|entry| match text_of(&entry["prefs"]["alerts"]) {
+                "all" => entry["unread"].as_u64(),
+                "mentions" => entry["mentions"].as_u64(),
+                _ => None,
+            })
             .sum();
         let times = entries
             .iter()
@@ -76,10 +82,9 @@ impl World {
             self.check_text(id, room, asked, last);
         }
         self.check_last((room, loss), user, asked, entry.get("last"))?;
-        let unread = entry["unread"]
-            .as_u64()
-            .and_then(|count| count.try_into().ok());
-        self.check_unread((room, loss), user, asked, unread.ok_or("no count")?)
+        self.check_fields(room, asked, &room_fields(&entry["data"]))?;
+        self.check_fields(room, asked, &prefs_fields(user, &entry["prefs"]))?;
+        self.check_counts((room, loss), user, asked, entry)
     }
 
     /// Checks that the user may see no message that was sent after the last one.
@@ -95,9 +100,13 @@ impl World {
         if last.is_some_and(|last| room.is_hidden(user, last) && !loss.is_since(last.sent.began)) {
             return Err("the last message is hidden".to_owned());
         }
+        if last.is_some_and(|last| last.is_silent) {
+            return Err("the last message is silent".to_owned());
+        }
         let ended = last.map_or(0, |last| last.sent.ended);
         let later = room.messages.iter().position(|message| {
             message.sent.began > ended
+                && !message.is_silent
                 && room.keeps(message, asked, loss)
                 && !room.may_be_hidden(user, message)
         });
@@ -106,25 +115,44 @@ impl World {
         })
     }
 
-    fn check_unread(
+    fn check_counts(
         &mut self,
         (room, loss): (usize, LastLoss),
         user: usize,
         asked: u64,
-        unread: usize,
+        entry: &Value,
     ) -> Result<(), String> {
+        let count = |name| {
+            entry[name]
+                .as_u64()
+                .and_then(|count| usize::try_from(count).ok())
+        };
+        let (unread, mentions) = count("unread").zip(count("mentions")).ok_or("no count")?;
         let room = &self.chat.rooms[room];
-        let allowed = room.unread(user, (asked, self.now), loss);
+        let Counts {
+            unread: allowed,
+            mentions: mentioning,
+        } = room.unread(user, (asked, self.now), loss);
+        self.chat.checks.exact_mentions +=
+            u64::from(mentions > 0 && mentioning.start() == mentioning.end());
         self.chat.checks.counts += 1;
         self.chat.checks.exact_counts += u64::from(allowed.start() == allowed.end());
         let standing = room.standing(user, (asked, self.now), loss);
         let read_before = standing.counts_from(loss);
+        // After a loss, a message may be stored a second time.
+        let (most, is_lost) = (2 * room.messages.len(), loss.is_since(read_before));
+        let is_dropping = room.dropping_until >= asked;
         let is_right = allowed.contains(&unread)
-            // After a loss, a message may be stored a second time.
-            || (*allowed.end()..=2 * room.messages.len()).contains(&unread)
-                && self.excuse(Excuse::StateLost, loss.is_since(read_before));
-        is_right
+            || (*allowed.end()..=most).contains(&unread) && self.excuse(Excuse::StateLost, is_lost);
+        if !is_right {
+            return Err(format!("unread must be in {allowed:?}"));
+        }
+        let is_right = mentioning.contains(&mentions)
+            || mentions > *mentioning.end() && self.excuse(Excuse::StateLost, is_lost)
+            || mentions < *mentioning.start()
+                && self.excuse(Excuse::MentionWhileDropping, is_dropping);
+        (is_right && mentions <= unread)
             .then_some(())
-            .ok_or_else(|| format!("unread must be in {allowed:?}"))
+            .ok_or_else(|| format!("mentions must be in {mentioning:?}, and at most unread"))
     }
 }

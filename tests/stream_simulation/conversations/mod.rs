@@ -3,20 +3,25 @@
 //!
 //! The model knows only when each request began and ended. So it gives bounds, which meet whenever nothing is under way.
 //!
-//! Not covered: the rights `r`, a `join` of the Rust client that rests on a membership, clocks that differ, and the cancel after 60 s.
+//! Not covered: the rights `r`, a `join` of the Rust client that rests on a membership, clocks that differ, the cancel after 60 s,
+//! the limits of data, reactions of more than 20 users, and the erasure of a user who has sent messages.
 //!
 //! | files | subject |
 //! | --- | --- |
 //! | `fact` | a request with its times, and what a loss means for it |
 //! | `model`, `text` | one conversation: who is a member, what is unread, and which texts a message may have |
-//! | `backend`, `writer`, `viewer` | those who act: backends, and programs that write and read |
-//! | `lists`, `verdict` | checks of each list of rooms, and those after the last fault |
+//! | `fields` | which reactions, data and settings there may be |
+//! | `backend`, `writer`, `patcher`, `viewer` | those who act: backends, and programs that write, react and read |
+//! | `lists`, `values`, `verdict` | checks of each list of rooms, of reactions, data and settings, and those after the last fault |
 
 mod backend;
 mod fact;
+mod fields;
 mod lists;
 mod model;
+mod patcher;
 mod text;
+mod values;
 mod verdict;
 mod viewer;
 mod writer;
@@ -30,9 +35,12 @@ use ringpost::id::StreamKey;
 use serde_json::{Value, json};
 
 use self::backend::Call;
+pub use self::fact::Fact;
 use self::fact::LastLoss;
 use self::model::Conversation;
-pub use self::text::{PADDING, Text};
+use self::patcher::DataCall;
+pub use self::text::{PADDING, Text, joined_parts};
+pub use self::values::LiveData;
 pub use self::viewer::{Entry, LiveRoom};
 use self::viewer::{Following, View};
 use self::writer::Write;
@@ -45,6 +53,7 @@ use super::world::{Event, Pid, World};
 pub struct Chat {
     rooms: Vec<Conversation>,
     calls: Vec<Call>,
+    data_call: Option<DataCall>,
     /// One for each client.
     devices: Vec<Device>,
     pub checks: Checks,
@@ -106,6 +115,16 @@ pub struct Checks {
     /// Those of them for which the model allows only one value.
     pub exact_counts: u64,
     pub texts: u64,
+    /// Counts of mentions for which the model allows only one value, other than 0.
+    pub exact_mentions: u64,
+    /// Reactions that the model requires.
+    pub exact_reactions: u64,
+    /// Fields of data and settings for which the model allows only one value, other than the first.
+    pub exact_data: u64,
+    /// Counts in a `reacted`.
+    pub reacted: u64,
+    /// Fields that a device had to be told of.
+    pub told: u64,
     /// Accepted messages at a consumer of the feed.
     pub events: u64,
 }
@@ -115,6 +134,11 @@ impl Checks {
         self.counts += other.counts;
         self.exact_counts += other.exact_counts;
         self.texts += other.texts;
+        self.exact_mentions += other.exact_mentions;
+        self.exact_reactions += other.exact_reactions;
+        self.exact_data += other.exact_data;
+        self.reacted += other.reacted;
+        self.told += other.told;
         self.events += other.events;
     }
 }
@@ -133,7 +157,15 @@ struct Device {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ask {
     Write(Write),
+    /// With its number among the patches of the room.
+    Patch {
+        room: usize,
+        number: usize,
+    },
+    /// A patch that was confirmed before.
+    RepeatedPatch,
     Rooms,
+    Members,
     History,
     /// With its number among the reads of the room.
     Read {
@@ -171,6 +203,7 @@ impl World {
                 self.send_write(client, write);
             }
         }
+        self.repeat_pending_patches(client);
         for room in 0..self.chat.rooms.len() {
             let view = self.chat.devices[client].views.get(&room);
             let has_joined = view.is_some_and(|view| view.following == Following::Joined);
@@ -185,10 +218,22 @@ impl World {
                 self.join(client, room, Some(&Position::new("0", 0)));
             }
         }
-        if self.quiet {
+        if self.quiet || self.scenario.is_dense && self.calm {
             return;
         }
         self.write_more(client);
+        self.patch_more(client);
+        if self.rng.random_bool(0.1) && !self.awaits(client, client::Call::Chat(Ask::Members)) {
+            let room = format!("r{}", self.rng.random_range(0..self.chat.rooms.len()));
+            let request =
+                json!({"type": "members", "id": self.clients[client].next_id(), "room": room});
+            self.request(
+                client,
+                client::Call::Chat(Ask::Members),
+                RequestKind::Other,
+                &request,
+            );
+        }
         if self.rng.random_bool(0.3) {
             let room = self.rng.random_range(0..self.chat.rooms.len());
             self.read(client, room);
@@ -238,7 +283,8 @@ impl World {
         match ask {
             Ask::Write(write) => self.written(client, write, error),
             Ask::Read { room, number } => self.take_read_outcome(client, room, number, error),
-            Ask::Rooms | Ask::History => {}
+            Ask::Patch { room, number } => self.take_patch_outcome(client, room, number, error),
+            Ask::RepeatedPatch | Ask::Rooms | Ask::Members | Ask::History => {}
         }
     }
 
@@ -253,6 +299,9 @@ impl World {
                 .look_at(self.rings.partition(&room.key), |partition| {
                     if let Some(copy) = partition.copy() {
                         room.note_order(copy, self.now);
+                    }
+                    if let Some((copy, committed)) = partition.served() {
+                        room.note_drops(copy, committed, self.now);
                     }
                 });
         }

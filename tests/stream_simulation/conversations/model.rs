@@ -5,15 +5,26 @@ use std::ops::RangeInclusive;
 
 use ringpost::id::StreamKey;
 use ringpost::store::{EpochId, PartitionLog, Position};
+use serde_json::{Value, json};
 
 use super::fact::{Fact, LastLoss};
+use super::fields::{Assignment, Patches, possible};
 use super::text::Message;
 
 /// What a backend does to a membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    Add { hides_history: bool },
+    /// `data` is the argument of [`member_data`].
+    Add {
+        hides_history: bool,
+        data: Option<u64>,
+    },
     Remove,
+}
+
+/// Returns the data that a backend gives a member. Its keys vary, so it is seen if old ones stay.
+pub fn member_data(number: u64) -> Value {
+    json!({format!("k{}", number % 3): number})
 }
 
 /// A client's `read`.
@@ -55,10 +66,22 @@ pub struct Conversation {
     /// The messages that were changed in the archive. Only one that is still stored stops counting when it is deleted.
     pub amended: BTreeSet<usize>,
     pub reads: Vec<Read>,
+    pub patches: Patches,
+    /// Until this time an owner had dropped messages without having committed that. `u64::MAX` while that lasts.
+    pub dropping_until: u64,
+    /// The floor that an owner had when all its operations were last committed.
+    committed_floor: u64,
     orders: BTreeMap<EpochId, Order>,
     acceptances: Vec<Acceptance>,
     /// The messages with the versions that copies have had. A message that was not committed may get another one.
     versions: BTreeSet<(usize, u64)>,
+}
+
+/// The values that a room may have in a member's list.
+#[derive(Debug)]
+pub struct Counts {
+    pub unread: RangeInclusive<usize>,
+    pub mentions: RangeInclusive<usize>,
 }
 
 /// What the calls about a user prove.
@@ -95,6 +118,9 @@ impl Conversation {
             erasures: Vec::new(),
             amended: BTreeSet::new(),
             reads: Vec::new(),
+            patches: Patches::default(),
+            dropping_until: 0,
+            committed_floor: 0,
             orders: BTreeMap::new(),
             acceptances: Vec::new(),
             versions: BTreeSet::new(),
@@ -138,6 +164,48 @@ impl Conversation {
         }
     }
 
+    /// Notes whether an owner has a drop of messages that is not committed.
+    pub fn note_drops(&mut self, copy: &PartitionLog, committed: u64, now: u64) {
+        if committed == copy.end() {
+            self.committed_floor = copy.floor(&self.key);
+            self.dropping_until = self.dropping_until.min(now);
+        } else if copy.floor(&self.key) > self.committed_floor {
+            self.dropping_until = u64::MAX;
+        }
+    }
+
+    /// Returns the calls that may have ended a user's membership.
+    pub fn removals(&self, user: usize) -> Vec<Fact> {
+        let removals = self
+            .calls_about(user)
+            .filter(|call| call.0 == Change::Remove);
+        let prolonged = |&(_, mut removal): &(Change, Fact)| {
+            if !removal.is_confirmed {
+                // The user's index goes on with an erasure after its answer, until the membership has a later version.
+                let mut later = self.calls_about(user).map(|(_, fact)| fact);
+                let next = later.find(|fact| fact.is_confirmed && fact.began > removal.began);
+                removal.ended = next.map_or(u64::MAX, |next| next.ended);
+            }
+            removal
+        };
+        removals.map(prolonged).collect()
+    }
+
+    /// Returns the data that a member may have for somebody who has asked at `asked`.
+    pub fn member_data(&self, user: usize, asked: u64, loss: LastLoss) -> Vec<Value> {
+        let given = self
+            .calls_about(user)
+            .filter_map(|(change, fact)| match change {
+                Change::Add { data, .. } => Some(Assignment::new(member_data((*data)?), *fact)),
+                Change::Remove => None,
+            });
+        let removals = self.removals(user).into_iter();
+        let all: Vec<_> = given
+            .chain(removals.map(|fact| Assignment::new(json!({}), fact)))
+            .collect();
+        possible(json!({}), &all, asked, loss)
+    }
+
     fn calls_about(&self, user: usize) -> impl Iterator<Item = &(Change, Fact)> {
         self.calls.get(&user).into_iter().flatten()
     }
@@ -175,7 +243,8 @@ impl Conversation {
             matches!(
                 change,
                 Change::Add {
-                    hides_history: true
+                    hides_history: true,
+                    ..
                 }
             ) && message.sent.ended < fact.began
         })
@@ -187,7 +256,8 @@ impl Conversation {
             matches!(
                 change,
                 Change::Add {
-                    hides_history: true
+                    hides_history: true,
+                    ..
                 }
             ) && message.sent.began <= fact.ended
         })
@@ -209,16 +279,12 @@ impl Conversation {
         message.sent.holds(at, loss) && !self.may_be_erased(message)
     }
 
-    /// Returns the values that a member's `unread` may have, if it was asked for at `asked`.
-    pub fn unread(
-        &self,
-        user: usize,
-        (asked, now): (u64, u64),
-        loss: LastLoss,
-    ) -> RangeInclusive<usize> {
+    /// Returns the values that a member's `unread` and `mentions` may have, if they were asked for at `asked`.
+    pub fn unread(&self, user: usize, (asked, now): (u64, u64), loss: LastLoss) -> Counts {
         let standing = self.standing(user, (asked, u64::MAX), loss);
         let read_before = standing.counts_from(loss);
-        let messages = || self.messages.iter().enumerate();
+        let messages =
+            || (self.messages.iter().enumerate()).filter(|(_, message)| !message.is_silent);
         let surely = messages().filter(|(number, message)| {
             self.keeps(message, asked, loss)
                 && !message.may_be_deleted()
@@ -251,7 +317,29 @@ impl Conversation {
                     || is_open
                     || self.is_read(user, *number, asked, loss))
         });
-        surely.count()..=possibly.count()
+        let (surely, possibly): (Vec<_>, Vec<_>) = (surely.collect(), possibly.collect());
+        let mentions = |(number, message): &(usize, &Message)| {
+            // A message that was dropped counts with the mentions that it had then, whatever an edit in the archive says.
+            let asked = if self.amended.contains(number) {
+                0
+            } else {
+                asked
+            };
+            let all = message.possible_mentions(asked, loss).into_iter();
+            all.map(|users| users.contains(&user)).collect::<Vec<_>>()
+        };
+        let least = surely
+            .iter()
+            .map(mentions)
+            .filter(|all| !all.contains(&false));
+        let most = possibly
+            .iter()
+            .map(mentions)
+            .filter(|all| all.contains(&true));
+        Counts {
+            unread: surely.len()..=possibly.len(),
+            mentions: least.count()..=most.count(),
+        }
     }
 
     /// Returns whether a request of the user holds, and the user was a member while it was under way.

@@ -1,10 +1,17 @@
 //! A message with its changes, and the texts that it may have.
 //!
 //! A body says what has made it. `m7` is message 7, ` 2` is what its change 2 has appended, and `e3` is the text of its change 3.
+//! A body that is a list of parts stands for the text of [`joined_parts`].
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use ringpost::store::{Mentions, MessageState, Reactions};
 use serde_json::Value;
 
 use super::fact::{Fact, LastLoss};
+use super::fields::{Assignment, possible};
+use crate::ledger::number_in;
+use crate::observer::text_of;
 use crate::scenario::SECOND;
 
 /// An owner closes an open message that has had no append for this long.
@@ -29,6 +36,13 @@ pub struct Message {
     pub first_word: String,
     /// It is sent as a text that will grow.
     pub is_open: bool,
+    /// Its body is a list of parts. Only an open message has one.
+    pub has_parts: bool,
+    pub is_silent: bool,
+    /// The users whom it mentions at first.
+    pub mentions: BTreeSet<usize>,
+    /// Those of the edits that have `mentions`, by their numbers.
+    pub edited_mentions: BTreeMap<usize, BTreeSet<usize>>,
     pub sent: Fact,
     /// The author begins one only when the one before is confirmed.
     pub revisions: Vec<(Revision, Fact)>,
@@ -43,6 +57,26 @@ pub struct Text {
     pub state: String,
     /// With the length of its padding in place of that. Empty for `null`.
     pub body: String,
+    pub is_silent: bool,
+    pub mentions: BTreeSet<usize>,
+    /// Each with its name and its user.
+    pub reactions: BTreeSet<(String, usize)>,
+}
+
+/// Returns a string, or the fields `head` and `text` of all parts in a list. If an append extends any part but the last one, the
+/// words are out of order.
+pub fn joined_parts(body: &Value) -> String {
+    let parts = body.as_array().into_iter().flatten();
+    let pieces = parts.flat_map(|part| [&part["head"], &part["text"]]);
+    pieces.chain([body]).map(text_of).collect()
+}
+
+pub fn user_number(user: &str) -> usize {
+    number_in(user, "u").expect("the id of a user")
+}
+
+fn users_in(list: &Value) -> impl Iterator<Item = usize> {
+    (list.as_array().into_iter().flatten()).map(|user| user_number(text_of(user)))
 }
 
 impl Text {
@@ -57,12 +91,51 @@ impl Text {
         Self {
             state: state.to_owned(),
             body,
+            is_silent: false,
+            mentions: BTreeSet::new(),
+            reactions: BTreeSet::new(),
         }
     }
 
+    /// Reads a message of the client protocol.
     pub fn of(message: &Value) -> Self {
-        let field = |name: &str| message[name].as_str().unwrap_or_default();
-        Self::new(field("state"), field("body"))
+        let mut reactions = BTreeSet::new();
+        for (name, group) in message["reactions"].as_object().into_iter().flatten() {
+            let before = reactions.len();
+            reactions.extend(users_in(&group["users"]).map(|user| (name.clone(), user)));
+            // No room has so many users that some are left out.
+            assert!(
+                reactions.len() > before && group["count"] == reactions.len() - before,
+                "a wrong count in {group}"
+            );
+        }
+        Self {
+            is_silent: message["silent"] == true,
+            mentions: users_in(&message["mentions"]).collect(),
+            reactions,
+            ..Self::new(text_of(&message["state"]), &joined_parts(&message["body"]))
+        }
+    }
+
+    /// Reads a message as a node stores it.
+    pub fn of_stored(message: &ringpost::store::Message, reactions: &Reactions) -> Self {
+        let body = serde_json::from_str(message.body()).expect("a body is JSON");
+        let mentions = message.mentions().into_iter().flat_map(Mentions::users);
+        let reactions = reactions.iter().map(|reaction| {
+            (
+                reaction.name.to_owned(),
+                user_number(reaction.user.as_str()),
+            )
+        });
+        Self {
+            is_silent: message.is_silent(),
+            mentions: mentions.map(user_number).collect(),
+            reactions: reactions.collect(),
+            ..Self::new(
+                message.state().map_or("", MessageState::as_str),
+                &joined_parts(&body),
+            )
+        }
     }
 }
 
@@ -125,6 +198,15 @@ impl Message {
         self.sent.began + IDLE <= now
     }
 
+    /// Returns the sets of users whom the message may mention for somebody who has asked at `asked`.
+    pub fn possible_mentions(&self, asked: u64, loss: LastLoss) -> Vec<&BTreeSet<usize>> {
+        let edits = self.edited_mentions.iter();
+        let edits: Vec<_> = edits
+            .map(|(number, users)| Assignment::new(users, self.revisions[*number].1))
+            .collect();
+        possible(&self.mentions, &edits, asked, loss)
+    }
+
     /// Checks a text that was asked for at `asked`.
     pub fn check(
         &self,
@@ -133,9 +215,10 @@ impl Message {
         loss: LastLoss,
     ) -> Result<(), WrongText> {
         require(!self.sent.is_refused, WrongText::Impossible)?;
+        require(text.is_silent == self.is_silent, WrongText::Impossible)?;
         if text.state == "deleted" {
             return require(
-                self.may_be_deleted() && text.body.is_empty(),
+                self.may_be_deleted() && text.body.is_empty() && text.mentions.is_empty(),
                 WrongText::Impossible,
             );
         }
@@ -161,8 +244,21 @@ impl Message {
                 return Err(WrongText::Impossible);
             };
             require(!fact.is_refused, WrongText::Impossible)?;
-            require(number + 1 >= least, WrongText::Stale)
+            require(number + 1 >= least, WrongText::Stale)?;
+            // An edit without mentions keeps those of an earlier one, which may have been lost.
+            let edited = self.edited_mentions.range(..=number).next_back();
+            let is_own = self.edited_mentions.contains_key(&number);
+            let otherwise = if is_own {
+                WrongText::Impossible
+            } else {
+                WrongText::Incomplete
+            };
+            require(
+                text.mentions == *edited.map_or(&self.mentions, |(_, users)| users),
+                otherwise,
+            )
         } else {
+            require(text.mentions == self.mentions, WrongText::Impossible)?;
             self.check_appends(text, least, (asked, now), loss)
         }
     }

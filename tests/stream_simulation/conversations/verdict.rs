@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
-use ringpost::store::{Key, MessageState, PartitionLog};
+use ringpost::store::{Key, PartitionLog};
 
 use super::lists::entry_for;
 use super::model::Change;
@@ -23,7 +23,7 @@ struct Stored {
 
 impl World {
     /// Returns the clients that make requests: those with the Rust client, in a scenario with conversations.
-    fn writers(&self) -> Vec<usize> {
+    pub(super) fn writers(&self) -> Vec<usize> {
         let clients = 0..self.chat.devices.len();
         clients
             .filter(|client| !self.clients[*client].habits.speaks_centrifugo)
@@ -57,6 +57,7 @@ impl World {
         for room in 0..self.chat.rooms.len() {
             let checked = self.stored(room).and_then(|stored| {
                 self.check_stored(room, &stored)?;
+                self.check_final_data(room)?;
                 (0..self.clients.len()).try_for_each(|client| {
                     let mut checked = self.check_texts(client, room, &stored);
                     if !self.clients[client].habits.speaks_centrifugo {
@@ -112,12 +113,7 @@ impl World {
             let mut texts = BTreeMap::new();
             for entry in copy.messages(&key) {
                 let message = entry.as_of(u64::MAX);
-                let body: Option<String> =
-                    serde_json::from_str(message.body()).expect("a string or null");
-                let text = Text::new(
-                    message.state().map_or("", MessageState::as_str),
-                    &body.unwrap_or_default(),
-                );
+                let text = Text::of_stored(&message, &entry.reactions_as_of(u64::MAX));
                 let number = message.id()[1..].parse().expect("a number");
                 if texts.insert(number, text).is_some() {
                     return Err(format!("message {number} is stored twice"));
@@ -137,9 +133,9 @@ impl World {
     fn check_stored(&mut self, number: usize, stored: &Stored) -> Result<(), String> {
         let (now, loss) = (self.now, self.last_loss(Target::Room(number)));
         for (message, text) in &stored.texts {
-            if !self.allows_text(number, *message, now, text) {
+            if let Err(wrong) = self.check_message(number, *message, now, text) {
                 let known = &self.chat.rooms[number].messages[*message];
-                return Err(format!("message {message} is {text:?}: {known:?}"));
+                return Err(format!("message {message} is {text:?}: {wrong}: {known:?}"));
             }
         }
         let room = &self.chat.rooms[number];
@@ -183,6 +179,9 @@ impl World {
         let (list, _) = list.ok_or("has got no list")?;
         if !device.writes.is_empty() {
             return Err(format!("still waits for {:?}", device.writes));
+        }
+        if let [(room, patch), ..] = self.pending_patches(Some(client))[..] {
+            return Err(format!("still waits for patch {patch} of r{room}"));
         }
         let is_member = stored.members.contains(&user);
         if entry_for(list, number).is_some() != is_member {

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ringpost::client::{self, Event, MessageState};
 use ringpost::store::{EpochId, Position};
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::text::{Message, Text, WrongText};
+use super::text::{Message, Text, WrongText, joined_parts, user_number};
 use crate::excuses::Excuse;
 use crate::ledger::{Target, number_in};
 use crate::observer::{Delivery, Request, position_of, text_of};
@@ -39,10 +39,16 @@ pub enum Following {
 }
 
 /// A message or a change, as a program gets it.
-pub enum Entry<'a> {
+pub enum Entry {
     /// A message, or its state after a change.
     Whole(Text),
-    Appended(&'a str),
+    Appended(String),
+    Reacted {
+        name: String,
+        user: usize,
+        is_on: bool,
+        count: u64,
+    },
 }
 
 /// What one connection has brought of a room without being asked.
@@ -76,7 +82,20 @@ fn text_in(message: &client::Message) -> Text {
         Some(MessageState::Deleted) => "deleted",
         Some(_) => "unknown",
     };
-    Text::new(state, &message.text().unwrap_or_default())
+    let groups = message.reactions.iter();
+    let groups = groups.map(|(name, group)| {
+        (
+            name.clone(),
+            json!({"count": group.count, "users": group.users}),
+        )
+    });
+    Text::of(&json!({
+        "state": state,
+        "body": message.json::<Value>().expect("a body is JSON"),
+        "silent": message.silent,
+        "mentions": message.mentions,
+        "reactions": groups.collect::<Value>(),
+    }))
 }
 
 // What programs get.
@@ -123,12 +142,26 @@ impl World {
                 let entry = Entry::Whole(text_in(&change.message));
                 (&change.stream, &change.position, &change.message.id, entry)
             }
-            Event::Appended(append) => (
-                &append.stream,
-                &append.position,
-                &append.target,
-                Entry::Appended(&append.text),
-            ),
+            Event::Appended(append) => {
+                let parts = serde_json::from_str(append.parts.as_deref().unwrap_or("[]"));
+                let entry =
+                    Entry::Appended(joined_parts(&parts.expect("parts are JSON")) + &append.text);
+                (&append.stream, &append.position, &append.target, entry)
+            }
+            Event::Reacted(reaction) => {
+                let entry = Entry::Reacted {
+                    name: reaction.name.clone(),
+                    user: user_number(&reaction.from),
+                    is_on: reaction.on,
+                    count: reaction.count,
+                };
+                (
+                    &reaction.stream,
+                    &reaction.position,
+                    &reaction.target,
+                    entry,
+                )
+            }
             Event::Member {
                 room,
                 user,
@@ -151,21 +184,63 @@ impl World {
     }
 
     /// Applies an entry, and checks the text that the program has then.
-    pub fn take_entry(&mut self, client: usize, room: usize, id: &str, entry: Entry<'_>) {
+    pub fn take_entry(&mut self, client: usize, room: usize, id: &str, entry: Entry) {
         let number = message_number(id);
         let message = &self.chat.rooms[room].messages[number];
         // The text that an append extends may lack what came while the user was no member.
         let is_complete = matches!(entry, Entry::Whole(_)) || self.is_owed(client, room, message);
         let began = message.sent.began;
-        let texts = &mut self.view(client, room).texts;
+        let erasable = self
+            .scenario
+            .erasable_user()
+            .expect("there are conversations");
+        let View { texts, gap_at, .. } = self.view(client, room);
+        let mut counts = None;
         match entry {
             Entry::Whole(text) => _ = texts.insert(number, text),
-            Entry::Appended(more) => _ = texts.entry(number).and_modify(|text| text.body += more),
+            Entry::Appended(more) => _ = texts.entry(number).and_modify(|text| text.body += &more),
+            Entry::Reacted {
+                name,
+                user,
+                is_on,
+                count,
+            } => {
+                if let Some(Text { reactions, .. }) = texts.get_mut(&number) {
+                    if is_on {
+                        reactions.insert((name.clone(), user));
+                    } else {
+                        reactions.remove(&(name.clone(), user));
+                    }
+                    let users = reactions.iter().filter(|(own, _)| *own == name);
+                    let has_erasable = reactions.contains(&(name.clone(), erasable));
+                    counts =
+                        Some((count, users.count() as u64, has_erasable)).filter(|_| is_complete);
+                }
+            }
         }
+        let was_told_of_gap = *gap_at >= Some(began);
         if let Some(text) = texts.get(&number).filter(|_| is_complete).cloned()
-            && !self.allows_text(room, number, began, &text)
+            && let Err(wrong) = self.check_message(room, number, began, &text)
         {
-            self.wrong_at(client, &format!("has the wrong text {text:?} for {id}"));
+            self.wrong_at(client, &format!("has {text:?} for {id}: {wrong}"));
+        }
+        if let Some((told, own, has_erasable)) = counts {
+            self.chat.checks.reacted += 1;
+            let is_lost = self.is_lost_since(Target::Room(room), began);
+            let is_dropped = self.chat.rooms[room].amended.contains(&number);
+            let is_erased =
+                has_erasable && told + 1 == own && !self.erasures_of_sent(erasable).is_empty();
+            if told != own
+                && !self.excuse(Excuse::ErasedInArchive, is_erased && is_dropped)
+                && !self.excuse(Excuse::MissedLost, was_told_of_gap && is_lost)
+                && !self.excuse(Excuse::MissedDropped, was_told_of_gap && is_dropped)
+                && !self.is_amended_in_gap(room, number)
+            {
+                self.wrong_at(
+                    client,
+                    &format!("counts {own} users of a reaction to {id}, and is told {told}"),
+                );
+            }
         }
         if !self.follows(client, room) {
             // From here on the library has a position.
@@ -330,28 +405,52 @@ impl World {
     /// Checks a message in the reply to a request that was made at `asked`.
     pub(super) fn check_text(&mut self, id: usize, room: usize, asked: u64, message: &Value) {
         let number = message_number(text_of(&message["id"]));
-        if !self.allows_text(room, number, asked, &Text::of(message)) {
+        if let Err(wrong) = self.check_message(room, number, asked, &Text::of(message)) {
             let known = &self.chat.rooms[room].messages[number];
-            let text = format!("a wrong text {:?} of {known:?}", Text::of(message));
+            let text = format!("{wrong}: {:?} of {known:?}", Text::of(message));
             self.wrong(id, &text, &message["id"]);
         }
     }
 
-    /// Returns whether a message may have this text for somebody who has asked at `asked`.
-    pub(super) fn allows_text(
+    /// Checks the text and the reactions of a message for somebody who has asked at `asked`.
+    pub(super) fn check_message(
         &mut self,
         room: usize,
         number: usize,
         asked: u64,
         text: &Text,
-    ) -> bool {
+    ) -> Result<(), String> {
+        if !self.allows_text(room, number, asked, text) {
+            return Err("a wrong text".to_owned());
+        }
+        self.check_reactions(room, number, asked, text)
+    }
+
+    /// Returns whether a message may have this text for somebody who has asked at `asked`.
+    fn allows_text(&mut self, room: usize, number: usize, asked: u64, text: &Text) -> bool {
         let loss = self.last_loss(Target::Room(room));
         self.chat.checks.texts += 1;
         let message = &self.chat.rooms[room].messages[number];
         let is_erased = self.chat.rooms[room].is_erased(message, asked, loss);
         let began = message.sent.began;
+        // The archive has a message that was dropped while it was open as cancelled. A reaction brings it from there.
+        let is_archived =
+            text.state == "cancelled" && self.chat.rooms[room].amended.contains(&number);
+        let as_open = || Text {
+            state: "open".to_owned(),
+            ..text.clone()
+        };
+        let checked = message
+            .check(text, (asked, self.now), loss)
+            .or_else(|wrong| {
+                if is_archived {
+                    message.check(&as_open(), (asked, self.now), loss)
+                } else {
+                    Err(wrong)
+                }
+            });
         !is_erased
-            && match message.check(text, (asked, self.now), loss) {
+            && match checked {
                 Ok(()) => true,
                 Err(WrongText::Impossible | WrongText::Stale) => false,
                 Err(WrongText::Incomplete) => self.excuse(Excuse::StateLost, loss.is_since(began)),

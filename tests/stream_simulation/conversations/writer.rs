@@ -1,18 +1,20 @@
 //! How clients send, change and read messages, and the checks of their receipts.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use ringpost::client::machine::{OpenMessage, RequestKind};
 use ringpost::client::{Recipient, SendError};
 use ringpost::store::Position;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::Ask;
 use super::fact::{Fact, LastLoss};
 use super::model::Read;
 use super::text::{Message, PADDING, Revision, Text};
 use crate::client::{Call, code_of};
-use crate::excuses::Excuse;
+use crate::excuses::{CATCH_UP, Excuse};
 use crate::ledger::{Target, room_name, user_id};
 use crate::run::CALM;
 use crate::scenario::MEMORY_AMPLE;
@@ -50,6 +52,25 @@ pub fn letter(room: usize) -> char {
     ('a'..'q').nth(room).expect("few rooms")
 }
 
+fn user_ids(users: &BTreeSet<usize>) -> Value {
+    users
+        .iter()
+        .map(|user| user_id(*user).as_str().to_owned())
+        .collect()
+}
+
+/// Returns an append that adds the word for a revision. In a list of parts it takes all three forms in turn.
+fn append(message: &Message, number: usize) -> Value {
+    let word = format!(" {number}");
+    match (message.has_parts, number % 3) {
+        (true, 0) => {
+            json!({"type": "append", "parts": [{"head": " "}, {"text": ""}], "text": number.to_string()})
+        }
+        (true, 2) => json!({"type": "append", "parts": [{"head": word, "text": ""}]}),
+        _ => json!({"type": "append", "text": word}),
+    }
+}
+
 impl World {
     /// Lets a client send a message, change one of its own, or cancel one.
     pub(super) fn write_more(&mut self, client: usize) {
@@ -58,7 +79,8 @@ impl World {
         }
         let room = self.rng.random_range(0..self.chat.rooms.len());
         let is_in = self.chat.devices[client].views.contains_key(&room);
-        if self.rng.random_bool(if is_in { 0.3 } else { 0.1 }) {
+        let sends = self.scenario.erasable_user() != Some(self.clients[client].user);
+        if sends && self.rng.random_bool(if is_in { 0.3 } else { 0.1 }) {
             self.send_message(client, room);
         }
         let messages = self.chat.rooms[room].messages.iter().enumerate();
@@ -109,11 +131,16 @@ impl World {
     pub(super) fn send_message(&mut self, client: usize, room: usize) {
         let message = self.chat.rooms[room].messages.len();
         let first_word = Text::new("", &self.first_body(message)).body;
+        let (is_open, mentions) = (self.rng.random_bool(0.3), self.choose_mentions());
         self.chat.rooms[room].messages.push(Message {
             first_word,
             client,
             user: self.clients[client].user,
-            is_open: self.rng.random_bool(0.3),
+            is_open,
+            has_parts: is_open && self.rng.random(),
+            is_silent: self.rng.random_bool(0.12),
+            mentions: mentions.unwrap_or_default(),
+            edited_mentions: BTreeMap::new(),
             sent: Fact::begin(self.now),
             revisions: Vec::new(),
             cancel: None,
@@ -121,8 +148,22 @@ impl World {
         self.begin_write(client, room, message, Part::Send);
     }
 
+    fn choose_mentions(&mut self) -> Option<BTreeSet<usize>> {
+        let has_some = self.rng.random_bool(0.5);
+        let users = (0..self.scenario.users).filter(|_| self.rng.random_bool(0.4));
+        has_some.then(|| users.collect())
+    }
+
     fn revise(&mut self, client: usize, room: usize, message: usize, revision: Revision) {
-        let revisions = &mut self.chat.rooms[room].messages[message].revisions;
+        let mentions = self
+            .choose_mentions()
+            .filter(|_| revision == Revision::Edit);
+        let Message {
+            revisions,
+            edited_mentions,
+            ..
+        } = &mut self.chat.rooms[room].messages[message];
+        edited_mentions.extend(mentions.map(|users| (revisions.len(), users)));
         revisions.push((revision, Fact::begin(self.now)));
         let part = Part::Revision(revisions.len() - 1);
         self.begin_write(client, room, message, part);
@@ -150,7 +191,14 @@ impl World {
         };
         let mut request = match write.part {
             Part::Send => {
-                json!({"type": "send", "body": self.first_body(write.message), "open": message.is_open})
+                let text = self.first_body(write.message);
+                json!({
+                    "type": "send",
+                    "body": if message.has_parts { json!([{"text": text}]) } else { text.into() },
+                    "open": message.is_open,
+                    "silent": message.is_silent,
+                    "mentions": user_ids(&message.mentions),
+                })
             }
             Part::Revision(number) => match message.revisions[number].0 {
                 revision @ (Revision::Append | Revision::Finish) => {
@@ -162,11 +210,18 @@ impl World {
                         }),
                         is_last: false,
                     };
-                    let done = revision == Revision::Finish;
-                    json!({"type": "append", "target": target, "text": format!(" {number}"), "done": done})
+                    let mut request = append(message, number);
+                    request["target"] = target.into();
+                    request["done"] = (revision == Revision::Finish).into();
+                    request
                 }
                 Revision::Edit => {
-                    json!({"type": "edit", "target": target, "body": format!("e{number}")})
+                    let mut request =
+                        json!({"type": "edit", "target": target, "body": format!("e{number}")});
+                    if let Some(users) = message.edited_mentions.get(&number) {
+                        request["mentions"] = user_ids(users);
+                    }
+                    request
                 }
                 Revision::Delete => json!({"type": "delete", "target": target}),
             },
@@ -237,7 +292,9 @@ impl World {
                 .iter()
                 .map(|id| self.connections[*id].made_at)
                 .min();
-            let is_newer = !self.is_known_member(client, room, opened_at.unwrap_or(began));
+            // A node that has just been apart may also welcome a session from an index that lacks the addition.
+            let heard_until = opened_at.unwrap_or(began).saturating_sub(CATCH_UP);
+            let is_newer = !self.is_known_member(client, room, heard_until);
             let was_apart = self.was_client_apart(client, began);
             self.excuse(Excuse::AddedWhileApart, is_newer && was_apart)
         }

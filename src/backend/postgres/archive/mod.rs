@@ -19,6 +19,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
 use self::permits::{NoPermit, Permits};
+use self::tables::Side;
 use super::connection::DatabaseError;
 use super::failures::FailureReporter;
 use super::pool::{Pool, PooledConnection};
@@ -26,11 +27,10 @@ use super::process_name;
 use super::schema::Database;
 use crate::delivery::pages::archive_answer;
 use crate::error::Outcome;
-use crate::id::UserId;
-use crate::partition::Lookup;
+use crate::id::{StreamKey, UserId};
 use crate::router::{ArchiveRequest, Router};
 use crate::runtime::saved::Saved;
-use crate::store::{ArchivePage, Coverage, MessageRecord, Offset};
+use crate::store::{ArchivePage, Coverage, MessageName, MessageRecord, Offset};
 
 /// Maximum number of sessions for pages and lookups.
 const READ_SESSIONS: usize = 4;
@@ -176,16 +176,17 @@ impl Archive {
             } => {
                 let without_archive = archive_answer(&page, coverage);
                 let answer = match self.in_time(user.as_ref(), self.complete(&mut page)).await {
-                    Ok(()) => Ok(archive_answer(&page, Coverage::Whole)),
+                    Ok(()) => archive_answer(&page, Coverage::Whole),
                     Err(ReadError::Database(_) | ReadError::TooMany | ReadError::BehindOwn) => {
-                        Ok(without_archive)
+                        without_archive
                     }
                     Err(ReadError::NotServed(outcome)) => Err(outcome),
                 };
                 self.router.resume(reply_to, answer.into());
             }
             ArchiveRequest::Lookup(lookup) => {
-                let target = match self.in_time(lookup.user.as_ref(), self.find(&lookup)).await {
+                let found = self.find(&lookup.stream, &lookup.target);
+                let target = match self.in_time(lookup.user.as_ref(), found).await {
                     Ok(found) => found.ok_or(Outcome::NotFound),
                     Err(ReadError::Database(_) | ReadError::BehindOwn) => Err(Outcome::Unreachable),
                     Err(ReadError::NotServed(_) | ReadError::TooMany) => Err(Outcome::Busy),
@@ -221,6 +222,12 @@ impl Archive {
     }
 
     async fn complete(&self, page: &mut ArchivePage) -> Result<(), ReadError> {
+        if let Some(name) = page.sought_target() {
+            let Some(target) = self.find(&page.query.stream, name).await? else {
+                return Ok(());
+            };
+            page.set_target(&target);
+        }
         // First, so that a long feed is not searched while the database is away.
         let database = self.reader().await?;
         let (router, stream) = (&self.router, page.query.stream.clone());
@@ -240,8 +247,17 @@ impl Archive {
             page.read_stream(served);
             page.read_feed(served, sent);
         })?;
+        while let Some(key) = page.rows_after() {
+            let (rows, more) = tables::page(&database, &page.query, Side::After(key)).await?;
+            if router.read_served(&stream, |served, sent| {
+                page.read_later_rows(served, sent, &rows, more)
+            })? {
+                break;
+            }
+        }
         loop {
-            let (rows, more) = tables::page(&database, &page.query, page.rows_before()).await?;
+            let side = Side::Before(page.rows_before());
+            let (rows, more) = tables::page(&database, &page.query, side).await?;
             if router.read_served(&stream, |served, sent| {
                 page.read_rows(served, sent, &rows, more)
             })? {
@@ -251,16 +267,18 @@ impl Archive {
         }
     }
 
-    async fn find(&self, lookup: &Lookup) -> Result<Option<MessageRecord>, ReadError> {
-        let Lookup { stream, target, .. } = lookup;
+    /// Returns the last message with this name that the feed or the archive has.
+    async fn find(
+        &self,
+        stream: &StreamKey,
+        target: &MessageName,
+    ) -> Result<Option<MessageRecord>, ReadError> {
         let in_feed = |events_max| {
             self.router.read_served(stream, |served, _| {
-                let mut records = served
-                    .copy
-                    .unarchived(stream, served.committed)
-                    .take(events_max);
-                let name = (target.id(), target.sender());
-                (records.find(|record| (record.message.id(), record.message.from()) == name))
+                // An amendment follows all earlier operations, so it has to build on those that are not committed, too.
+                let mut records = served.copy.unarchived(stream, Offset::MAX).take(events_max);
+                records
+                    .find(|record| target.is_of(&record.message))
                     .cloned()
             })
         };

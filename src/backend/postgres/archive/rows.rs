@@ -1,7 +1,7 @@
 //! Converts between events of the feed and the rows of the archive.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -13,14 +13,20 @@ use crate::feed::event_id;
 use crate::id::{SessionId, StreamKey, UserId};
 use crate::protocol::is_request_id;
 use crate::store::{
-    EpochId, EventKind, FeedEvent, Message, MessageKey, MessageRecord, MessageState, Meta, Millis,
-    OFFSET_END, Position, Version,
+    EpochId, EventKind, FeedEvent, Mentions, Message, MessageKey, MessageRecord, MessageState,
+    Meta, Millis, OFFSET_END, Position, Reactions, Version,
 };
 use crate::util::json::AsText;
 
-/// What [`read_record`] needs beside `body`.
+/// What [`read_record`] needs beside [`CONTENT`].
 pub(super) const COLUMNS: &str = r#"sender, id, state, meta, version, revision, (extract(epoch FROM ts) * 1000)::bigint AS ts_ms,
     coalesce(moved_epoch, epoch) AS last_epoch, coalesce(moved_offset, "offset") AS last_offset"#;
+
+/// The columns that may be large.
+pub(super) const CONTENT: &str = "body, reactions, reactors::text AS reactors";
+/// In place of [`CONTENT`], if only the name and the position of a message matter.
+pub(super) const NO_CONTENT: &str =
+    "'null' AS body, NULL::text AS reactions, NULL::text AS reactors";
 
 /// A batch as the function `ringpost_archive` takes it: three JSON lists.
 #[derive(Debug)]
@@ -46,6 +52,8 @@ struct MessageRow<'a> {
     revision: u64,
     meta: Option<String>,
     key: String,
+    reactions: Option<String>,
+    reactors: Option<BTreeMap<&'a str, u64>>,
 }
 
 #[derive(Serialize)]
@@ -91,6 +99,21 @@ struct MetaColumn<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     tags: Cow<'a, str>,
     is_unsigned: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_silent: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    mentions: Vec<Cow<'a, str>>,
+}
+
+/// Returns the column `reactors`: for each user, the version of its first reaction. So a removal that covers any reaction
+/// of a user takes all of them out of the row.
+fn reactors(reactions: &Reactions) -> BTreeMap<&str, u64> {
+    let mut first = BTreeMap::new();
+    for reaction in reactions.iter() {
+        let version = first.entry(reaction.user.as_str()).or_insert(u64::MAX);
+        *version = reaction.stamp.version.0.min(*version);
+    }
+    first
 }
 
 fn json(value: &impl Serialize) -> String {
@@ -124,7 +147,12 @@ impl<'a> MessageRow<'a> {
             room_info: meta.room_info.into(),
             tags: meta.tags.into(),
             is_unsigned: meta.is_unsigned,
+            is_silent: meta.is_silent,
+            mentions: (meta.mentions.into_iter().flat_map(Mentions::users))
+                .map(Cow::from)
+                .collect(),
         };
+        let reactions = Some(&record.reactions).filter(|all| !all.is_empty());
         Self {
             stream: stream.full_name(),
             sender: record.message.from(),
@@ -138,6 +166,8 @@ impl<'a> MessageRow<'a> {
             revision: record.revision.0,
             meta: (column != MetaColumn::default()).then(|| json(&column)),
             key: key_column(key),
+            reactions: reactions.map(Reactions::to_json),
+            reactors: reactions.map(reactors),
         }
     }
 }
@@ -191,7 +221,10 @@ impl Batch {
                     last_ts: gap.until.unix_ms(),
                 }),
                 // Only the webhook gets these.
-                EventKind::Unread { .. } | EventKind::Member { .. } | EventKind::Read { .. } => {}
+                EventKind::Unread { .. }
+                | EventKind::Reacted(_)
+                | EventKind::Member { .. }
+                | EventKind::Read { .. } => {}
             }
         }
         let rows =
@@ -223,7 +256,19 @@ pub(super) fn read_position(
     })
 }
 
-/// Reads `body` and the [`COLUMNS`]. An operator may have changed them, and clients get the texts byte for byte, so all is checked.
+/// Reads the reactions of a row. Invalid ones count as none, because an error would hide all older messages, too.
+fn read_reactions(row: &Row) -> Result<Reactions, DatabaseError> {
+    let (all, reactors): (Option<&str>, Option<&str>) =
+        (row.try_get("reactions")?, row.try_get("reactors")?);
+    let read = || {
+        let versions: HashMap<String, u64> = serde_json::from_str(reactors?).ok()?;
+        let version_of = |user: &str| versions.get(user).copied().filter(|at| *at < OFFSET_END);
+        Reactions::from_json(all?, |user| version_of(user).map(Version))
+    };
+    Ok(read().unwrap_or_default())
+}
+
+/// Reads the [`COLUMNS`] and the [`CONTENT`]. An operator may have changed them, and clients get the texts byte for byte, so all is checked.
 pub(super) fn read_record(row: &Row) -> Result<MessageRecord, DatabaseError> {
     let (sender, body): (&str, &str) = (row.try_get("sender")?, row.try_get("body")?);
     let (id, state) = (
@@ -236,19 +281,25 @@ pub(super) fn read_record(row: &Row) -> Result<MessageRecord, DatabaseError> {
     let column: Option<MetaColumn<'_>> =
         column.transpose().map_err(|_| DatabaseError::InvalidRow)?;
     let column = column.unwrap_or_default();
+    let mentions = column.mentions.join("\n");
     let meta = Meta {
         session: column.session.map(SessionId),
         session_info: &column.session_info,
         room_info: &column.room_info,
         tags: &column.tags,
         is_unsigned: column.is_unsigned,
+        is_silent: column.is_silent,
+        mentions: (!mentions.is_empty()).then_some(Mentions(&mentions)),
         state: (MessageState::ALL.into_iter()).find(|known| Some(known.as_str()) == state),
         ..Meta::default()
     };
     let is_json = |text: &str| serde_json::from_str::<&RawValue>(text).is_ok();
     let fits = |text: &str| text.is_empty() || text.len() <= Meta::TEXT_BYTES_MAX && is_json(text);
     let has_name = UserId::check(sender).is_ok() && is_request_id(&id);
-    if !(has_name && meta.texts().into_iter().all(fits)) {
+    if !(has_name
+        && meta.mentions.is_none_or(Mentions::is_valid)
+        && meta.texts().into_iter().all(fits))
+    {
         return Err(DatabaseError::InvalidRow);
     }
     // An error would hide all older messages, too.
@@ -258,6 +309,12 @@ pub(super) fn read_record(row: &Row) -> Result<MessageRecord, DatabaseError> {
         position: read_position(row, "last_epoch", "last_offset")?,
         version: Version(read_number(row, "version")?),
         revision: Version(read_number(row, "revision")?),
+        reactions: if meta.state == Some(MessageState::Deleted) {
+            Reactions::default()
+        } else {
+            read_reactions(row)?
+        },
+        cause: None,
     })
 }
 

@@ -3,7 +3,9 @@
 use tokio_postgres::types::{ToSql, Type};
 
 use super::count_monitor::{WRITERS_MAX, WriterRow};
-use super::rows::{Batch, COLUMNS, key_column, read_number, read_position, read_record};
+use super::rows::{
+    Batch, COLUMNS, CONTENT, NO_CONTENT, key_column, read_number, read_position, read_record,
+};
 use crate::backend::postgres::connection::{Connection, DatabaseError, literal};
 use crate::backend::postgres::pool::Pool;
 use crate::id::StreamKey;
@@ -17,6 +19,8 @@ const IS_KEPT: &str = "m.version > ALL (SELECT r.version FROM ringpost_removals 
 
 /// Number of rows that one statement deletes, so that a large room stays below the timeout.
 const PURGE_ROWS: i64 = 2000;
+/// Number of rows that lose a user's reactions in one statement. A row may have thousands of reactions, and is written anew.
+const UNREACT_ROWS: i64 = 100;
 /// Number of marks that a node takes at once.
 const PURGE_MARKS: i64 = 100;
 /// Number of rows among which the one after a position is sought. Most have another history only after losses of all data.
@@ -123,7 +127,7 @@ pub(super) async fn oldest_partition(
     Ok(first.map(|first| Version(first.unsigned_abs())))
 }
 
-/// Deletes some rows of removed messages. Returns false if there was nothing to do.
+/// Deletes some rows of removed messages, or takes some removed reactions out of their rows. Returns false if there was nothing to do.
 pub(super) async fn purge(database: &Connection) -> Result<bool, DatabaseError> {
     // In a random order, so that a mark which fails does not hold up the same others each time.
     let open = format!(
@@ -136,25 +140,32 @@ pub(super) async fn purge(database: &Connection) -> Result<bool, DatabaseError> 
         let version: i64 = mark.try_get(2)?;
         // The server plans with the values, so it picks the index. Rows that others have locked are left for the next time.
         let covered = "FROM ringpost_messages WHERE ($1 = '' OR stream = $1) AND ($2 = '' OR sender = $2) AND version <= $3";
+        // A reaction is never older than its message, so a mark for all senders leaves none of those that it covers.
+        let reacted =
+            "FROM ringpost_messages WHERE $2 <> '' AND reactors ? $2 AND ($1 = '' OR stream = $1)
+            AND (reactors -> $2) <= to_jsonb($3)";
         // By the primary key: a `ctid` names a row in each partition.
-        let statement = format!(
-            "WITH gone AS (DELETE FROM ringpost_messages WHERE (sender, key, first_version) IN (
-                SELECT sender, key, first_version {covered} LIMIT {PURGE_ROWS} FOR UPDATE SKIP LOCKED) RETURNING 1),
-            done AS (UPDATE ringpost_removals SET done_at = now()
-                WHERE (stream, sender, version) = ($1, $2, $3) AND NOT EXISTS (SELECT {covered}) RETURNING 1)
-            SELECT FROM gone UNION ALL SELECT FROM done LIMIT 1"
+        let delete = format!(
+            "DELETE FROM ringpost_messages WHERE (sender, key, first_version) IN (
+                SELECT sender, key, first_version {covered} LIMIT {PURGE_ROWS} FOR UPDATE SKIP LOCKED) RETURNING 1"
         );
-        let changed = database
-            .query(
-                &statement,
-                &[
-                    (&stream, Type::TEXT),
-                    (&sender, Type::TEXT),
-                    (&version, Type::INT8),
-                ],
-            )
-            .await?;
-        has_worked |= !changed.is_empty();
+        let unreact = format!(
+            "WITH changed AS (UPDATE ringpost_messages
+                SET reactions = ringpost_without(reactions, ARRAY[$2]), reactors = nullif(reactors - $2, '{{}}')
+                WHERE (sender, key, first_version) IN (
+                    SELECT sender, key, first_version {reacted} LIMIT {UNREACT_ROWS} FOR UPDATE SKIP LOCKED) RETURNING 1),
+            done AS (UPDATE ringpost_removals SET done_at = now() WHERE (stream, sender, version) = ($1, $2, $3)
+                AND NOT EXISTS (SELECT {covered}) AND NOT EXISTS (SELECT {reacted}) RETURNING 1)
+            SELECT FROM changed UNION ALL SELECT FROM done LIMIT 1"
+        );
+        let parameters: [(&(dyn ToSql + Sync), _); 3] = [
+            (&stream, Type::TEXT),
+            (&sender, Type::TEXT),
+            (&version, Type::INT8),
+        ];
+        // The messages go first, so that they do not wait for a slow search of reactions.
+        has_worked |= !database.query(&delete, &parameters).await?.is_empty()
+            || !database.query(&unreact, &parameters).await?.is_empty();
     }
     Ok(has_worked)
 }
@@ -179,7 +190,7 @@ pub(super) async fn forget_writers(database: &Connection) -> Result<(), Database
     database.query(&statement, &[]).await.map(drop)
 }
 
-/// Returns the rows that have or had the first offsets in a range, each with that position, and without their bodies.
+/// Returns the rows that have or had the first offsets in a range, each with that position, and without their content.
 pub(super) async fn near(
     database: &Connection,
     stream: &StreamKey,
@@ -187,7 +198,7 @@ pub(super) async fn near(
 ) -> Result<Vec<(Position, MessageRecord)>, DatabaseError> {
     let by = |epoch: &str, offset: &str| {
         format!(
-            "(SELECT {COLUMNS}, 'null' AS body, {epoch} AS at_epoch, {offset} AS at_offset FROM ringpost_messages
+            "(SELECT {COLUMNS}, {NO_CONTENT}, {epoch} AS at_epoch, {offset} AS at_offset FROM ringpost_messages
             WHERE stream = $1 AND {offset} BETWEEN $2 AND $3 ORDER BY {offset} LIMIT {NEAR_ROWS})"
         )
     };
@@ -216,23 +227,37 @@ pub(super) async fn near(
     rows.iter().map(read).collect()
 }
 
-/// Returns the last rows before a place, the newest first, and whether there may be more. They are enough for a page.
+/// The place next to which rows are read.
+#[derive(Clone, Copy)]
+pub(super) enum Side {
+    /// `None` for the newest rows.
+    Before(Option<SortKey>),
+    After(SortKey),
+}
+
+/// Returns the rows next to a place, the nearest first, and whether there may be more. They are enough for a page.
 pub(super) async fn page(
     database: &Connection,
     query: &PageQuery,
-    before: Option<SortKey>,
+    side: Side,
 ) -> Result<(Vec<MessageRecord>, bool), DatabaseError> {
+    let (place, count, beyond, order) = match side {
+        Side::Before(place) => (place, query.count, "<", "version DESC, last_offset DESC"),
+        Side::After(place) => (Some(place), query.count / 2, ">", "version, last_offset"),
+    };
     // The mark of the whole stream bounds the range, so the rows of a large room that wait to be deleted are not read.
+    // Reactions count with all their users, because the node has to read those.
     let statement = format!(
         r#"SELECT * FROM (
-            SELECT *, sum(octet_length(body)) OVER (ORDER BY version DESC, last_offset DESC) - octet_length(body) AS bytes_before
-            FROM (SELECT {COLUMNS}, body FROM ringpost_messages m
-                WHERE stream = $1 AND version <= $2 AND (version < $2 OR coalesce(moved_offset, "offset") < $3) AND {IS_KEPT}
+            SELECT *, sum(bytes) OVER (ORDER BY {order}) AS bytes_through
+            FROM (SELECT {COLUMNS}, {CONTENT}, octet_length(body) + coalesce(octet_length(reactions), 0) AS bytes
+                FROM ringpost_messages m
+                WHERE stream = $1 AND version {beyond}= $2 AND (version {beyond} $2 OR coalesce(moved_offset, "offset") {beyond} $3) AND {IS_KEPT}
                 AND version >= greatest($4, (SELECT version FROM ringpost_removals WHERE stream = $1 AND sender = ''))
-                ORDER BY version DESC, last_offset DESC LIMIT $5) AS newest
-        ) AS sized WHERE bytes_before < $6 ORDER BY version DESC, last_offset DESC"#
+                ORDER BY {order} LIMIT $5) AS nearest
+        ) AS sized WHERE bytes_through - bytes < $6 ORDER BY {order}"#
     );
-    let (version, offset) = before.map_or((i64::MAX, 0), |place| {
+    let (version, offset) = place.map_or((i64::MAX, 0), |place| {
         (bigint(place.version.0), bigint(place.offset))
     });
     let parameters: [(&(dyn ToSql + Sync), _); 6] = [
@@ -240,7 +265,7 @@ pub(super) async fn page(
         (&version, Type::INT8),
         (&offset, Type::INT8),
         (&bigint(query.visible_from.0), Type::INT8),
-        (&bigint(query.count + 1), Type::INT8),
+        (&bigint(count + 1), Type::INT8),
         (&bigint(query.bytes_max), Type::INT8),
     ];
     let rows = database.query(&statement, &parameters).await?;
@@ -248,19 +273,19 @@ pub(super) async fn page(
         .iter()
         .map(read_record)
         .collect::<Result<Vec<_>, _>>()?;
-    let bytes: usize = records.iter().map(|record| record.message.body_len()).sum();
-    let may_have_more = records.len() > query.count || bytes >= query.bytes_max;
+    let bytes: i64 = (rows.last()).map_or(Ok(0), |row| row.try_get("bytes_through"))?;
+    let may_have_more = records.len() > count || bytes >= bigint(query.bytes_max);
     Ok((records, may_have_more))
 }
 
-/// Returns the last message with this name, without its body.
+/// Returns the last message with this name.
 pub(super) async fn find(
     database: &Connection,
     stream: &StreamKey,
     name: &MessageName,
 ) -> Result<Option<MessageRecord>, DatabaseError> {
     let statement = format!(
-        "SELECT {COLUMNS}, 'null' AS body FROM ringpost_messages m
+        "SELECT {COLUMNS}, {CONTENT} FROM ringpost_messages m
         WHERE sender = $1 AND key = $2::uuid AND {IS_KEPT} ORDER BY first_version DESC LIMIT 1"
     );
     let key = key_column(MessageKey::new(stream, name.sender(), name.id()));

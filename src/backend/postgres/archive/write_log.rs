@@ -288,6 +288,8 @@ mod tests {
     fn event(class: Class, number: u64, text_bytes: usize) -> Arc<FeedEvent> {
         let (user, at) = (UserId::new("ann").unwrap(), Version::at_ms(number));
         let record = |message| MessageRecord {
+            cause: None,
+            reactions: crate::store::Reactions::default(),
             message,
             position: Position::default(),
             version: at,

@@ -24,6 +24,11 @@ fn appended(offset: u64) -> Value {
     json!({"type": "appended", "stream": "room:r", "epoch": "e", "offset": offset, "from": "bob", "target": "1", "text": "x"})
 }
 
+fn reacted(offset: u64) -> Value {
+    json!({"type": "reacted", "stream": "room:r", "epoch": "e", "offset": offset, "author": "bob", "target": "1",
+        "from": "cy", "name": "👍", "on": true, "count": 2})
+}
+
 /// Returns a room in a list that has overtaken nothing.
 fn listed(room: &str, read: u64, top: u64) -> Value {
     listed_from(room, read, top, top)
@@ -128,6 +133,7 @@ impl Member {
             Event::Message(message) => Some(format!("m{}", message.id)),
             Event::Changed(changed) => Some(format!("c{}", changed.position.offset)),
             Event::Appended(appended) => Some(format!("a{}", appended.position.offset)),
+            Event::Reacted(reacted) => Some(format!("r{}", reacted.position.offset)),
             Event::RoomGap { .. } => Some("gap".to_owned()),
             Event::Error { message, .. } => panic!("{message}"),
             _ => None,
@@ -505,4 +511,43 @@ fn changes_in_the_inbox_come_once_and_are_acknowledged() {
     script.pass(SECOND);
     let ack = r#"{"type":"ack","stream":"inbox","epoch":"e","offset":3}"#;
     assert_eq!(script.writes(), [(first, ack.to_owned())]);
+}
+
+#[test]
+fn a_reaction_comes_once_and_moves_the_position_in_its_room() {
+    let mut member = Member::new();
+    member.gets(&reacted(5));
+    member.gets(&reacted(5));
+    assert_eq!(member.entries(), "r5");
+    member.reconnect();
+    member.list(json!({"rooms": [listed("r", 4, 6)]}));
+    let request = member.asks_since(5);
+    member.gets(&reacted(7));
+    assert_eq!(member.entries(), "", "it waits for what was missed");
+    member.page(&request, &[changed(6)], 6, false);
+    let request = member.asks_since(6);
+    member.page(&request, &[changed(7)], 7, false);
+    member.gets(&reacted(8));
+    assert_eq!(member.entries(), "c6 c7 r8");
+}
+
+#[test]
+fn data_and_settings_reach_the_program_with_their_text() {
+    let (mut script, first) = Script::welcomed(|_| {});
+    script.events();
+    script.text(first, r#"{"type":"room","room":"r","data":{"n":1.50}}"#);
+    script.text(
+        first,
+        r#"{"type":"prefs","room":"r","alerts":"none","data":{"n":1e400}}"#,
+    );
+    let (room, data) = ("r".to_owned(), r#"{"n":1.50}"#.to_owned());
+    let prefs = crate::client::Prefs {
+        alerts: crate::client::Alerts::None,
+        data: r#"{"n":1e400}"#.to_owned(),
+    };
+    let of_room = Event::RoomData {
+        room: room.clone(),
+        data,
+    };
+    assert_eq!(script.events(), [of_room, Event::Prefs { room, prefs }]);
 }

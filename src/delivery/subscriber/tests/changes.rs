@@ -98,7 +98,7 @@ impl Side {
             copy: &self.copy,
             stream: self.copy.stream(&room()),
             committed: self.replica.end(),
-            visible_from: Version::default(),
+            viewer: crate::store::Viewer::default(),
         }
     }
 
@@ -162,6 +162,7 @@ impl Side {
             );
             let shown = Shown::of(&message);
             let offset = self.apply(Operation::Append {
+                reactions: crate::store::Reactions::default(),
                 stream: room(),
                 key: message.key(&room()),
                 message,
@@ -287,7 +288,7 @@ impl Reader {
     /// Reads one page, as a session does that catches up.
     fn read_page(&mut self, side: &Side, bytes_max: usize) {
         let (served, resumed) = (side.served(), side.resume(self.position));
-        let (page, upto) = next_messages(&served, resumed.cursor, Offset::MAX, bytes_max, |_| ());
+        let (page, upto) = next_messages(&served, resumed.cursor, None, bytes_max, |_| ());
         self.take(side, &page, 0);
         (self.position, self.live) = (served.position(upto), None);
     }

@@ -438,7 +438,13 @@ fn the_top_in_a_list_is_the_last_message_or_change_of_the_room() {
         let top = conversation.summary(&bob).unwrap().top;
         assert!(sent < conversation.committed);
         let page = (node.partitions)
-            .history(&ctx, &room(), Resume::After(top), 1024, Version::default())
+            .history(
+                &ctx,
+                &room(),
+                Resume::After(top),
+                1024,
+                crate::store::Viewer::default(),
+            )
             .unwrap();
         assert!(page.recovered && page.messages.is_empty() && top.offset <= sent);
         tops.push(top);
@@ -487,6 +493,7 @@ fn with_reused_id() -> Node {
     let (mut node, ann) = (Node::new(), UserId::new("ann").unwrap());
     let (partition, ctx) = (node.partition(), node.world.context());
     let saved = |(version, body)| SavedMessage {
+        reactions: crate::store::Reactions::default(),
         message: Message::new(&ann, "m", body, 0, false),
         version: Version(version),
         accepted_ms: ctx.unix_ms(),

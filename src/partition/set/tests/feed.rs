@@ -205,7 +205,9 @@ impl Node {
     /// Builds a page. The archive takes `meanwhile` events while it is asked.
     fn page(&mut self, before: Option<Position>, count: usize, meanwhile: usize) -> ArchivePage {
         let query = PageQuery {
+            user: None,
             stream: room(),
+            around: None,
             before,
             count,
             bytes_max: 1000,
@@ -534,7 +536,7 @@ fn readers_get_the_change_of_an_archived_message_for_an_hour_and_then_a_gap() {
         let (ctx, from) = (node.world.context(), Resume::After(last));
         let page = node
             .set
-            .history(&ctx, &room(), from, 1000, Version::default())
+            .history(&ctx, &room(), from, 1000, crate::store::Viewer::default())
             .unwrap();
         let bodies = page.messages.iter().map(|(_, message)| message.body());
         (page.recovered, bodies.collect::<String>())

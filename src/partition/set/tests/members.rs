@@ -207,7 +207,12 @@ fn readers_get_the_changes_of_members_until_they_are_forgotten() {
     let changes = |node: &Node| {
         let conversation = node.set.conversation(&node.world.context(), &room());
         let changes = conversation.unwrap().changes(0, Offset::MAX)?;
-        Some(changes.iter().map(|change| change.kind).collect::<Vec<_>>())
+        Some(
+            changes
+                .iter()
+                .map(|change| change.kind.clone())
+                .collect::<Vec<_>>(),
+        )
     };
     assert!(matches!(
         changes(&node).unwrap()[..],

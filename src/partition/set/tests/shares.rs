@@ -105,6 +105,8 @@ impl Node {
     fn amend(&mut self, to: &StreamKey, change: Message) -> Outcome {
         assert_eq!(self.send(to, change.clone()), Outcome::Busy);
         let target = MessageRecord {
+            cause: None,
+            reactions: crate::store::Reactions::default(),
             message: Message::new(&user("eve"), change.change().unwrap().target, "1", 0, false),
             position: Position::START,
             version: Version(1),

@@ -1,0 +1,97 @@
+//! 1,000 members react to one message within a second. All of them are online, so each gets 1,000 events.
+
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use crate::support::{Client, Cluster, PATIENCE};
+use crate::{RARE_PINGS, Scale, backend, cpu_time_of, sleep_until};
+
+const NAMES: [&str; 4] = ["👍", "🎉", "❤️", "😀"];
+/// The message consists of this sentence, so a search for it finds each frame with the text.
+const SENTENCE: &str = "The new version is out. ";
+
+/// What the members have got.
+#[derive(Default)]
+struct Received {
+    refusals: usize,
+    texts: usize,
+    bytes: usize,
+}
+
+pub fn measure(scale: Scale) -> bool {
+    let members: u32 = scale.pick(1000, 60);
+    let cluster = Cluster::of(3, &RARE_PINGS);
+    let node = &cluster.nodes[0];
+    let users: Vec<_> = (0..members)
+        .map(|number| format!("user-{number}"))
+        .collect();
+    backend::add_members(node, "all", &users);
+    let connect = |user: &String| Client::welcomed(&node.url(user)).0;
+    let mut clients: Vec<_> = users.iter().map(connect).collect();
+    let text = SENTENCE.repeat(100);
+    backend::send(node, &[backend::message("ann", "all", "news", &text)]);
+    for client in &mut clients {
+        client.expect("message");
+    }
+
+    let (start, mut received) = (Instant::now(), Received::default());
+    let (mut sent, mut read) = (Duration::ZERO, Duration::ZERO);
+    let cpu_time = cpu_time_of(&cluster, || {
+        for ((client, number), name) in clients.iter_mut().zip(0..).zip(NAMES.iter().cycle()) {
+            sleep_until(start + Duration::from_secs(1) * number / members);
+            client.send_json(&json!({
+                "type": "react", "id": "r", "to": {"room": "all"}, "author": "ann", "target": "news", "name": name,
+            }));
+        }
+        sent = start.elapsed();
+        for client in &mut clients {
+            let receipt = received.read_until(client, r#""type":"receipt""#);
+            received.refusals += usize::from(!receipt.contains(r#""status":"accepted""#));
+        }
+        // This message follows all reactions, however many of them were accepted.
+        backend::send(node, &[backend::message("ann", "all", "the-end", "")]);
+        for client in &mut clients {
+            received.read_until(client, "the-end");
+        }
+        read = start.elapsed();
+    });
+
+    let page = node.call_admin("GET", "/v1/rooms/all/messages", "");
+    let count = |name: &&str| Value::as_u64(&page["messages"][0]["reactions"][name]["count"]);
+    let stored: u64 = NAMES.iter().filter_map(count).sum();
+    let Received {
+        refusals,
+        texts,
+        bytes,
+    } = received;
+    assert_eq!(stored + refusals as u64, u64::from(members));
+    println!(
+        "{members} members have reacted in {sent:.2?}, and have read all events after {read:.2?}"
+    );
+    println!(
+        "refused: {refusals} (none may be); frames with the message's text: {texts} (none may have it)"
+    );
+    println!(
+        "for each reaction and reader: {} bytes (the text has {}), and {:.2?} of CPU time",
+        bytes / users.len().pow(2),
+        text.len(),
+        cpu_time / members.pow(2)
+    );
+    refusals == 0 && texts == 0
+}
+
+impl Received {
+    /// Reads up to the first frame that contains `part`, and returns it. Parsing a million frames would take the
+    /// processors from the nodes.
+    fn read_until(&mut self, client: &mut Client, part: &str) -> String {
+        loop {
+            let frame = client.text(3 * PATIENCE).expect("a frame");
+            self.bytes += frame.len();
+            self.texts += usize::from(frame.contains(SENTENCE));
+            if frame.contains(part) {
+                return frame;
+            }
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! A bounded set of the numbers of a room's messages, as a membership keeps them.
+
+use super::tally::{Number, Run, join};
+
+/// Numbers, as runs that rise and do not overlap.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct NumberSet(Vec<Run>);
+
+impl NumberSet {
+    /// Maximum number of runs. Beyond it the set keeps its size, but no longer its oldest numbers.
+    pub const RUNS_MAX: usize = 64;
+
+    /// Takes runs that rise and do not overlap.
+    pub const fn new(runs: Vec<Run>) -> Self {
+        Self(runs)
+    }
+
+    /// Returns the runs, which rise and do not overlap.
+    pub fn runs(&self) -> &[Run] {
+        &self.0
+    }
+
+    /// Returns the memory of the runs, in bytes.
+    pub(super) fn size(&self) -> usize {
+        size_of_val(self.runs())
+    }
+
+    /// Returns true if the set has this number.
+    pub(super) fn contains(&self, number: Number) -> bool {
+        let run = self.0.get(self.0.partition_point(|run| run.last < number));
+        run.is_some_and(|run| run.first <= number)
+    }
+
+    /// Returns the numbers after `after`, up to `through`.
+    #[must_use]
+    pub(super) fn between(&self, after: Number, through: Number) -> Self {
+        let clipped = self.0.iter().map(|run| Run {
+            first: run.first.max(after + 1),
+            last: run.last.min(through),
+        });
+        Self(clipped.filter(|run| run.first <= run.last).collect())
+    }
+
+    /// Adds a number.
+    pub(super) fn insert(&mut self, number: Number) {
+        self.0.reserve_exact(1);
+        self.0.push(Run {
+            first: number,
+            last: number,
+        });
+        join(&mut self.0);
+        if self.0.len() > Self::RUNS_MAX {
+            // Move the oldest run up to the next one. A count stays right, unless a read ends between the two, or one of
+            // the messages there is deleted.
+            let oldest = self.0.remove(0);
+            self.0[0].first -= oldest.last + 1 - oldest.first;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_set_is_bounded_and_keeps_its_size() {
+        let mut set = NumberSet::default();
+        for number in (1..1000).filter(|number| number % 3 > 0) {
+            set.insert(number);
+            set.insert(number);
+        }
+        let size = |set: &NumberSet| {
+            let sizes = set.runs().iter().map(|run| run.last + 1 - run.first);
+            sizes.sum::<u64>()
+        };
+        assert_eq!((set.runs().len(), size(&set)), (NumberSet::RUNS_MAX, 666));
+        assert_eq!(
+            [995, 996, 997].map(|number| set.contains(number)),
+            [true, false, true]
+        );
+        assert_eq!(size(&set.between(994, 997)), 2);
+        assert_eq!(set.between(998, 2000), NumberSet::default());
+    }
+}

@@ -1,0 +1,374 @@
+//! How clients react and change their settings, how backends patch the data of rooms, and the checks of their receipts.
+//!
+//! All of them also repeat requests that were confirmed long ago. The model takes no note of that, so a repeat that changes
+//! anything is seen as a wrong value.
+
+use std::sync::Arc;
+
+use rand::RngExt as _;
+use rand::seq::{IndexedRandom as _, IteratorRandom as _};
+use ringpost::client::SendError;
+use ringpost::client::machine::RequestKind;
+use ringpost::error::ErrorCode;
+use ringpost::id::UserId;
+use ringpost::protocol::{Receipt, SendKind, SendRequest};
+use ringpost::router::{BackendReceipt, PendingReceipt};
+use serde_json::{Map, Value, json};
+use tokio::sync::Semaphore;
+use tokio::sync::oneshot::{self, error::TryRecvError};
+
+use super::Ask;
+use super::fields::{Field, KEYS, Patch, REACTIONS};
+use super::writer::letter;
+use crate::client::{Call, code_of};
+use crate::ledger::{Target, room_name, user_id};
+use crate::scenario::MEMORY_AMPLE;
+use crate::world::{Pid, World};
+
+/// A backend's attempt to patch the data of a room.
+pub struct DataCall {
+    room: usize,
+    number: usize,
+    via: Pid,
+    receipt: oneshot::Receiver<BackendReceipt>,
+}
+
+fn patch_id(room: usize, number: usize) -> String {
+    format!("{}p{number}", letter(room))
+}
+
+/// Returns the object that a patch has as its data.
+fn data_of(patch: &Patch) -> Value {
+    let fields = patch
+        .values
+        .iter()
+        .filter_map(|(field, value)| match field {
+            Field::PrefsData { key, .. } | Field::RoomData { key } => {
+                Some(((*key).to_owned(), value.clone()))
+            }
+            Field::Reaction { .. } | Field::Alerts { .. } => None,
+        });
+    fields.collect::<Map<_, _>>().into()
+}
+
+// What clients do.
+impl World {
+    /// Repeats the patches of a client that have no final outcome.
+    pub(super) fn repeat_pending_patches(&mut self, client: usize) {
+        for (room, number) in self.pending_patches(Some(client)) {
+            let ask = Ask::Patch { room, number };
+            if !self.awaits(client, Call::Chat(ask)) {
+                self.chat.rooms[room].patches.all[number].fact.attempts += 1;
+                self.send_patch(client, room, number, ask);
+            }
+        }
+    }
+
+    /// Returns the rooms and the numbers of a sender's patches that have no final outcome.
+    pub(super) fn pending_patches(&self, client: Option<usize>) -> Vec<(usize, usize)> {
+        let mut pending = Vec::new();
+        for (room, conversation) in self.chat.rooms.iter().enumerate() {
+            let patches = conversation.patches.all.iter().enumerate();
+            let own = patches.filter(|(_, patch)| patch.is_pending && patch.client == client);
+            pending.extend(own.map(|(number, _)| (room, number)));
+        }
+        pending
+    }
+
+    /// Lets a client react, change its settings, or repeat one of these.
+    pub(super) fn patch_more(&mut self, client: usize) {
+        if self.pending_patches(Some(client)).len() >= self.clients[client].habits.window {
+            return;
+        }
+        let (room, user) = (
+            self.rng.random_range(0..self.chat.rooms.len()),
+            self.clients[client].user,
+        );
+        // The protocol wants repeats before new requests. One between two new ones could let the second overtake the first.
+        if self.pending_patches(Some(client)).is_empty()
+            && self.chat.devices[client].writes.is_empty()
+            && self.rng.random_bool(0.3)
+            && !self.awaits(client, Call::Chat(Ask::RepeatedPatch))
+            && let Some(number) = self.choose_confirmed(room, Some(client))
+        {
+            self.send_patch(client, room, number, Ask::RepeatedPatch);
+        }
+        let mut patches = Vec::new();
+        if self.rng.random_bool(0.4) {
+            patches.extend(
+                self.choose_reactions(room, user)
+                    .into_iter()
+                    .map(|reaction| vec![reaction]),
+            );
+        }
+        // A change after the last fault would hide that a device has missed an earlier one.
+        if !self.calm && self.rng.random_bool(0.12) {
+            let number = self.chat.rooms[room].patches.all.len() + patches.len();
+            let mut values = self.choose_data(number, |key| Field::PrefsData { user, key });
+            if self.rng.random_bool(0.6) {
+                let levels = [Value::Null, "mentions".into(), "none".into()];
+                values.push((
+                    Field::Alerts { user },
+                    levels[self.rng.random_range(0..3)].clone(),
+                ));
+            }
+            patches.push(values);
+        }
+        for values in patches {
+            self.chat.rooms[room]
+                .patches
+                .begin(Some(client), values, self.now);
+        }
+        self.repeat_pending_patches(client);
+    }
+
+    /// Returns reactions to one message: mostly one to a recent message, so that users meet there.
+    fn choose_reactions(&mut self, room: usize, user: usize) -> Vec<(Field, Value)> {
+        let messages = self.chat.rooms[room].messages.iter().enumerate().rev();
+        let accepted = messages.filter(|(_, message)| message.sent.is_confirmed);
+        let reach = if self.rng.random_bool(0.8) {
+            3
+        } else {
+            usize::MAX
+        };
+        let Some((message, _)) = accepted.take(reach).choose(&mut self.rng) else {
+            return Vec::new();
+        };
+        let field = |name| Field::Reaction {
+            message,
+            user,
+            name,
+        };
+        let name = REACTIONS[self.rng.random_range(0..2)];
+        let (on, off) = ((field(name), Value::Bool(true)), (field(name), Value::Null));
+        match self.rng.random_range(0..20) {
+            0 => REACTIONS
+                .map(|name| (field(name), Value::Bool(true)))
+                .into(),
+            1 | 2 => vec![on, off],
+            3 | 4 => vec![off, on],
+            5..=9 => vec![off],
+            _ => vec![on],
+        }
+    }
+
+    /// Returns values for one or two keys, for the patch with this number.
+    fn choose_data(
+        &mut self,
+        number: usize,
+        field: impl Fn(&'static str) -> Field,
+    ) -> Vec<(Field, Value)> {
+        let keys = [&KEYS[..1], &KEYS[1..], &KEYS[..]][self.rng.random_range(0..3)];
+        let assign = |key: &&'static str| {
+            (
+                field(key),
+                json!(self.rng.random_bool(0.8).then_some(number)),
+            )
+        };
+        keys.iter().map(assign).collect()
+    }
+
+    fn choose_confirmed(&mut self, room: usize, client: Option<usize>) -> Option<usize> {
+        let patches = self.chat.rooms[room].patches.all.iter().enumerate();
+        let own = patches.filter(|(_, patch)| patch.client == client && patch.fact.is_confirmed);
+        own.map(|(number, _)| number).choose(&mut self.rng)
+    }
+
+    fn send_patch(&mut self, client: usize, room: usize, number: usize, ask: Ask) {
+        let patch = &self.chat.rooms[room].patches.all[number];
+        let mut request =
+            json!({"type": "prefs", "room": room_name(room).as_str(), "data": data_of(patch)});
+        for (field, value) in &patch.values {
+            match *field {
+                Field::Reaction { message, name, .. } => {
+                    request = json!({
+                        "type": "react",
+                        "to": Target::Room(room).json(),
+                        "author": user_id(self.chat.rooms[room].messages[message].user).as_str(),
+                        "target": format!("{}{message}", letter(room)),
+                        "name": name,
+                        "on": *value == true,
+                    });
+                }
+                Field::Alerts { .. } => request["alerts"] = value.as_str().unwrap_or("all").into(),
+                Field::PrefsData { .. } | Field::RoomData { .. } => {}
+            }
+        }
+        request["id"] = patch_id(room, number).into();
+        self.request(client, Call::Chat(ask), RequestKind::Change, &request);
+    }
+
+    /// Handles the outcome of a client's patch. After one that may not be final, the program's next action repeats the patch.
+    pub(super) fn take_patch_outcome(
+        &mut self,
+        client: usize,
+        room: usize,
+        number: usize,
+        error: Option<&SendError>,
+    ) {
+        let (code, patch) = (
+            error.map(code_of),
+            &mut self.chat.rooms[room].patches.all[number],
+        );
+        patch.fact.attempts += u32::from(error.is_some_and(|error| !error.is_definite()));
+        if matches!(code, Some("unknown" | "unreachable" | "not sent")) {
+            return;
+        }
+        patch.settle(self.now, code.is_none());
+        let (field, began) = (patch.values[0].0, patch.fact.began);
+        let is_due = match (field, code) {
+            (_, Some("inbox_full")) => self.chat.rooms[room].may_drop,
+            (Field::Reaction { message, .. }, _) => {
+                self.is_due_for_reaction(client, (room, message), began, code)
+            }
+            (_, None) => self.may_be_member(client, room, began),
+            (_, Some("not_allowed")) => self.may_be_refused(client, room, began),
+            _ => false,
+        };
+        if !is_due {
+            let patch = &self.chat.rooms[room].patches.all[number];
+            let text =
+                format!("the model does not allow that {patch:?} in r{room} ends with {error:?}");
+            self.wrong_at(client, &text);
+        }
+    }
+
+    /// Returns whether a reaction that began at some time may have this outcome.
+    fn is_due_for_reaction(
+        &mut self,
+        client: usize,
+        (number, target): (usize, usize),
+        began: u64,
+        code: Option<&str>,
+    ) -> bool {
+        let (room, loss) = (
+            &self.chat.rooms[number],
+            self.last_loss(Target::Room(number)),
+        );
+        let (message, user) = (&room.messages[target], self.clients[client].user);
+        let has_own_right = self.right(client, number).may_write();
+        // Without enough memory the archive may have a gap, and so lack a message or its delete.
+        let is_archived = self.scenario.has_feed && self.scenario.memory >= MEMORY_AMPLE;
+        match code {
+            None => {
+                let is_deleted = message
+                    .deletion()
+                    .is_some_and(|deletion| deletion.holds(began, loss))
+                    && (is_archived || !room.amended.contains(&target));
+                !is_deleted && (has_own_right || self.may_be_member(client, number, began))
+            }
+            Some("not_allowed") => !has_own_right && self.may_be_refused(client, number, began),
+            Some("not_found") => {
+                !is_archived && room.may_drop && self.floor(Target::Room(number)) > 0
+                    || loss.is_since(message.sent.began)
+                    || room.may_be_erased(message)
+                    || room.may_be_hidden(user, message)
+                    || message.may_be_deleted()
+            }
+            Some("too_large") => {
+                let own = room
+                    .patches
+                    .reactions_to(target)
+                    .filter(|(by, _)| *by == user);
+                own.count() == REACTIONS.len()
+            }
+            Some(_) => false,
+        }
+    }
+}
+
+// What backends do.
+impl World {
+    /// Takes the receipt for the last patch of a room's data. Then repeats that patch, or perhaps sends another.
+    pub(super) fn patch_room_data(&mut self) {
+        if let Some(mut call) = self.chat.data_call.take() {
+            match call.receipt.try_recv() {
+                Ok(answer) => self.take_data_receipt(call.room, call.number, &answer.receipt),
+                Err(TryRecvError::Empty) if self.process(call.via).is_some() => {
+                    self.chat.data_call = Some(call);
+                    return;
+                }
+                Err(_) => {}
+            }
+        }
+        let via = self.pids().choose(&mut self.rng).copied();
+        let Some(via) = via.filter(|pid| {
+            self.process(*pid)
+                .is_some_and(|process| process.joined && !process.paused)
+        }) else {
+            return;
+        };
+        let room = self.rng.random_range(0..self.chat.rooms.len());
+        if let Some(&(room, number)) = self.pending_patches(None).first() {
+            self.send_data(via, room, number);
+        } else if !self.calm && self.rng.random_bool(0.05) {
+            let values = self.choose_data(self.chat.rooms[room].patches.all.len(), |key| {
+                Field::RoomData { key }
+            });
+            let number = self.chat.rooms[room].patches.begin(None, values, self.now);
+            self.send_data(via, room, number);
+        } else if !self.quiet
+            && self.rng.random_bool(0.01)
+            && let Some(number) = self.choose_confirmed(room, None)
+        {
+            self.send_data(via, room, number);
+        }
+    }
+
+    fn send_data(&mut self, via: Pid, room: usize, number: usize) {
+        let patch = &mut self.chat.rooms[room].patches.all[number];
+        patch.fact.attempts += 1;
+        let (id, body) = (patch_id(room, number), data_of(patch).to_string());
+        self.trace
+            .say(format_args!("== {via:?} gets the patch {id}: {body}"));
+        let send = SendRequest::patch(id.into(), &room_name(room), SendKind::RoomData, body);
+        let (sender, receipt) = oneshot::channel();
+        let memory = Arc::new(Semaphore::new(1)).try_acquire_owned();
+        let pending = PendingReceipt::new(sender, memory.expect("it has a permit"), None);
+        let process = self.process(via).expect("the node runs");
+        (process.router).send_for_backend(&UserId::backend(), &send, None, pending);
+        self.chat.data_call = Some(DataCall {
+            room,
+            number,
+            via,
+            receipt,
+        });
+        self.touch(via);
+    }
+
+    fn take_data_receipt(&mut self, number: usize, patch: usize, receipt: &Receipt) {
+        let (loss, room) = (
+            self.last_loss(Target::Room(number)),
+            &mut self.chat.rooms[number],
+        );
+        let Patch {
+            is_pending, fact, ..
+        } = room.patches.all[patch];
+        let mut standings =
+            (0..self.scenario.users).map(|user| room.standing(user, (fact.began, self.now), loss));
+        let is_due = match receipt {
+            _ if !is_pending => return,
+            Receipt::Failed {
+                code: ErrorCode::Unknown | ErrorCode::Unreachable,
+                ..
+            } => return,
+            Receipt::Failed {
+                code: ErrorCode::NotFound,
+                ..
+            } => !standings.any(|standing| standing.is_member),
+            Receipt::Failed {
+                code: ErrorCode::InboxFull,
+                ..
+            } => room.may_drop,
+            Receipt::Accepted { .. } => standings.any(|standing| standing.may_be_member),
+            Receipt::Failed { .. } | Receipt::Sent => false,
+        };
+        room.patches.all[patch].settle(self.now, matches!(receipt, Receipt::Accepted { .. }));
+        if !is_due {
+            let id = patch_id(number, patch);
+            self.ledger.fail(format!(
+                "the model does not allow that {id} ends with {receipt:?}"
+            ));
+        }
+    }
+}
