@@ -9,15 +9,32 @@ export interface Position {
 /** The recipient of a message. By default, nodes refuse messages to everyone from clients. */
 export type Recipient = { user: string } | { room: string } | "everyone";
 
+/** Names a message in its stream. */
+export interface MessageRef {
+  from: string;
+  id: string;
+}
+
+/** Those who have reacted to a message with one name. */
+export interface Reaction {
+  count: number;
+  /** The first 20. A page also has the user who has asked for it; a live `changed` may not. */
+  users: string[];
+}
+
+/** What an application keeps with a room, a member or a member's settings. */
+export type Data = Record<string, any>;
+
 /** A message to the user. `from` and `id` together identify it in the whole cluster. */
-export interface Message {
+export interface Message<Body = any> {
   /** The stream of the message: `inbox`, `room:NAME` or `everyone`. */
   stream: string;
   from: string;
   /** The id that the sender has given to the message. */
   id: string;
   to: Recipient;
-  body: any;
+  /** `null` if the message is deleted. */
+  body: Body | null;
   /** Time of acceptance, in milliseconds since the Unix epoch. */
   ts: number;
   /** Missing unless a backend has given some. */
@@ -30,18 +47,24 @@ export interface Message {
    * is complete and was not changed.
    */
   state?: "open" | "cancelled" | "timed_out" | "edited" | "deleted";
+  /** The users that the message mentions. This field and the next two are missing if it has none. */
+  mentions?: string[];
+  /** It is never unread, never the `last` of a conversation, and causes no push. */
+  silent?: boolean;
+  /** By name. */
+  reactions?: Record<string, Reaction>;
   /** Only for the `last` of a conversation: the body is very long, and this is its first 4 KiB. */
   truncated?: boolean;
 }
 
 /** A message that is stored, and so has a position. */
-export type StoredMessage = Message & Position;
+export type StoredMessage<Body = any> = Message<Body> & Position;
 
 /** A message has changed. The position is that of the change. */
-export interface Changed extends Position {
+export interface Changed<Body = any> extends Position {
   stream: string;
   /** The whole message as it is now, with its first position. */
-  message: StoredMessage;
+  message: StoredMessage<Body>;
 }
 
 /**
@@ -59,29 +82,57 @@ export interface Appended extends Position {
   text?: string;
 }
 
+/** A user has added or removed a reaction. After a break, a `changed` stands for those that the client has missed. */
+export interface Reacted extends Position {
+  stream: string;
+  /** The sender and the id of the message. */
+  author: string;
+  target: string;
+  /** The user who has reacted. */
+  from: string;
+  name: string;
+  on: boolean;
+  /** The number of users with this reaction now. */
+  count: number;
+}
+
 /** An item of a body that grows as a list, such as a tool call. Only its `text` means something to Ringpost. */
 export type Part = Record<string, any>;
 
 /** What a member may do: read, or read and write. */
 export type Rights = "r" | "rw";
 
+/** Which unread messages of a room count in the user's total, and cause a push. */
+export type Alerts = "all" | "mentions" | "none";
+
+/** A member's own settings for a room. No other user sees them. */
+export interface Prefs {
+  alerts: Alerts;
+  data: Data;
+}
+
 /** A room of which the user is a member. */
-export interface Conversation {
+export interface Conversation<Body = any> {
   room: string;
   rights: Rights;
   /** Number of others' messages after the read position. One that grows counts from its end. */
   unread: number;
+  /** Number of those that mention the user. */
+  mentions: number;
   read: Position;
-  /** Missing if the user may see no message. */
-  last?: StoredMessage;
+  /** What the backend keeps with the room, such as its title. */
+  data: Data;
+  prefs: Prefs;
+  /** The last message that is not silent. Missing if the user may see none. */
+  last?: StoredMessage<Body>;
 }
 
 /** A page of the user's conversations, the newest last message first. Pass `next` as `after` to get the next page. */
-export interface RoomList {
-  /** Unread messages in all rooms, not only in this page. */
+export interface RoomList<Body = any> {
+  /** Unread messages in all rooms, not only in this page, as far as their `alerts` count them. */
   unread: number;
   /** `top`: the position for which the count is true. `start`: the current connection brings the messages after this one. */
-  rooms: (Conversation & { top: Position; start?: Position })[];
+  rooms: (Conversation<Body> & { top: Position; start?: Position })[];
   /** Rooms whose owner has not answered. */
   unavailable?: string[];
   next?: string;
@@ -92,6 +143,8 @@ export interface Member {
   rights: Rights;
   /** The member has read the messages up to here. */
   read: Position;
+  /** What the backend keeps with the member, such as its name. */
+  data: Data;
 }
 
 /** A page of the members of a room. Pass `next` as `after` to get the next page. */
@@ -181,6 +234,10 @@ export interface SendOptions {
   open?: boolean;
   /** With `open`: the seconds for which the message may be without an append, 1 to 3,600. Default: 60. */
   timeoutS?: number;
+  /** Up to 50 users, for whom the message counts in `mentions` while it is unread. */
+  mentions?: string[];
+  /** The message is stored and delivered, but is never unread, never `last`, and causes no push. */
+  silent?: boolean;
 }
 
 export interface ChangeOptions {
@@ -218,6 +275,8 @@ export interface History<Entry = StoredMessage> extends Position {
   recovered?: boolean;
   /** Whether there are older messages, or with `since` later ones. */
   more: boolean;
+  /** With `around`: there are later messages. Read on with `around` the last one. */
+  newer?: boolean;
 }
 
 /** A page of the users in a room. If there are more, pass `next` as `after` to get the next page. */
@@ -228,8 +287,8 @@ export interface RoomPage {
   next?: string;
 }
 
-/** A list of users. */
-export type Users = string[] | { users: string[] };
+/** A list of users, or those who are members of a room now, if they are at most 100. */
+export type Users = string[] | { users: string[] } | { room: string; members: true };
 
 export type PresenceChange =
   | { user: string; online: boolean }
@@ -248,13 +307,18 @@ export interface State {
   retryInMs?: number;
 }
 
-export interface EventMap {
+export interface EventMap<Body = any> {
   /** A new message. Repeats are dropped. */
-  message: Message;
-  /** A message was edited, deleted, cancelled or has grown. Listeners get messages and changes in their order. */
-  changed: Changed;
+  message: Message<Body>;
+  /** A message was edited, deleted, cancelled, has grown or has got a reaction. Listeners get messages and changes in their order. */
+  changed: Changed<Body>;
   appended: Appended;
-  /** A user has become a member of a room, has got other rights, or is no member any more. Not repeated after a reconnect. */
+  reacted: Reacted;
+  /** The data of a conversation has changed; this is all of it. Not repeated after a reconnect. */
+  room: { room: string; data: Data };
+  /** The user's settings for a conversation have changed, on any device. Not repeated after a reconnect. */
+  prefs: Prefs & { room: string };
+  /** A user has become a member of a room, has got other rights or data, or is no member any more. Not repeated after a reconnect. */
   member: { room: string; user: string; member: boolean; start?: Position };
   /** A member has moved its read position. Not repeated after a reconnect. */
   read: Position & { room: string; user: string };
@@ -291,7 +355,7 @@ export interface EventMap {
   closed: { error?: RingpostError };
 }
 
-export interface Client extends AsyncIterable<Message> {
+export interface Client<Body = any> extends AsyncIterable<Message<Body>> {
   /** Resolves with the first connection. Rejects if the client ends before. */
   readonly ready: Promise<void>;
   readonly state: State["state"];
@@ -307,23 +371,23 @@ export interface Client extends AsyncIterable<Message> {
   /** The same for a room. Store it for `join` with `since`. */
   roomPosition(room: string): Position | undefined;
   /** Adds a listener for an event. Returns a function that removes it. */
-  on<Name extends keyof EventMap>(name: Name, listener: (detail: EventMap[Name]) => void): () => void;
+  on<Name extends keyof EventMap>(name: Name, listener: (detail: EventMap<Body>[Name]) => void): () => void;
   /**
    * Iterates over the future events with this name until the client ends. At most 256 events wait, except
    * messages and changes; the oldest are dropped.
    */
-  events<Name extends keyof EventMap>(name: Name): AsyncIterableIterator<EventMap[Name]>;
+  events<Name extends keyof EventMap>(name: Name): AsyncIterableIterator<EventMap<Body>[Name]>;
   /** Iterates over the messages, like the client itself: `for await (const message of client)`. */
-  messages(): AsyncIterableIterator<Message>;
+  messages(): AsyncIterableIterator<Message<Body>>;
   /**
    * Sends a message. Rejects with a `RingpostError`; its `definite` is `false` if the message may have been delivered.
    */
-  send(to: Recipient, body: unknown, options?: SendOptions): Promise<Receipt>;
+  send(to: Recipient, body: Body, options?: SendOptions): Promise<Receipt>;
   /**
    * Replaces the body of the user's own message with the id `target`. Like all changes, it is stored, ordered and repeated
-   * after a reconnect like a send. Fails with `not_found` if the message is not stored.
+   * after a reconnect like a send. Fails with `not_found` if the message is not stored. Without `mentions` it keeps its own.
    */
-  edit(to: Recipient, target: string, body: unknown, options?: ChangeOptions): Promise<Receipt>;
+  edit(to: Recipient, target: string, body: Body, options?: ChangeOptions & { mentions?: string[] }): Promise<Receipt>;
   /** Deletes the body of the user's own message. */
   delete(to: Recipient, target: string, options?: ChangeOptions): Promise<Receipt>;
   /**
@@ -333,8 +397,15 @@ export interface Client extends AsyncIterable<Message> {
   append(to: Recipient, target: string, text: string, options?: ChangeOptions & { parts?: Part[]; done?: boolean }): Promise<Receipt>;
   /** Stops an open message of `author`, by default the user's own. */
   cancel(to: Recipient, target: string, options?: ChangeOptions & { author?: string }): Promise<Receipt>;
+  /**
+   * Adds a reaction to a message of `author`, by default the user's own, or with `on: false` removes it. A name has 1 to 64 bytes.
+   * Fails with `too_large` if the message would have more than 20 names, or 5 of this user.
+   */
+  react(to: { room: string }, target: string, name: string, options?: ChangeOptions & { author?: string; on?: boolean }): Promise<Receipt>;
+  /** Changes the user's settings for a conversation. Each key of `data` replaces the old one, and `null` removes it; 1 KiB in all. */
+  prefs(room: string, change: Partial<Prefs>, options?: ChangeOptions): Promise<Receipt>;
   /** Returns a page of the rooms of which the user is a member. */
-  rooms(page?: { after?: string; limit?: number }): Promise<RoomList>;
+  rooms(page?: { after?: string; limit?: number }): Promise<RoomList<Body>>;
   /** Returns a page of the members of a room. */
   members(room: string, page?: { after?: string; limit?: number }): Promise<MemberList>;
   /** Moves the user's read position in a room forward, to a message or its position. */
@@ -347,19 +418,25 @@ export interface Client extends AsyncIterable<Message> {
   presence(of: { room: string; after?: string }): Promise<RoomPage>;
   /**
    * Returns stored messages of `inbox` or `room:NAME`, the oldest first: the latest ones, or those before or after a
-   * position. At most `limit` (default 50). With `changes` the page also has what has changed after `since`.
+   * position, or around a message (`not_found` if it is unknown). At most `limit` (default 50). With `changes` the page also has what has changed after `since`.
    */
-  history(stream: string, page?: { before?: Position; since?: Position; changes?: false; limit?: number }): Promise<History>;
+  history(
+    stream: string,
+    page?: { before?: Position; since?: Position; around?: MessageRef; changes?: false; limit?: number },
+  ): Promise<History<StoredMessage<Body>>>;
   history(
     stream: string,
     page: { since: Position; changes: true; limit?: number },
-  ): Promise<History<(StoredMessage & { type: "message" }) | (Changed & { type: "changed" })>>;
+  ): Promise<History<(StoredMessage<Body> & { type: "message" }) | (Changed<Body> & { type: "changed" })>>;
   /**
    * Calls a method of your backend and returns its result. A call is never repeated; `definite` of the error
    * says whether it certainly failed.
    */
   call(method: string, body?: unknown): Promise<unknown>;
-  /** Like `presence`, and also reports changes with `presence_change`, until `unsubscribe`. */
+  /**
+   * Like `presence`, and also reports changes with `presence_change`, until `unsubscribe`. To cover a new member of a
+   * room, subscribe again after its event `member`.
+   */
   subscribe(of: Users): Promise<Record<string, boolean>>;
   subscribe(of: { room: string }): Promise<RoomPage>;
   unsubscribe(of: Users | { room: string }): Promise<void>;
@@ -373,15 +450,18 @@ export interface Client extends AsyncIterable<Message> {
   close(): Promise<void>;
 }
 
-/**
- * The error of a request or of a connection. `code` is an error code of the protocol or one of `queue_full`,
- * `id_in_use`, `closed`, `broken`, `bad_url`, `unauthorized`, `no_token`, `unsupported`, `session_limit`,
- * `disconnected`, `replaced`, `not_understood`.
- */
+/** The codes of the protocol, and then those of this client. A later node may have more: decide by `retry` then. */
+export type ErrorCode =
+  | "bad_request" | "unsupported" | "offline" | "id_reused" | "inbox_full" | "unreachable" | "unknown" | "not_found" | "closed"
+  | "too_large" | "rate_limited" | "not_allowed"
+  | "queue_full" | "id_in_use" | "broken" | "bad_url" | "unauthorized" | "no_token" | "session_limit" | "disconnected" | "replaced"
+  | "not_understood";
+
+/** The error of a request or of a connection. */
 export declare class RingpostError extends Error {
-  constructor(code: string, message: string, more?: { retry?: boolean; definite?: boolean; closeCode?: number; retryAfterMs?: number; state?: Message["state"] });
+  constructor(code: ErrorCode, message: string, more?: { retry?: boolean; definite?: boolean; closeCode?: number; retryAfterMs?: number; state?: Message["state"] });
   name: string;
-  code: string;
+  code: ErrorCode;
   /** Whether the same request may succeed later. */
   retry: boolean;
   /** Whether the request certainly had no effect. `false` if an earlier attempt may have succeeded. */
@@ -401,4 +481,4 @@ export declare class RingpostError extends Error {
  * Creates a client, which stays connected until it is closed or finally refused.
  * @throws {RingpostError} if an option is invalid
  */
-export declare function connect(options: Options): Client;
+export declare function connect<Body = any>(options: Options): Client<Body>;

@@ -1,6 +1,7 @@
 // The public types of `ringpost/live`. The type check compares the sources with them.
 
-import type { Client, Conversation, Member, Position, RingpostError, StoredMessage } from "./index.js";
+import type { Client, Conversation, Member, MessageRef, Position, Reaction, Receipt, RingpostError, StoredMessage } from "./index.js";
+import type { Storage } from "./storage.js";
 
 /**
  * A value that changes. It is a Svelte store as it is, and fits React's
@@ -16,50 +17,120 @@ export interface Store<Snapshot> {
 /**
  * - `loading`: there is nothing to show yet
  * - `live`: the snapshot follows the cluster
- * - `stale`: it may be old, because there is no connection, or it is loaded again
+ * - `stale`: it may be old, because there is no connection, it is from the storage, or it is loaded again
  * - `failed`: see `error`. The node refuses it, and the next connection tries again; or the client has ended, for good
  */
 export type Status = "loading" | "live" | "stale" | "failed";
 
-export interface ListSnapshot {
+/** A message that the room has. */
+export interface SentMessage<Body = any> extends StoredMessage<Body> {
+  /** By name. `mine`: the user is one of those who have reacted so. */
+  reactions?: Record<string, Reaction & { mine: boolean }>;
+}
+
+/** A message of the user that the room does not have yet. A `SentMessage` with the same `keyOf` replaces it. */
+export interface UnsentMessage<Body = any> {
+  /** `pending`: it is on its way, or waits for a connection. `failed`: see `error`; it stays until `retry` or `discard`. */
+  state: "pending" | "failed";
+  /** Empty before the first connection, unless there is a storage. */
+  from: string;
+  id: string;
+  to: { room: string };
+  body: Body;
+  /** When it was written, by the clock of this device. */
+  ts: number;
+  mentions?: string[];
+  silent?: boolean;
+  error?: RingpostError;
+  epoch?: undefined;
+  offset?: undefined;
+  reactions?: undefined;
+}
+
+export type ChatMessage<Body = any> = SentMessage<Body> | UnsentMessage<Body>;
+
+export interface ListSnapshot<Body = any> {
   readonly status: Status;
-  /** Unread messages in all conversations. */
+  /** The number for the badge of the application. Each room adds its `unread`, its `mentions` or nothing, as its `prefs.alerts` says. */
   readonly unread: number;
   /** All conversations, the newest last message first. */
-  readonly rooms: readonly Conversation[];
+  readonly rooms: readonly Conversation<Body>[];
   /** Rooms whose owners do not answer. They stay in `rooms` as they were last known. The list keeps asking. */
   readonly unavailable: readonly string[];
   /** Why there is no connection, or else why the last request has failed. Unless the status is `failed`, it is tried again. */
   readonly error?: RingpostError;
 }
 
-export interface ChatSnapshot {
-  /** `absent`: the user is not a member. The snapshot is empty until it becomes one. */
+export interface ChatSnapshot<Body = any> {
+  /** `absent`: the user is not a member. The snapshot has only unsent messages until it becomes one. */
   readonly status: Status | "absent";
-  /** The room's entry in the list, with the user's rights and count. */
-  readonly conversation?: Conversation;
-  /** The latest messages as they are now, the oldest first. Between two loads, only one that changes is a new object. */
-  readonly messages: readonly StoredMessage[];
+  /** The room's entry in the list, with its data and the user's rights, counts and settings. */
+  readonly conversation?: Conversation<Body>;
+  /**
+   * The messages as they are now, the oldest first, and behind them the user's unsent ones (unless `hasNewer`). Between two
+   * loads, only one that changes is a new object.
+   */
+  readonly messages: readonly ChatMessage<Body>[];
   readonly hasOlder: boolean;
   readonly isLoadingOlder: boolean;
-  /** The first 100 members, with their read positions. In larger rooms nodes do not report the reads of others. */
+  /** After `jumpTo`: `messages` ends before the latest message, and new ones are not added. */
+  readonly hasNewer: boolean;
+  readonly isLoadingNewer: boolean;
+  /** The first 100 members, with their data and read positions. In larger rooms nodes do not report the reads of others. */
   readonly members: readonly Member[];
   readonly memberCount: number;
+  /** The members who are connected, sorted. Empty without a connection, above 100 members, and where a rule hides presence. */
+  readonly online: readonly string[];
+  /** The other users who are typing, in the order in which they have begun. */
+  readonly typing: readonly string[];
   /** Why there is no connection, or else why the last request has failed. Unless the status is `failed`, it is tried again. */
   readonly error?: RingpostError;
 }
 
 export interface ChatOptions {
-  /** Number of messages at the start, and for each `loadOlder`. Default: 50. */
+  /** Number of messages at the start, and for each `loadOlder` and `loadNewer`. Default: 50. */
   pageSize?: number;
   /** With more messages than this, and those of `loadOlder`, a new one drops the oldest from the snapshot. Default: 1000. */
   messagesMax?: number;
 }
 
-/** The live messages and members of one conversation. */
-export interface Chat extends Store<ChatSnapshot> {
+export interface ChatSendOptions {
+  /** A unique id of 1 to 64 bytes. Default: 128 random bits. */
+  id?: string;
+  /** Up to 50 users. */
+  mentions?: string[];
+  /** The message is never unread, never the `last` of its conversation, and causes no push. */
+  silent?: boolean;
+}
+
+/** The live messages and members of one conversation. To edit, delete or stop a message, use the client. */
+export interface Chat<Body = any> extends Store<ChatSnapshot<Body>> {
+  /**
+   * Shows a message at once as `pending`, and returns its id. It is sent behind the user's earlier ones to this room, and
+   * repeated until it is accepted or refused for good, also after `close` of this chat. Goes back to the latest messages.
+   * @throws {RingpostError} `bad_request` if the body is not JSON, `id_in_use`, or `queue_full` if 256 messages are unsent
+   */
+  send: (body: Body, options?: ChatSendOptions) => string;
+  /** Sends a `failed` message again, behind those that are pending. */
+  retry: (id: string) => void;
+  /** Forgets an unsent message. One that was already on its way may still arrive. */
+  discard: (id: string) => void;
+  /** Adds or removes a reaction of the user. Without `on` it does the opposite of the reaction's `mine`. */
+  react: (message: MessageRef, name: string, on?: boolean) => Promise<Receipt>;
+  /**
+   * Tells the others whether the user is typing. Call it for each input: it sends at most one signal in 3 s. They see it for
+   * 6 s, or until `false` or the user's next message.
+   */
+  setTyping: (isTyping: boolean) => void;
   /** Adds a page of older messages, if `hasOlder`. */
   loadOlder: () => void;
+  /** Adds a page of newer messages, if `hasNewer`. */
+  loadNewer: () => void;
+  /**
+   * Shows the messages around this one, or without one, the latest. Resolves with `true` when the snapshot has them. With `false`:
+   * the message is not found, the request was refused, or another jump or `close` came first.
+   */
+  jumpTo: (message?: MessageRef) => Promise<boolean>;
   /**
    * Moves the user's read position to a message. Without one, everything that the chat has loaded is read, and so are the
    * messages that are no longer stored. An answer that has grown is read only by a later position than its own, or without
@@ -71,15 +142,23 @@ export interface Chat extends Store<ChatSnapshot> {
 }
 
 /** The live list of a user's conversations. */
-export interface Conversations extends Store<ListSnapshot> {
-  /** Begins to follow the messages of a conversation. */
-  open: (room: string, options?: ChatOptions) => Chat;
-  /** Stops following the list and its open conversations. The client stays connected. */
+export interface Conversations<Body = any> extends Store<ListSnapshot<Body>> {
+  /** Begins to follow the messages of a conversation. A room may be open several times. */
+  open: (room: string, options?: ChatOptions) => Chat<Body>;
+  /** Stops following the list and its open conversations. Unsent messages stay in the storage. The client stays connected. */
   close: () => void;
 }
 
-/** Begins to follow the conversations of the client's user. */
-export declare function conversations(client: Client): Conversations;
+export interface ConversationsOptions {
+  /** Keeps the unsent messages and the last lists over a reload: see `ringpost/storage`. */
+  storage?: Storage;
+}
+
+/** Begins to follow the conversations of the client's user. To change the user's settings in one, use `client.prefs`. */
+export declare function conversations<Body = any>(client: Client<Body>, options?: ConversationsOptions): Conversations<Body>;
 
 /** Returns the members who have read a message, without its sender. */
-export declare function readersOf(chat: Pick<ChatSnapshot, "members">, message: StoredMessage): string[];
+export declare function readersOf(chat: Pick<ChatSnapshot, "members">, message: { from: string; offset?: number }): string[];
+
+/** Returns what identifies a message in its room, before and after it is sent: a key for the rows of a list. */
+export declare function keyOf(message: MessageRef): string;

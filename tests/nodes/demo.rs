@@ -146,7 +146,6 @@ fn the_demo_serves_its_page_which_may_connect_only_to_the_nodes() {
         ("/ringpost/index.js", "text/javascript"),
         ("/favicon.svg", "image/svg+xml"),
         ("/api/state", "application/json"),
-        ("/api/titles", "application/json"),
         ("/nothing", "text/plain"),
     ] {
         let answer = get(demo.page, path).unwrap();
@@ -267,9 +266,9 @@ fn the_conversations_are_created_again_when_all_nodes_have_lost_them() {
     let admin = demo.nodes()[0]["admin"].as_str().unwrap().to_owned();
     let admin: SocketAddr = admin.strip_prefix("http://").unwrap().parse().unwrap();
     let wait_for_the_desk = || {
-        wait_until(PATIENCE, "bob has five unread messages", || {
+        wait_until(PATIENCE, "bob has a total of three", || {
             let list = get(admin, "/v1/users/bob/rooms").map(|answer| answer.json());
-            list.is_ok_and(|list| list["unread"] == 5 && list["rooms"][4]["last"].is_object())
+            list.is_ok_and(|list| list["unread"] == 3 && list["rooms"][4]["last"].is_object())
         });
     };
     wait_for_the_desk();

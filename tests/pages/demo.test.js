@@ -53,7 +53,7 @@ describe("the demo page", { skip: withoutBrowser }, () => {
       await demo.write(from, written);
       const ways = [];
       for (const reader of readers) ways.push(await demo.way(reader, written));
-      if (tries === 5 || !ways.some((way) => way.endsWith(": it was kept for its reader"))) return ways;
+      if (tries === 5 || !ways.some((way) => way.endsWith(": it waited for a connection"))) return ways;
     }
   }
 
@@ -97,6 +97,33 @@ describe("the demo page", { skip: withoutBrowser }, () => {
     assert.deepEqual(await outOfSight(".write", "[data-order=kill]", "#count-lost", "#count-twice"), []);
   });
 
+  it("the rooms have titles, a mention has a badge, and a muted room is not in the total", async () => {
+    assert.deepEqual(await demo.texts(`${pane("alice")} .title`), ["Node failures", "March invoice", "Lobby"]);
+    assert.equal(await demo.text(`${pane("bob")} .subject`), "Node failures");
+    assert.deepEqual(await demo.texts(`${pane("bob")} .muted .title`), ["Lobby"]);
+    assert.equal(await demo.text(`${pane("bob")} .total b`), "3");
+    assert.deepEqual(await demo.texts(`${pane("bob")} li:has(.mentions:not([hidden])) .title`), ["Cannot log in"]);
+  });
+
+  it("a reaction and typing show at the other end", async () => {
+    const last = (user) => `${pane(user)} .bubble:last-child`;
+    await demo.click(`${last("bob")} .reactions button`);
+    await demo.last("alice", { reactions: "👍 2" });
+    await demo.click(`${last("alice")} [data-action=choose]`);
+    await demo.click(`${last("alice")} .choices [data-name="🎉"]`);
+    await demo.last("bob", { reactions: "👍 2🎉 1" });
+    await demo.click(`${last("alice")} .reactions [data-name="👍"]`);
+    for (const user of ["alice", "bob"]) await demo.last(user, { reactions: "👍 1🎉 1" });
+    assert.deepEqual(await demo.texts(`${last("alice")} [aria-pressed=true]`), ["🎉 1"]);
+    assert.deepEqual(await demo.texts(`${last("bob")} [aria-pressed=true]`), ["👍 1"]);
+
+    await demo.click(`${pane("bob")} [name=text]`);
+    await demo.type("Hm");
+    await until("bob is typing", async () => (await demo.text(`${pane("alice")} .typing`)) === "Bob is typing");
+    await demo.run(`document.execCommand("selectAll"), document.execCommand("delete")`);
+    await until("bob has stopped", async () => !(await demo.text(`${pane("alice")} .typing`)), 3000);
+  });
+
   it("a message raises a badge and moves its conversation up, and reading it gives a receipt", async () => {
     await hasBadges("bob", [[ASSISTED, 0], [PRIVATE, 0], ["ticket:40", 3], ["ticket:39", 0], ["lobby", 2]]);
     await hasBadges("alice", [[ASSISTED, 0], [PRIVATE, 1], ["lobby", 3]]);
@@ -106,7 +133,7 @@ describe("the demo page", { skip: withoutBrowser }, () => {
     await hasBadges("alice", [[PRIVATE, 0], [ASSISTED, 0], ["lobby", 3]]);
     await demo.last("alice", { text: "it is right now", receipt: "✓ sent" });
     await demo.choose(PRIVATE, "bob");
-    await demo.last("alice", { receipt: "✓✓ read by bob" });
+    await demo.last("alice", { receipt: "✓✓ read by Bob" });
     await hasBadges("bob", [[PRIVATE, 0], [ASSISTED, 0], ["ticket:40", 3], ["ticket:39", 0], ["lobby", 2]]);
   });
 
@@ -124,13 +151,13 @@ describe("the demo page", { skip: withoutBrowser }, () => {
   it("a message is edited and deleted at both ends, and stays so after a reload", async () => {
     const button = (action) => `${pane("alice")} .bubble:last-child [data-action=${action}]`;
     await demo.write("alice", "see you at 5");
-    await demo.last("alice", { text: "see you at 5", receipt: "✓✓ read by bob" });
+    await demo.last("alice", { text: "see you at 5", receipt: "✓✓ read by Bob" });
     await demo.click(button("edit"));
     await demo.type(":30");
     await demo.press("Enter");
     for (const user of ["alice", "bob"]) await demo.last(user, { text: "see you at 5:30", state: "edited" });
     await demo.write("alice", "my password is hunter2");
-    await demo.last("alice", { text: "my password is hunter2", receipt: "✓✓ read by bob" });
+    await demo.last("alice", { text: "my password is hunter2", receipt: "✓✓ read by Bob" });
     await demo.click(button("delete"));
     for (const user of ["alice", "bob"]) await demo.last(user, { state: "deleted" });
     assert.doesNotMatch(await demo.text("#panes"), /hunter2/);
@@ -146,7 +173,7 @@ describe("the demo page", { skip: withoutBrowser }, () => {
     const hidden = `Math.max(...[...document.querySelectorAll(".messages")].map((list) =>
       list.querySelector("li:last-child").getBoundingClientRect().bottom - list.getBoundingClientRect().bottom))`;
     for (const number of [1, 2, 3, 4, 5]) await waysOf("alice", `a message that is longer than one line of the chat, number ${number}`, "bob");
-    await demo.last("alice", { receipt: "✓✓ read by bob" });
+    await demo.last("alice", { receipt: "✓✓ read by Bob" });
     assert.ok(await demo.run(`[...document.querySelectorAll(".messages")].every((list) => list.scrollHeight > list.clientHeight)`));
     assert.ok((await demo.run(hidden)) <= 0);
   });
@@ -158,6 +185,7 @@ describe("the demo page", { skip: withoutBrowser }, () => {
     assert.equal(owner, await ownerOf(ASSISTED));
     await traffic(true);
     await demo.click(`${pane("alice")} .suggestion`);
+    await until("the tool runs", () => demo.text(`${pane("alice")} .tool:not([hidden]) code`));
     await growsBeyond("alice", 20);
     await demo.order(owner, "kill");
     await until("the node is dead", async () => (await demo.text("#said")) === `${owner} was killed`);
@@ -167,9 +195,11 @@ describe("the demo page", { skip: withoutBrowser }, () => {
     await endTraffic();
     await demo.reload();
     for (const user of ["alice", "bob"]) await growsBeyond(user, length);
+    await until("the page knows the room's node", () => demo.text(`${pane("alice")} .owner .chip`));
     await demo.picture(artefact("demo-answer"), { whole: false });
     for (const user of ["alice", "bob"]) {
       assert.equal((await demo.last(user, { from: "assistant", state: "complete" })).text, ANSWER);
+      assert.equal(await demo.text(`${pane(user)} [data-from=assistant] .tool`), "check_cluster()Running: n1, n2, n3");
       assert.deepEqual((await demo.messages(user)).map(({ from }) => from), ["alice", "bob", "alice", "assistant"]);
     }
     await endTraffic();
@@ -231,7 +261,7 @@ describe("the demo page", { skip: withoutBrowser }, () => {
     assert.match(await page.text(), /dashboard\.js/);
   });
 
-  it("the lobby shows who is online, and a message waits for an absent user", async () => {
+  it("the lobby shows who is online, and messages wait for and from a user who is offline", async () => {
     await demo.choose("lobby", "alice", "bob");
     await demo.seesOnline("alice", "carol", false);
     await demo.click("#add-user");
@@ -242,24 +272,24 @@ describe("the demo page", { skip: withoutBrowser }, () => {
     assert.deepEqual(parse(toBob), [from, owner, to].filter((node, index, all) => node !== all[index - 1]));
     assert.equal(parse(toAlice).at(-1), await demo.nodeOf("alice"));
 
-    await demo.click("[data-user=carol] .away");
+    await demo.click("[data-user=carol] .network");
     await demo.seesOnline("bob", "carol", false);
     await demo.write("bob", "are you there?");
-    await demo.last("bob", { text: "are you there?", receipt: "✓✓ read by alice" });
-    assert.equal(await demo.text("[data-user=carol] .here"), "away");
-    // The form is disabled while the user is away.
-    assert.equal(await demo.run(`document.querySelector("[data-user=carol] [name=text]").disabled`), true);
-    await demo.click("[data-user=carol] .away");
-    await demo.last("carol", { text: "are you there?" });
-    await demo.last("bob", { receipt: "✓✓ read by alice, carol" });
+    await demo.last("bob", { text: "are you there?", receipt: "✓✓ read by Alice" });
+    assert.equal(await demo.text("[data-user=carol] .here"), "offline");
+    await demo.write("carol", "in a tunnel");
+    await demo.last("carol", { text: "in a tunnel", state: "pending", receipt: "waits for a connection" });
+    await demo.click("[data-user=carol] .network");
+    await demo.last("carol", { text: "in a tunnel", receipt: "✓✓ read by Alice, Bob" });
+    await until("carol has read it", async () => (await demo.messages("bob")).at(-2).receipt === "✓✓ read by Alice, Carol");
     assert.equal((await demo.messages("carol")).filter(({ text }) => text === "are you there?").length, 1);
   });
 
-  it("a user who leaves and returns under load gets all messages once, in order", async () => {
+  it("a user who goes offline and returns under load gets all messages once, in order", async () => {
     await traffic(true);
     await demo.traffic(10);
     for (let times = 0; times < 5; times += 1) {
-      await demo.run(`for (const _ of [0, 1]) document.querySelector("[data-user=bob] .away").click()`);
+      await demo.run(`for (const _ of [0, 1]) document.querySelector("[data-user=bob] .network").click()`);
       await demo.traffic(10);
     }
     await demo.seesOnline("bob", "alice");
@@ -278,7 +308,7 @@ describe("the demo page", { skip: withoutBrowser }, () => {
     await until("the node is dead", async () => (await demo.text("#said")) === `${gone} was killed`);
     // Send the message before the other nodes know of the crash.
     await demo.run(`document.querySelector("[data-user=alice] .write").requestSubmit()`);
-    assert.match(await demo.way("bob", "still there?"), /: the ring has changed meanwhile$/);
+    assert.match(await demo.way("bob", "still there?"), /: a node came or went meanwhile$/);
     assert.equal(await demo.isNow(gone, "stopped"), 0);
     await until("bob is on another node", async () => ![undefined, gone].includes(await demo.nodeOf("bob")));
     assert.equal(await demo.text(`#stands .stand:nth-child(${gone.slice(1)}) .part-of`), "gone");
@@ -321,6 +351,31 @@ describe("the demo page", { skip: withoutBrowser }, () => {
     }
     await demo.appear({ width: 1440, dark: true });
     await demo.picture(artefact("demo-dark"));
+  });
+});
+
+describe("a muted room of the demo page", { skip: withoutBrowser }, () => {
+  it("counts for the total where it mentions the user, and stays muted after a reload", async () => {
+    const [lobby, total] = [`${pane("bob")} [data-room=lobby]`, `${pane("bob")} .total:not([hidden]) b`];
+    const demo = await Demo.open(2);
+    try {
+      const has = (selector, text) => until(`${selector} shows ${text}`, async () => (await demo.text(selector)) === text);
+      await demo.choose("lobby", "alice");
+      assert.deepEqual(await demo.texts(`${pane("alice")} .mentioned .mention`), ["@alice"]);
+      for (const text of ["in Rome, write to me@bob.example", "and you, @Bob?"]) await demo.write("alice", text);
+      await has(`${lobby} .unread b`, "4");
+      await has(`${lobby} .mentions:not([hidden]) b`, "@");
+      await has(total, "4");
+      await demo.click(`${pane("alice")} .mute`);
+      await has(`${pane("alice")} .muted .title`, "Lobby");
+      await demo.reload();
+      await has(`${pane("alice")} .mute`, "Unmute");
+      await demo.click(`${pane("alice")} .mute`);
+      await has(`${pane("alice")} .muted .title`, "");
+      assert.deepEqual(demo.errors, []);
+    } finally {
+      await demo.stop();
+    }
   });
 });
 

@@ -12,6 +12,7 @@ import { artefact } from "./support/demo.js";
 import { Desk, parcelAnswer, Visitor, withoutDesk } from "./support/desk.js";
 
 const REFUSED = { code: "not_allowed" };
+const TITLE = "My parcel is late";
 const GROWING = "[data-from=assistant][aria-busy=true]";
 
 describe("the support desk", { skip: withoutDesk }, () => {
@@ -51,17 +52,26 @@ describe("the support desk", { skip: withoutDesk }, () => {
     assert.equal(await alice.run("document.cookie"), "");
   });
 
+  it("moderates the title of a ticket", async () => {
+    await alice.openTicket("See https://evil.example");
+    await alice.sees("#problem", "Please do not send links.");
+    await alice.openTicket("Refund to 4242 4242 4242 4242");
+    for (const place of ["#title", ".name"]) await alice.sees(place, "Refund to [card number removed]");
+    room = await alice.run(`document.querySelector("#tickets li").dataset.room`);
+  });
+
   it("opens a ticket, where the assistant answers until it is stopped", async () => {
     // The kill below must hit the ticket's owner. A room has the same owner as a user of its name.
     do {
-      await alice.click("#open");
+      await alice.openTicket(TITLE);
       const chosen = `document.querySelector("li:not([data-room='${room}']) > [aria-current=true]")?.parentNode.dataset.room`;
       room = await alice.until("a new ticket", chosen);
     } while ((await desk.admin(`/v1/users/${encodeURIComponent(room)}`)).owner !== "n1");
+    await alice.sees("#title", TITLE);
     await alice.write("Where is my parcel?");
     await alice.sees(GROWING, "Parcels leave");
     // Not with the mouse: the button moves while the answer grows.
-    await alice.run(`document.querySelector("${GROWING} button").click()`);
+    await alice.run(`document.querySelector("${GROWING} .stop").click()`);
     await alice.sees(".note", "Stopped");
   });
 
@@ -69,11 +79,13 @@ describe("the support desk", { skip: withoutDesk }, () => {
     await alice.click("#escalate");
     await alice.sees("#members", "With bob");
     await until("a push", () => desk.pushesTo("bob").length);
-    assert.deepEqual(desk.pushesTo("bob"), [`push to bob (1 unread in ${room}): 'desk: alice has asked for a person.'`]);
+    assert.deepEqual(desk.pushesTo("bob"), [`push to bob (1 unread in '${TITLE}'): 'desk: alice has asked for a person.'`]);
     await bob.logIn("bob", desk.account("bob").password);
     await bob.sees("#connection", "Connected to n3");
     await bob.sees(".unread", "1");
+    await bob.sees(".name", TITLE);
     await bob.click("#tickets button");
+    await bob.sees("#title", TITLE);
     await bob.sees(".text", "Where is my parcel?");
     await bob.write("Hello Alice. How did you pay?");
     await bob.sees(".note", "Read by alice");
@@ -81,7 +93,9 @@ describe("the support desk", { skip: withoutDesk }, () => {
 
   it("refuses a link, and never stores a card number", async () => {
     await alice.write("See https://evil.example");
-    await alice.sees("#problem", "Please do not send links.");
+    await alice.sees("[data-state=failed] .note", "Not sent: Please do not send links.");
+    await alice.picture(artefact("desk-refused"));
+    await alice.click("[data-state=failed] .discard");
     await alice.write("With my card, 28.12.2026. 4242 4242 4242 4242, or _4242424242424242_.");
     for (const page of [alice, bob]) await page.sees(".text", "With my card, [card number removed], or _[card number removed]_.");
     assert.doesNotMatch((await stored()).map(({ body }) => body).join(), /4242|evil/);
@@ -107,7 +121,7 @@ describe("the support desk", { skip: withoutDesk }, () => {
 
     for (const page of [alice, bob]) {
       await page.sees("[aria-busy=false] .text", answer);
-      await page.sees(".text", "Thank you both!");
+      await page.sees("[data-state=''] .text", "Thank you both!");
       assert.deepEqual((await page.textsOf("assistant")).slice(1), [answer]);
       assert.deepEqual((await page.textsOf("alice")).slice(2), ["Thank you both!"]);
       const shown = await page.run("shown");
@@ -126,6 +140,7 @@ describe("the support desk", { skip: withoutDesk }, () => {
     await client.send({ room }, "evil", { qos: 0 });
     const { id } = await client.send({ room }, "<b>bold</b>");
     await assert.rejects(client.edit({ room }, id, "https://evil.example"), REFUSED);
+    await assert.rejects(client.react({ room }, id, "www.evil.example"), REFUSED);
     await bob.sees(".text", "<b>bold</b>");
     assert.doesNotMatch(await bob.run("document.body.textContent"), /evil/);
   });
@@ -170,13 +185,24 @@ describe("the support desk", { skip: withoutDesk }, () => {
     await alice.picture(artefact("desk-phone"));
   });
 
-  it("pushes to a customer who has logged out", async () => {
+  it("pushes a finished answer once to a customer who has left in its middle, and then the next message", async () => {
     await bob.write("Anything else?");
     await bob.sees("#messages li:last-child", "Anything else?Read by alice");
+    const earlier = desk.pushesTo("alice").length;
+    const pushes = () => desk.pushesTo("alice").slice(earlier);
+    await alice.write("@assistant where is my parcel now?");
+    await alice.sees(GROWING, "Parcels leave our warehouse");
     await alice.click("#logout");
     await alice.sees("#login");
+    assert.equal((await stored()).at(-1).state, "open", "the logout came too late");
+    await until("the push of the answer", () => pushes().length);
+    // A second push of the answer would come before that of this message.
     await bob.write("We have found it.");
-    await until("a push", () => desk.pushesTo("alice").some((line) => line.includes("bob: We have found it.")));
+    await until("the next push", () => pushes().at(-1).includes("found it"));
+    assert.deepEqual(pushes(), [
+      `push to alice (1 unread in '${TITLE}'): 'assistant: ${parcelAnswer().replaceAll("\n", "\\n")}'`,
+      `push to alice (2 unread in '${TITLE}'): 'bob: We have found it.'`,
+    ]);
   });
 
   it("lets only an agent close the ticket, and takes no messages then", async (test) => {

@@ -9,12 +9,10 @@ import { join } from "node:path";
 import { brotliCompressSync, gzipSync } from "node:zlib";
 
 /**
- * Limits in bytes. That of the client was raised from 8.5 KiB for the requests and events of conversations and changes,
- * and for catching up on a member's rooms, without which `message` would miss messages after a reconnect, and for waiting
- * when a node is overloaded. Both were raised by 0.25 KiB for answers with parts, and for changes that are too old to repeat.
- * The live lists are not part of it, so only a page that imports them pays for them.
+ * Limits in bytes, a little above what each entry point has. Raise one only for a feature that needs it. The live lists and
+ * the storage are entry points of their own, so only a page that imports them pays for them.
  */
-const BYTES_MAX = { "index.js": 11 * 1024, "live/index.js": 4.25 * 1024 };
+const BYTES_MAX = { "index.js": 11.25 * 1024, "live/index.js": 7.5 * 1024, "storage.js": 1.25 * 1024 };
 
 const tools = process.env.RINGPOST_JS_TOOLS;
 const require = createRequire(tools ? join(tools, "index.js") : import.meta.url);

@@ -10,8 +10,7 @@ import { createShell } from "./shell.js";
 
 /**
  * Creates a client, which stays connected until it is closed or finally refused.
- * @param {import("../index.d.ts").Options} options
- * @returns {Api}
+ * @type {typeof import("../index.d.ts").connect}
  */
 export const connect = (options) => new Client(options);
 
@@ -92,19 +91,19 @@ class Client {
   }
 
   /** @type {Api["send"]} */
-  async send(to, body, { qos = 1, id, notify, echo, open, timeoutS } = {}) {
+  async send(to, body, { qos = 1, id, notify, echo, open, timeoutS, mentions, silent } = {}) {
     if (body === undefined) throw new RingpostError("bad_request", "no body");
     if (qos !== 0 && qos !== 1) throw new RingpostError("bad_request", "`qos` must be 0 or 1");
     const repeatable = qos === 1 && to !== "everyone";
-    const message = { type: "send", to, body, qos: +repeatable, notify, echo, open, timeout_s: timeoutS };
-    const silentIn = echo === false ? Object(to).room : undefined;
-    return this.#do((machine) => machine.request(message, { id, repeatable, silentIn }));
+    const message = { type: "send", to, body, qos: +repeatable, notify, echo, open, timeout_s: timeoutS, mentions, silent };
+    const unechoedIn = echo === false ? Object(to).room : undefined;
+    return this.#do((machine) => machine.request(message, { id, repeatable, unechoedIn }));
   }
 
   /** @type {Api["edit"]} */
-  async edit(to, target, body, { id } = {}) {
+  async edit(to, target, body, { id, mentions } = {}) {
     if (body === undefined) throw new RingpostError("bad_request", "no body");
-    return this.#request({ type: "edit", to, target, body }, id);
+    return this.#request({ type: "edit", to, target, body, mentions }, id);
   }
 
   /** @type {Api["delete"]} */
@@ -120,6 +119,16 @@ class Client {
   /** @type {Api["cancel"]} */
   async cancel(to, target, { id, author } = {}) {
     return this.#request({ type: "cancel", to, target, author }, id);
+  }
+
+  /** @type {Api["react"]} */
+  async react(to, target, name, { id, author, on } = {}) {
+    return this.#request({ type: "react", to, author, target, name, on }, id);
+  }
+
+  /** @type {Api["prefs"]} */
+  async prefs(room, { alerts, data }, { id } = {}) {
+    return this.#request({ type: "prefs", room, alerts, data }, id);
   }
 
   /** @type {Api["rooms"]} */
@@ -152,9 +161,10 @@ class Client {
     return this.#presence(of);
   }
 
-  /** @param {string} stream @param {object} [page] */
-  async history(stream, page) {
-    return this.#request({ type: "history", stream, ...page });
+  /** @param {string} stream @param {Record<string, any>} [page] */
+  async history(stream, { around, ...page } = {}) {
+    // A program may pass the whole message, which can be larger than a request may be.
+    return this.#request({ type: "history", stream, ...page, around: around && { from: around.from, id: around.id } });
   }
 
   /** @type {Api["call"]} */

@@ -1,7 +1,7 @@
 // Errors of connections and requests.
 
 /** Error codes for close codes after which the client does not reconnect. */
-export const CLOSE_NAMES = /** @type {Record<number, string>} */ ({
+export const CLOSE_NAMES = /** @type {Record<number, Code>} */ ({
   4500: "bad_request",
   4501: "unauthorized",
   4503: "not_allowed",
@@ -11,6 +11,7 @@ export const CLOSE_NAMES = /** @type {Record<number, string>} */ ({
 });
 
 /** @typedef {import("../index.d.ts").RingpostError} Api */
+/** @typedef {import("../index.d.ts").ErrorCode} Code */
 
 /**
  * A request that failed, or the reason why there is no connection.
@@ -28,7 +29,7 @@ export class RingpostError extends Error {
   state;
 
   /**
-   * @param {string} code an error code of the protocol or of this client
+   * @param {Code} code
    * @param {string} message
    * @param {{retry?: boolean, definite?: boolean, closeCode?: number, retryAfterMs?: number, state?: Api["state"]}} [more]
    */

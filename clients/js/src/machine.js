@@ -24,7 +24,7 @@ import { byteLength, newId, roomOf, take, textOf, untyped } from "./wire.js";
  * - `repeatable`: may be sent again on another connection
  * - `keys`: the users or the room whose presence it asks for
  * - `subscribe`: whether it starts or ends a presence subscription
- * - `silentIn`: the room from which this message must not come back to this client
+ * - `unechoedIn`: the room from which this message must not come back to this client
  * - `appendsTo`: names the message to which it appends
  * - `blockedBy`: the error of an earlier append to that message
  * - `written`: the last connection on which it was sent, unless that was its only attempt and was refused for overload
@@ -34,7 +34,7 @@ import { byteLength, newId, roomOf, take, textOf, untyped } from "./wire.js";
  * - `refused`: the refusal for overload after which it waits for its repeat
  * @typedef {{
  *   id: string, text: string, bytes: number, repeatable: boolean, number: number, written?: Link, repeated?: boolean,
- *   kind: string, room?: string, rewinds?: boolean, keys?: string[], subscribe?: boolean, silentIn?: string,
+ *   kind: string, room?: string, rewinds?: boolean, keys?: string[], subscribe?: boolean, unechoedIn?: string,
  *   appendsTo?: string, blockedBy?: RingpostError, sequence?: number, writtenAt?: number, refused?: RingpostError,
  *   resolve: (reply?: any) => void, reject: (error: RingpostError) => void,
  * }} Request
@@ -64,16 +64,16 @@ import { byteLength, newId, roomOf, take, textOf, untyped } from "./wire.js";
  *   random: () => number,
  * }} Host
  */
-/** @typedef {Partial<Pick<Request, "id" | "repeatable" | "room" | "rewinds" | "keys" | "subscribe" | "silentIn">>} RequestOptions */
+/** @typedef {Partial<Pick<Request, "id" | "repeatable" | "room" | "rewinds" | "keys" | "subscribe" | "unechoedIn">>} RequestOptions */
 /** @typedef {ReturnType<typeof createMachine>} Machine */
 
 const ID_BYTES_MAX = 64;
 /** Begins the id of an anonymous client, which is new on each connection. */
 const ANONYMOUS_PREFIX = "~anon-";
 /** The requests that nodes store, and deduplicate by their sender and id. */
-const STORED = ["send", "edit", "delete", "append", "cancel"];
+const STORED = ["send", "edit", "delete", "append", "cancel", "react", "prefs"];
 /** What a stream consists of: messages and their changes. */
-const ENTRIES = ["message", "changed", "appended"];
+const ENTRIES = ["message", "changed", "appended", "reacted"];
 const REPLIES = ["receipt", "history", "result", "rooms", "members"];
 
 /** @param {import("./options.js").Settings} settings @param {Host} host */
@@ -102,7 +102,7 @@ export function createMachine(settings, host) {
   /** The current token expires, and the last attempt to get a new one has failed. */
   let needsToken = false;
   /** Messages sent with `echo: false`. A node forgets them with the connection, and the next one replays them. */
-  const silent = new Seen(settings.seenMax);
+  const unechoed = new Seen(settings.seenMax);
   /** Messages were skipped on the current connection, because too many wait for the program. */
   let isFull = false;
 
@@ -176,8 +176,9 @@ export function createMachine(settings, host) {
     } else if (late || type === "welcome" || type === "pong") return;
     else if (type === "presence_change") {
       watches.learn(keyOf(said), said.online ?? said.count);
+      watches.learnOfMember(said.user, said.online);
       host.tell(type, untyped(said));
-    } else if (type === "member" || type === "read") {
+    } else if (["member", "read", "room", "prefs"].includes(type)) {
       if (type === "member" && said.user === user && settings.catchUp) catchUp.member(room, said.start);
       host.tell(type, untyped(said));
     } else if (type === "token_expiring") {
@@ -187,6 +188,7 @@ export function createMachine(settings, host) {
     else if (room === undefined) {
       // The node has ended a subscription.
       if (said.presence) subscriptions.ended(watches, keyOf(said.presence), said.retry);
+      if (said.presence && said.retry) subscriptions.renew([said.presence.user]);
       host.tell(type, refusal(said));
     } else if (said.code === "not_allowed" || said.code === "unreachable") {
       // The node has removed the client from the room.
@@ -278,7 +280,7 @@ export function createMachine(settings, host) {
     // Accept messages of unknown rooms, because a node may have added the client, but not while it leaves the room.
     if (name && !room && !catchUp.memberOf(name) && leavesAfter(0, name)) return true;
     let isNew;
-    if (type === "message") isNew = (room ? room.seen.add(from, id) : inbox.isNew(said)) && !silent.has(name, from, id);
+    if (type === "message") isNew = (room ? room.seen.add(from, id) : inbox.isNew(said)) && !unechoed.has(name, from, id);
     else {
       // A change has no id. A `changed` at the very position does no harm twice.
       const arrived = stream === "inbox" ? inbox.arrived : room?.arrived;
@@ -362,6 +364,7 @@ export function createMachine(settings, host) {
     subscriptions.presence(said, request?.subscribe ? request.keys : undefined);
     // The reply to an earlier request may have restored a subscription that this request ends.
     unwatch(request ?? {});
+    if (request?.subscribe === false) subscriptions.renew(Object.keys(said.online ?? {}));
     const { id, ...page } = untyped(said);
     request?.resolve(page.online ?? page);
   }
@@ -395,7 +398,7 @@ export function createMachine(settings, host) {
     else if (kind !== "send" && STORED.includes(kind) && host.date() - writtenAt >= link.dedupeMs) {
       return fail(request, refusal({ message: "perhaps carried out, and too old to repeat" }));
     }
-    if (request.silentIn) silent.add(request.silentIn, user, id);
+    if (request.unechoedIn) unechoed.add(request.unechoedIn, user, id);
     request.repeated = !!written;
     request.written = link;
     request.sequence = pace.wrote();
@@ -533,12 +536,12 @@ export function createMachine(settings, host) {
 
     /**
      * Asks for presence. `subscribe` starts or ends a subscription to changes.
-     * @param {{users?: string[], room?: string, after?: string}} of
+     * @param {{users?: string[], room?: string, members?: boolean, after?: string}} of
      * @param {boolean} [subscribe]
      */
-    presence({ users, room, after }, subscribe) {
-      const keys = room === undefined ? users?.map((user) => keyOf({ user })) : [keyOf({ room })];
-      const reply = this.request({ type: "presence", users, room, after, subscribe }, { keys, subscribe });
+    presence({ users, room, members, after }, subscribe) {
+      const keys = room === undefined ? users?.map((user) => keyOf({ user })) : [keyOf({ room, members })];
+      const reply = this.request({ type: "presence", users, room, members, after, subscribe }, { keys, subscribe });
       unwatch({ keys, subscribe });
       return reply;
     },

@@ -179,6 +179,6 @@ export function createShell(settings, events) {
   return { machine, run };
 }
 
-/** @param {unknown} error @param {string} [code] @param {boolean} [retry] */
+/** @param {unknown} error @param {RingpostError["code"]} [code] @param {boolean} [retry] */
 const asError = (error, code = "broken", retry = true) =>
   error instanceof RingpostError ? error : new RingpostError(code, String(error), { retry });

@@ -54,6 +54,12 @@ export function createSubscriptions(host, rooms) {
     watches,
     ended,
     retryLater,
+    /**
+     * Requests the subscriptions again that cover one of these users. A node has only one for each user, so the end of that
+     * to the members of one room also ends it for another room with the same member.
+     * @param {string[]} users
+     */
+    renew: (users) => watches.covering(users).forEach((key) => ended(watches, key, true)),
     retryAt: () => retryAt,
     /** Returns whether a list request is pending. */
     isAsking: () => asked.size > 0,
@@ -86,12 +92,13 @@ export function createSubscriptions(host, rooms) {
         ask(rooms, keys, { type: "join", rooms: keys.map(toJoin) });
       }
       const presence = { type: "presence", subscribe: true };
-      const [users, ofRooms] = ["u", "r"].map((kind) => watches.unasked().filter((key) => key[0] === kind));
+      const [users, ofRooms, ofMembers] = ["u", "r", "m"].map((kind) => watches.unasked().filter((key) => key[0] === kind));
       for (const isAlone of [false, true]) {
         const some = users.filter((key) => alone.has(key) === isAlone);
         for (const keys of lists(some, isAlone ? 1 : listItems, bytesMax, nameOf)) ask(watches, keys, { ...presence, users: keys.map(nameOf) });
       }
       for (const key of ofRooms) ask(watches, [key], { ...presence, room: nameOf(key) });
+      for (const key of ofMembers) ask(watches, [key], { ...presence, room: nameOf(key), members: true });
     },
 
     /** Handles a receipt. Returns `false` if it does not belong to a list request. @param {any} said */
@@ -134,13 +141,17 @@ export function createSubscriptions(host, rooms) {
      */
     presence({ id, online, room, count }, watched) {
       const list = take(asked, id);
-      /** @param {string} key @param {boolean | number} is @param {object} change */
-      const learn = (key, is, change) => {
-        if (watched?.includes(key)) watches.add(key, is);
-        else if (watches.learn(key, is, list && "in") && list) host.tell("presence_change", change);
-      };
-      for (const user in online) learn(keyOf({ user }), online[user], { user, online: online[user] });
-      if (room !== undefined) learn(keyOf({ room }), count, { room, count, joined: [], left: [] });
+      /** Returns whether the presence is new for a subscribed program. @param {string} key @param {boolean | number} is */
+      const learn = (key, is) =>
+        watched?.includes(key) ? watches.add(key, is) : watches.learn(key, is, list?.keys.includes(key) ? "in" : undefined);
+      const [first = ""] = watched ?? list?.keys ?? [];
+      for (const user in online) {
+        const isNew = [learn(keyOf({ user }), online[user]), list && watches.learnOfMember(user, online[user])].includes(true);
+        if (isNew && list) host.tell("presence_change", { user, online: online[user] });
+      }
+      if (first[0] === "m") {
+        if (watched || watches.has(first)) watches.add(first, new Map(Object.entries(online ?? {})));
+      } else if (room !== undefined && learn(keyOf({ room }), count) && list) host.tell("presence_change", { room, count, joined: [], left: [] });
       if (list) retry.reset();
     },
   };

@@ -51,9 +51,19 @@ describe("changes", () => {
   it("are repeated after a reconnect with their ids, in order with the sends", () => {
     const script = scripted();
     const link = script.connect();
-    for (const type of ["send", "append", "edit", "cancel", "delete", "read"]) void script.machine.request({ type });
+    for (const type of ["send", "append", "edit", "cancel", "delete", "react", "prefs", "read"]) void script.machine.request({ type });
     const first = script.written();
     assert.deepEqual(reconnect(script, link)[1], first);
+  });
+
+  it("fail with `unknown` if they are reactions or settings that are too old to repeat", async () => {
+    const script = scripted();
+    const link = script.connect();
+    const outcomes = ["react", "prefs"].map((type) => script.machine.request({ type }).catch(({ code }) => code));
+    script.closed(link, 1006);
+    script.slept = 1000;
+    script.welcome(script.at(script.machine.deadline()).located().link, { dedupe_window_ms: 1000 });
+    assert.deepEqual([script.written(), await Promise.all(outcomes)], [[], ["unknown", "unknown"]]);
   });
 
   /** Appends to the message `target`. `errors` gets the outcome of a failure. */
@@ -103,6 +113,32 @@ describe("changes", () => {
     events.on("message", (detail) => heard.push(detail));
     events.message({ name: "changed", message: 3 });
     assert.deepEqual([taken, heard], [[0, 1, 2, 3], [1, 2]]);
+  });
+});
+
+describe("a subscription to the members of a room", () => {
+  function subscribe(script, link, room, online, is = true) {
+    void script.machine.presence({ room, members: true }, is);
+    script.said(link, { type: "presence", id: script.written()[0].id, online });
+  }
+
+  it("is renewed after a break, and reports what has changed meanwhile", () => {
+    const script = scripted();
+    const link = script.connect();
+    subscribe(script, link, "a", { bob: false, cy: false });
+    script.said(link, { type: "presence_change", user: "cy", online: true });
+    const [next, [{ id, ...request }]] = reconnect(script, link);
+    assert.deepEqual(request, { type: "presence", subscribe: true, room: "a", members: true });
+    script.said(next, { type: "presence", id, online: { bob: true, cy: true } });
+    assert.deepEqual(script.done("tell").map(([, , change]) => change), [{ user: "bob", online: true }]);
+  });
+
+  it("is renewed when that to another room with the same member ends", () => {
+    const script = scripted();
+    const link = script.connect();
+    for (const [room, online] of Object.entries({ a: { bob: true }, b: { bob: true }, c: { cy: true } })) subscribe(script, link, room, online);
+    subscribe(script, link, "a", { bob: true }, false);
+    assert.deepEqual(script.at(100).written().map(({ room }) => room), ["b"]);
   });
 });
 
@@ -419,7 +455,7 @@ describe("a member", () => {
 
   it("does not get back its own message without echo", () => {
     const { script, link } = member();
-    void script.machine.request({ type: "send" }, { id: "m6", silentIn: "a" });
+    void script.machine.request({ type: "send" }, { id: "m6", unechoedIn: "a" });
     const [next, written] = reconnect(script, link);
     script.said(next, { type: "rooms", id: written.at(-1).id, rooms: [listed("a", 6, 7)] });
     const [{ id }] = script.at(script.now).written();

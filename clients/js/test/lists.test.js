@@ -1,15 +1,15 @@
-// The live lists with real nodes, when the client ends, messages are gone, or a backup is restored.
+// The live lists with real nodes: what a chat does, and what happens when the client ends, messages are gone, or a backup is restored.
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import { mkdtemp, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { describe, it } from "node:test";
+import { after, before, describe, it } from "node:test";
 import { isDeepStrictEqual, promisify } from "node:util";
 
-import { conversations } from "../src/live/index.js";
-import { listen } from "./support/clients.js";
+import { conversations, readersOf } from "../src/live/index.js";
+import { listen, numbers } from "./support/clients.js";
 import { Cluster } from "./support/cluster.js";
 import { binary, withoutCluster } from "./support/platform.js";
 import { until } from "./support/wait.js";
@@ -114,5 +114,122 @@ describe("the live lists", { skip: withoutCluster }, () => {
     await ringpost("restore", node, "--from", file);
     await becomes(content(list, chat), [2, "live", ["a", "b"]]);
     await becomes(() => chat.snapshot().memberCount, 2);
+  });
+});
+
+describe("a chat on two nodes", { skip: withoutCluster }, () => {
+  let cluster;
+  before(async () => (cluster = await Cluster.start(2)));
+  after(() => cluster?.stop());
+
+  /** Makes a room with two members on different nodes, and returns their live chats. */
+  async function pair(test, room, options) {
+    const users = await Promise.all(cluster.nodes.map((node) => cluster.userOf(node, `${room}-${node.id}`)));
+    const admin = (method, path, body) => call(cluster.nodes[0], method, `/v1/rooms/${room}/${path}`, body);
+    await admin("PATCH", "members", { add: users, data: { role: "guest" } });
+    const [ann, ben] = users.map((user) => {
+      const { client, list } = open(test, { url: cluster.nodes[0].url, user });
+      const chat = list.open(room, options);
+      return { user, client, list, chat, now: chat.snapshot, bodies: () => chat.snapshot().messages.map(({ body, state }) => (state ? `${body} ${state}` : body)) };
+    });
+    await becomes(() => [ann, ben].map(({ now }) => [now().status, now().conversation?.room, now().memberCount]), [["live", room, 2], ["live", room, 2]]);
+    return { ann, ben, admin };
+  }
+
+  it("counts mentions and not silent messages, and its total follows the settings", async (test) => {
+    const { ann, ben, admin } = await pair(test, "counts");
+    const counts = () => [ben.list.snapshot().unread, ben.now().conversation.unread, ben.now().conversation.mentions, ben.now().conversation.last?.body];
+    const plain = ann.chat.send("plain");
+    ann.chat.send("named", { mentions: [ben.user] });
+    ann.chat.send("quiet", { silent: true, mentions: [ben.user] });
+    await becomes(() => [ben.bodies(), counts()], [["plain", "named", "quiet"], [2, 2, 1, "named"]]);
+    await ben.client.prefs("counts", { alerts: "mentions", data: { draft: "hm" } });
+    await becomes(counts, [1, 2, 1, "named"]);
+    await ann.client.edit({ room: "counts" }, plain, "named, too", { mentions: [ben.user] });
+    await becomes(counts, [2, 2, 2, "named"]);
+    await admin("PATCH", `members/${ben.user}/prefs`, { alerts: "none" });
+    await admin("PATCH", "data", { title: "Ours" });
+    await admin("PUT", `members/${ann.user}`, { data: { role: "host" } });
+    await becomes(() => [counts()[0], ben.now().conversation.data, ben.now().members.map(({ data }) => data.role)], [0, { title: "Ours" }, ["host", "guest"]]);
+    // What was counted from the frames is what the node says.
+    const { rooms: [{ top, start, last, ...row }] } = await ben.client.rooms();
+    assert.deepEqual({ ...ben.now().conversation, last: undefined }, { ...row, last: undefined });
+    ben.chat.markRead();
+    await becomes(() => [counts(), readersOf(ann.now(), ann.now().messages[2])], [[0, 0, 0, "named"], [ben.user]]);
+    // A member's own message moves its read position without an event. Both lists have to know where it is.
+    for (const silent of [false, true]) {
+      await ben.client.send({ room: "counts" }, `${silent}`, { silent });
+      const { members } = await ben.client.members("counts");
+      await becomes(() => [ann, ben].map(({ bodies }) => bodies().at(-1)), [`${silent}`, `${silent}`]);
+      await becomes(() => [ann.now().members, ben.now().conversation.read], [members, members[1].read]);
+    }
+  });
+
+  it("shows reactions as each user's own, live and in a page, and a program gets them in order", async (test) => {
+    const { ann, ben } = await pair(test, "reactions");
+    const heard = [];
+    ann.client.on("reacted", ({ from, on, count }) => heard.push([from, on, count]));
+    const message = { from: ann.user, id: ann.chat.send("hi") };
+    await becomes(ben.bodies, ["hi"]);
+    for (const { chat } of [ben, ann]) await chat.react(message, "👍");
+    await becomes(() => ben.now().messages[0].reactions?.["👍"].count, 2);
+    await ben.chat.react(message, "👍");
+    const again = ann.list.open("reactions");
+    const expected = (mine) => ({ "👍": { count: 1, users: [ann.user], mine } });
+    await becomes(() => [ann.now, again.snapshot, ben.now].map((now) => now().messages[0]?.reactions), [true, true, false].map(expected));
+    await becomes(() => heard, [[ben.user, true, 1], [ann.user, true, 2], [ben.user, false, 1]]);
+    assert.deepEqual([ann.list.snapshot().unread, ben.list.snapshot().unread], [0, 1]);
+    await assert.rejects(ben.chat.react({ from: ann.user, id: "none" }, "👍"), { code: "not_found" });
+  });
+
+  it("jumps to a message, and reads on in both directions", async (test) => {
+    const { ann, ben } = await pair(test, "jumps", { pageSize: 4, messagesMax: 100 });
+    // Only two of the long ones fit into a page.
+    const all = numbers(30).map((number) => `${number}`.padEnd(number > 15 && number < 22 ? 30_000 : 0));
+    for (const [number, body] of all.entries()) await ann.client.send({ room: "jumps" }, body, { id: `m${number}` });
+    const chat = ben.list.open("jumps", { pageSize: 4 });
+    const ids = () => chat.snapshot().messages.map(({ id }) => id);
+    assert.equal(await chat.jumpTo({ from: ann.user, id: "m10" }), true);
+    assert.ok(ids().includes("m10") && ids().length <= 4, String(ids()));
+    assert.equal(await chat.jumpTo({ from: ann.user, id: "none" }), false);
+    await until("it stays in its place", () => chat.snapshot().status === "live");
+    assert.ok(ids().includes("m10") && chat.snapshot().hasNewer && chat.snapshot().hasOlder);
+    await ann.client.send({ room: "jumps" }, "new", { id: "m30" });
+    chat.subscribe(({ hasOlder, isLoadingOlder, hasNewer, isLoadingNewer }) => {
+      if (hasOlder && !isLoadingOlder) chat.loadOlder();
+      if (hasNewer && !isLoadingNewer) chat.loadNewer();
+    });
+    await becomes(ids, numbers(31).map((number) => `m${number}`));
+  });
+
+  it("shows a refused message as failed, and sends it again when asked", async (test) => {
+    const { ann, ben, admin } = await pair(test, "refusals");
+    await admin("PUT", `members/${ann.user}`, { rights: "r" });
+    await becomes(() => ann.now().conversation.rights, "r");
+    const [long, short] = [ann.chat.send("x".repeat(70_000)), ann.chat.send("short")];
+    await becomes(() => ann.now().messages.map(({ error }) => error?.code), ["too_large", "not_allowed"]);
+    await admin("PUT", `members/${ann.user}`, { rights: "rw" });
+    await becomes(() => ann.now().conversation.rights, "rw");
+    ann.chat.discard(long);
+    ann.chat.retry(short);
+    await becomes(() => [ann.bodies(), ben.bodies()], [["short"], ["short"]]);
+  });
+
+  it("shows who is typing and who is online, also a new member, and after another chat with the same member is closed", async (test) => {
+    const { ann, ben, admin } = await pair(test, "activity");
+    await becomes(() => ann.now().online, [ann.user, ben.user]);
+    ben.chat.setTyping(true);
+    await becomes(() => ann.now().typing, [ben.user]);
+    ben.chat.send("done");
+    await becomes(ann.bodies, ["done"]);
+    assert.deepEqual([ann.now().typing, ben.now().typing], [[], []]);
+    await open(test, { url: cluster.nodes[0].url, user: "cy" }).client.ready;
+    await admin("PATCH", "members", { add: ["cy"] });
+    await call(cluster.nodes[0], "PATCH", "/v1/rooms/second/members", { add: [ann.user, ben.user] });
+    const second = ann.list.open("second");
+    await becomes(() => [ann.now().online, second.snapshot().online], [[ann.user, ben.user, "cy"], [ann.user, ben.user]]);
+    second.close();
+    await ben.client.close();
+    await becomes(() => ann.now().online, [ann.user, "cy"]);
   });
 });

@@ -416,7 +416,7 @@ describe("messages", () => {
     const link = script.connect();
     void outcomeOf(script.machine.join("a"));
     script.said(link, { type: "receipt", id: script.written()[0].id, status: "joined", epoch: "r", offset: 0 });
-    void send(script, "mine", { to: { room: "a" }, silentIn: "a" });
+    void send(script, "mine", { to: { room: "a" }, unechoedIn: "a" });
     script.closed(link, 1006);
     script.at(script.machine.deadline());
     const next = script.located().link;
@@ -440,7 +440,7 @@ describe("messages", () => {
       void outcomeOf(script.machine.join(room));
       script.said(link, { type: "receipt", id: script.written()[0].id, status: "joined", epoch: "r", offset: 0 });
     }
-    void send(script, "m", { to: { room: "a" }, silentIn: "a" });
+    void send(script, "m", { to: { room: "a" }, unechoedIn: "a" });
     script.done();
     for (const offset of [1, 2]) {
       for (const stream of ["room:a", "room:b", "room:c", "inbox", "everyone"]) {

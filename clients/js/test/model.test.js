@@ -10,7 +10,8 @@ import { createModel } from "../src/live/model.js";
 import { VERIFY_MS } from "../src/live/view.js";
 import { createMachine } from "../src/machine.js";
 import { settingsOf } from "../src/options.js";
-import { answer, randomOf, Room } from "./support/model_node.js";
+import { take } from "../src/wire.js";
+import { answer, randomOf, Room, shown } from "./support/model_node.js";
 
 const { RINGPOST_SIM_RUNS = 200, RINGPOST_SIM_SEED } = process.env;
 const SEEDS = RINGPOST_SIM_SEED ? [Number(RINGPOST_SIM_SEED)] : Array.from({ length: RINGPOST_SIM_RUNS }, (_, index) => index + 1);
@@ -40,14 +41,16 @@ class World {
   pick = (items) => items[Math.floor(this.random() * items.length)];
   takeAny = (items) => items.splice(Math.floor(this.random() * items.length), 1)[0];
 
-  /** Somebody sends, changes or reads a message. */
+  /** Somebody sends, changes, reacts to or reads a message. */
   write() {
     const room = this.pick(this.rooms);
     const message = this.pick(room.stored.slice(this.chance(0.7) ? -2 : 0));
     const users = USERS.filter((user) => user !== "alice" || this.mayRead(room));
-    if (!message || this.chance(0.3)) room.send(this.pick([...users, "bob", "bot"]), { open: this.chance(0.5) });
+    const mentions = this.pick([undefined, ["alice"], ["bob"]]);
+    if (!message || this.chance(0.3)) room.send(this.pick([...users, "bob", "bot"]), { open: this.chance(0.5), silent: this.chance(0.15), mentions });
+    else if (this.chance(0.2)) room.react(message, this.pick(USERS), this.pick(["👍", "constructor", "__proto__"]));
     else if (this.chance(0.2)) room.read(this.pick(users), message.now);
-    else room.change(message, this.chance(0.7) ? "append" : this.pick(["finish", "cancelled", "edited", "deleted"]));
+    else room.change(message, this.chance(0.7) ? "append" : this.pick(["finish", "cancelled", "edited", "deleted"]), this.pick([mentions, []]));
   }
 
   connect() {
@@ -104,41 +107,57 @@ function listsIn(world) {
   let ids = 0;
   const model = createModel({
     now: () => world.now,
+    date: () => world.now,
     random: world.random,
     user: () => "alice",
     request(request, done) {
-      waiting.set((ids += 1), done);
-      world.requests.push({ ...request, id: ids });
+      waiting.set((ids += 1), { request: { ...request, id: ids }, done });
+      world.requests.push(waiting.get(ids).request);
     },
   });
-  world.session = { ...model, reply: (reply) => waiting.get(reply.id)(reply.error && refusal(reply.error), reply) };
+  world.session = {
+    ...model,
+    reply: (reply) => take(waiting, reply.id).done(reply.error && refusal(reply.error), reply.online ?? reply),
+    online() {
+      // The client repeats the sends that have no receipt.
+      world.requests.push(...[...waiting.values()].map(({ request }) => request).filter(({ type }) => type === "send"));
+      model.online();
+    },
+  };
   return model;
 }
 
-/** Checks the counts, which must be right without a comparison with the node. */
-function assertCounts(world, model) {
+/** Checks the counts and the read positions, which must be right without the late comparison with the node. */
+function assertCounts(world, model, chats) {
+  const counts = ({ unread, mentions, data, prefs }) => ({ unread, mentions, data, prefs });
   for (const room of world.rooms.filter(({ members, isAmbiguous }) => members.has("alice") && !isAmbiguous)) {
-    assert.equal(model.snapshot().rooms.find((shown) => shown.room === room.name).unread, room.summary().unread);
+    assert.deepEqual(counts(model.snapshot().rooms.find((shown) => shown.room === room.name)), counts(room.summary()));
+    if (chats.has(room) && !room.hidesMove) assert.deepEqual(chats.get(room).snapshot().members, room.memberList());
   }
-  for (const room of world.rooms) room.isAmbiguous = false;
+  for (const room of world.rooms) room.isAmbiguous = room.hidesMove = false;
 }
 
 function assertAgree(world, model, chats) {
-  const expected = world.rooms.filter(({ members }) => members.has("alice")).map((room) => room.summary());
+  const summaries = world.rooms.filter(({ members }) => members.has("alice")).map((room) => room.summary());
+  const expected = summaries.map((room) => (room.last ? { ...room, last: shown(room.last, "alice") } : room));
   const { status, rooms, unread } = model.snapshot();
   const byName = (all) => all.toSorted((one, other) => one.room.localeCompare(other.room));
   assert.equal(status, "live");
   assert.deepEqual(byName(rooms), expected);
-  assert.equal(unread, expected.reduce((sum, room) => sum + room.unread, 0));
+  const total = (alerts, count) => expected.reduce((sum, room) => sum + (room.prefs.alerts === alerts ? room[count] : 0), 0);
+  assert.equal(unread, total("all", "unread") + total("mentions", "mentions"));
   const times = rooms.map(({ last }) => last?.ts ?? 0);
   assert.deepEqual(times, times.toSorted((one, other) => other - one));
   for (const [room, chat] of chats) {
-    const { status, messages, hasOlder, members, isLoadingOlder } = chat.snapshot();
-    const [isMember, all] = [room.members.has("alice"), room.visible()];
+    const { status, hasOlder, hasNewer, members, online, isLoadingOlder, isLoadingNewer } = chat.snapshot();
+    const messages = chat.snapshot().messages.filter(({ state }) => state !== "failed");
+    const [isMember, all] = [room.members.has("alice"), room.visible().map((message) => shown(message, "alice"))];
+    const end = hasNewer ? all.findIndex(({ id }) => id === messages.at(-1).id) + 1 : all.length;
     assert.equal(status, isMember ? "live" : "absent");
-    assert.deepEqual(messages, all.slice(all.length - messages.length));
+    assert.deepEqual(messages, all.slice(end - messages.length, end));
     assert.ok(messages.length >= Math.min(all.length, 2));
-    assert.deepEqual([hasOlder, isLoadingOlder], [messages.length < all.length, false]);
+    assert.deepEqual([hasOlder, hasNewer, isLoadingOlder, isLoadingNewer], [messages.length < end, end < all.length, false, false]);
+    assert.deepEqual(online, isMember ? USERS.filter((user) => room.online.has(user) && room.members.has(user)) : []);
     assert.deepEqual(members, isMember ? room.memberList() : []);
   }
 }
@@ -148,14 +167,30 @@ it("the live lists never show a wrong text, and agree with the cluster when it i
     const model = listsIn(world);
     const chats = new Map();
     const hasFaults = world.chance(0.7);
+    /** The ids of the messages that the user has written, by room, and the number of jumps without an outcome. */
+    const written = new Map(world.rooms.map((room) => [room, []]));
+    let jumps = 0;
+    function jump(chat, to) {
+      jumps += 1;
+      chat.jumpTo(to, (isShown) => {
+        jumps -= 1;
+        assert.ok(!isShown || (to ? chat.timeline.get(to) : !chat.timeline.hasNewer));
+      });
+    }
     for (let step = 1; step <= 1500; step += 1) {
       const room = world.pick(world.rooms);
       const chat = chats.get(room);
       if (world.chance(0.2)) world.write();
       if (world.chance(0.02)) room.fold();
       if (!chat && world.chance(0.05)) chats.set(room, model.open(room.name, { pageSize: 3, messagesMax: 8 }));
-      else if (chat && world.chance(0.03)) world.pick([chat.loadOlder, chat.loadOlder, chat.markRead])();
+      else if (chat && world.chance(0.03)) world.pick([() => chat.timeline.loadOlder(), () => chat.timeline.loadNewer(), () => chat.markRead()])();
+      else if (chat && world.chance(0.01)) jump(chat, world.pick([world.pick(room.stored)?.now, { from: "nobody", id: "x" }, undefined]));
+      else if (chat && world.chance(0.01)) written.get(room).push(chat.send(`${step}`, { id: `w${step}` }));
       else if (chat && world.chance(0.005)) chats.delete(room) && chat.close();
+      if (world.chance(0.02)) {
+        const [user, alerts] = [world.pick(USERS), world.pick(["all", "mentions", "none"])];
+        world.pick([() => room.changeData(), () => room.changePrefs(alerts), () => room.toggle(user), () => room.changeMemberData(user)])();
+      }
       if (hasFaults && world.chance(0.02)) {
         const user = world.pick(USERS);
         const add = () => room.add(user, world.chance(0.5));
@@ -164,15 +199,24 @@ it("the live lists never show a wrong text, and agree with the cluster when it i
       }
       world.transport();
       for (const room of world.rooms) {
-        const shown = [...(chats.get(room)?.snapshot().messages ?? []), model.snapshot().rooms.find((it) => it.room === room.name)?.last];
-        for (const message of shown) assert.ok(!message || room.bodies.get(message.id).has(message.body), `a wrong text: ${message?.body}`);
+        const messages = chats.get(room)?.snapshot().messages ?? [];
+        assert.equal(new Set(messages.map(({ id }) => id)).size, messages.length, "a message is shown twice");
+        const last = model.snapshot().rooms.find((shown) => shown.room === room.name)?.last;
+        for (const message of [...messages, last]) assert.ok(!message?.offset || room.bodies.get(message.id).has(message.body), `a wrong text: ${message?.body}`);
       }
       if (step % 100) continue;
       world.settle(5_000);
-      assertCounts(world, model);
-      // Whether a message has moved its sender's read position is a guess until then.
+      assertCounts(world, model, chats);
+      assert.equal(jumps, 0);
       world.settle(VERIFY_MS);
       assertAgree(world, model, chats);
+      // What the user has written is in its room, once and in order, unless it has failed.
+      for (const [room, ids] of written) {
+        const failed = model.outbox.to(room.name).filter(({ state }) => state === "failed").map(({ id }) => id);
+        const stored = room.stored.map(({ now }) => now.id).filter((id) => ids.includes(id) && !failed.includes(id));
+        assert.deepEqual(stored, ids.filter((id) => !failed.includes(id)));
+        assert.ok(hasFaults || !failed.length);
+      }
     }
   });
 });
@@ -191,9 +235,11 @@ it("a message and a read in a quiet cluster cost the live lists no request", () 
   const model = listsIn(world);
   const [room] = world.rooms;
   for (const message of room.stored) room.change(message, "finish");
+  const chats = new Map([[room, model.open(room.name)]]);
+  world.settle(5_000);
+  // Before the first message that it sees, a chat cannot know what its members have not read.
   room.send("bot");
   for (const user of USERS) room.read(user, room.stored.at(-1).now);
-  const chats = new Map([[room, model.open(room.name)]]);
   world.settle(5_000);
   const before = chats.get(room).snapshot();
   room.send("bob", { open: true });
@@ -278,8 +324,8 @@ function followAsMember(world, { isRushed, joins }) {
     assert.notEqual(name, "gap");
     const messages = got.get(detail.stream);
     const id = detail.message?.id ?? detail.target ?? detail.id;
-    if (name === "message") assert.ok(!messages.has(id) && messages.set(id, detail), `${id} came twice`);
-    else if (messages?.has(id)) messages.set(id, changed(messages.get(id), detail));
+    if (name === "message") assert.ok(!messages.has(id) && messages.set(id, shown(detail, "alice")), `${id} came twice`);
+    else if (messages?.has(id)) messages.set(id, changed(messages.get(id), detail, "alice"));
     const room = world.rooms.find(({ stream }) => stream === detail.stream);
     if (messages?.has(id)) assert.ok(room.bodies.get(id).has(messages.get(id).body), `a wrong text of ${id}`);
   });
@@ -312,7 +358,7 @@ function followAsMember(world, { isRushed, joins }) {
       const [messages, all] = [[...got.get(room.stream).values()], room.visible()];
       // Of the messages before its first connection it may get the unread ones.
       const first = Math.max(Math.min(all.length - messages.length, earlier[index]), earlier[index] - unread[index]);
-      assert.deepEqual(messages, all.slice(first));
+      assert.deepEqual(messages, all.slice(first).map((message) => shown(message, "alice")));
     });
   }
 }

@@ -32,7 +32,7 @@ def create_app(settings: Settings, accounts: dict[str, Account]) -> web.Applicat
     login = Login(accounts, settings.jwt_secret, settings.client_urls)
     tickets = Tickets(ringpost, login, agents=[name for name, account in accounts.items() if account.role == "agent"])
     assistant = Assistant(ringpost)
-    hooks = Hooks(settings.webhook_secret, assistant)
+    hooks = Hooks(settings.webhook_secret, ringpost, assistant)
 
     async def lifetime(_):
         async with ringpost:
@@ -84,4 +84,4 @@ async def report_outages(request: web.Request, handler):
         return await handler(request)
     except RingpostError as error:
         logging.error("%r: %s", request.path, error)
-        raise web.HTTPBadGateway(text="That did not work. Please try again later.") from error
+        raise web.HTTPServiceUnavailable(text="That did not work. Please try again later.") from error

@@ -68,4 +68,4 @@ class Assistant:
         async with contextlib.aclosing(model.generate(context)) as pieces:
             async for piece in pieces:
                 await send(next(ids), type="append", target=id, text=piece)
-        await send(next(ids), type="append", target=id, text="", done=True)
+        await send(next(ids), type="append", target=id, done=True)

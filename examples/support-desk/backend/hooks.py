@@ -10,6 +10,7 @@ from aiohttp import web
 
 from . import moderation, push
 from .assistant import Assistant
+from .ringpost import Ringpost
 
 SIGNATURE = re.compile(r"t=([0-9]{1,12}),v1=([0-9a-f]{64})")
 SIGNATURE_AGE_MAX_S = 300
@@ -18,8 +19,9 @@ HANDLED_MAX = 100_000
 
 
 class Hooks:
-    def __init__(self, secret: str, assistant: Assistant):
+    def __init__(self, secret: str, ringpost: Ringpost, assistant: Assistant):
         self._secret = secret.encode()
+        self._ringpost = ringpost
         self._assistant = assistant
         self._handled: OrderedDict[str, None] = OrderedDict()
 
@@ -33,11 +35,13 @@ class Hooks:
 
     async def events(self, request: web.Request):
         for event in (await self._verified(request))["events"]:
+            # Before the check for repeats: while this waits for a failover, the node may send the event again.
+            data = await self._ringpost.data(event["stream"].removeprefix("room:")) if event["type"] == "unread" else {}
             # Events come at least once. After a crash, another node may repeat the last ones.
             if event["id"] in self._handled:
                 continue
             if event["type"] == "unread":
-                await push.notify(event)
+                await push.notify(event, data.get("title", "Your ticket"))
             elif event["type"] == "message":
                 self._assistant.hear(event)
             self._handled[event["id"]] = None

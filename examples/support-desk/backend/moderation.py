@@ -1,4 +1,4 @@
-"""Decides about each message and each edit of a user, before it is stored or shown to anybody."""
+"""Decides about each message, edit and reaction of a user, before it is stored or shown to anybody."""
 
 import re
 

@@ -48,6 +48,19 @@ class Ringpost:
         """Adds members, or changes their rights."""
         await self.call("PATCH", f"/v1/rooms/{quote(room, safe='')}/members", {"add": users, "rights": rights})
 
+    async def data(self, room: str) -> dict:
+        """Returns the data of a room. A room without members has none."""
+        try:
+            return (await self.call("GET", f"/v1/rooms/{quote(room, safe='')}/data"))["data"]
+        except RingpostError as error:
+            if error.code == "not_found":
+                return {}
+            raise
+
+    async def set_data(self, room: str, **data):
+        """Sets these keys in the data of a room, and keeps the others. The pages of its members follow at once."""
+        await self.call("PATCH", f"/v1/rooms/{quote(room, safe='')}/data", data)
+
     async def history(self, room: str, limit: int) -> list[dict]:
         """Returns the latest messages, the oldest first."""
         return (await self.call("GET", f"/v1/rooms/{quote(room, safe='')}/messages?limit={limit}"))["messages"]

@@ -1,14 +1,16 @@
-"""A ticket is the room `ticket:CUSTOMER:ID`. Its members are all of its state, so there is no table of tickets."""
+"""A ticket is the room `ticket:ID`. Its members and its data are all of its state, so there is no table of tickets."""
 
 import secrets
 
 from aiohttp import web
 
+from . import moderation
 from .login import Login
 from .ringpost import Ringpost
 
 # The sender of notices. No account may have this name.
 DESK = "desk"
+TITLE_MAX = 80
 
 
 class Tickets:
@@ -19,8 +21,13 @@ class Tickets:
 
     async def open(self, request: web.Request):
         customer = self._user(request, "customer")
-        room = f"ticket:{customer}:{secrets.token_hex(4)}"
+        # The nodes ask for the moderation of messages only. A title does not pass them as one.
+        verdict = moderation.check((await request.post()).get("title"), "customer")
+        if not verdict["allow"]:
+            raise web.HTTPBadRequest(text=verdict["reason"])
+        room = f"ticket:{secrets.token_hex(8)}"
         await self._ringpost.add_members(room, [customer])
+        await self._ringpost.set_data(room, title=verdict["body"][:TITLE_MAX])
         await self._ringpost.send(DESK, room, "opened", body="Ticket opened. How can we help?")
         return web.json_response({"room": room})
 

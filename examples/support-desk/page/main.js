@@ -5,7 +5,7 @@ import { conversations } from "/ringpost/live/index.js";
 
 import { api, LoggedOut } from "./api.js";
 import { $, attempt, drawRows, input, setText } from "./dom.js";
-import { showTicket, titleOf } from "./ticket.js";
+import { showTicket } from "./ticket.js";
 
 /** @typedef {{user: string, role: "customer" | "agent", nodes: string[]}} Me */
 
@@ -39,9 +39,9 @@ function showDesk(me) {
   function drawList() {
     const { unread, rooms } = list.snapshot();
     document.title = unread ? `(${unread}) Support desk` : "Support desk";
-    drawRows("#tickets", "#ticket-row", rooms, (row, { room, unread, last }) => {
+    drawRows("#tickets", "#ticket-row", rooms, (row, { room, data, unread, last }) => {
       row.dataset.room = room;
-      setText($(".name", row), titleOf(room, me));
+      setText($(".name", row), data.title ?? "");
       setText($(".unread", row), unread ? String(unread) : "");
       setText($(".last", row), last?.body ?? "");
       $("button", row).ariaCurrent = String(room === chosen);
@@ -57,7 +57,10 @@ function showDesk(me) {
   });
 
   $("#open").hidden = me.role !== "customer";
-  $("#open").onclick = attempt(async () => choose((await api("tickets")).room));
+  $("#open").onsubmit = attempt(async () => {
+    choose((await api("tickets", { title: input("#subject").value })).room);
+    input("#subject").value = "";
+  });
   $("#logout").onclick = attempt(async () => {
     await api("logout");
     await client.close();

@@ -7,17 +7,11 @@ import { $, attempt, drawRows, input, setText } from "./dom.js";
 
 /** @typedef {import("./main.js").Me} Me */
 /** @typedef {import("../../../clients/js/index.d.ts").Client} Client */
-/** @typedef {import("../../../clients/js/index.d.ts").StoredMessage} StoredMessage */
+/** @typedef {import("../../../clients/js/live.d.ts").ChatMessage} ChatMessage */
 /** @typedef {import("../../../clients/js/live.d.ts").Chat} Chat */
 
 const TIME = new Intl.DateTimeFormat(undefined, { timeStyle: "short" });
-const NOTES = { open: "", cancelled: "Stopped", timed_out: "Timed out", edited: "Edited", deleted: "Deleted" };
-
-/** @param {string} room @param {Me} me */
-export function titleOf(room, me) {
-  const [, customer, id] = room.split(":");
-  return `${me.role === "agent" ? customer : "Ticket"} #${id}`;
-}
+const NOTES = { pending: "Sending…", open: "", cancelled: "Stopped", timed_out: "Timed out", edited: "Edited", deleted: "Deleted" };
 
 /**
  * Shows a ticket until the returned function is called.
@@ -31,6 +25,7 @@ export function showTicket(client, chat, room, me) {
     const isOpen = conversation?.rights === "rw";
     const isAlone = members.length === 1;
     const others = members.map(({ user }) => user).filter((user) => user !== me.user);
+    setText($("#title"), conversation?.data.title ?? "");
     setText($("#members"), conversation?.rights === "r" ? "Closed" : `With ${isAlone ? "the assistant" : others.join(", ")}`);
     field.placeholder = isAlone ? "Try: Where is my parcel?" : "Write, or ask @assistant";
     $("#composer").hidden = conversation?.rights === "r";
@@ -42,31 +37,27 @@ export function showTicket(client, chat, room, me) {
     if (!document.hidden) chat.markRead();
   }
 
-  /** @param {HTMLElement} row @param {StoredMessage} message */
+  /** @param {HTMLElement} row @param {ChatMessage} message */
   function drawMessage(row, message) {
     const { id, from, body, state, ts } = message;
     const readers = from === me.user ? readersOf(chat.snapshot(), message) : [];
+    const note = state === "failed" ? `Not sent: ${message.error?.message}` : state && NOTES[state];
     row.dataset.from = from;
+    row.dataset.state = state ?? "";
     row.classList.toggle("mine", from === me.user);
     row.ariaBusy = String(state === "open");
     setText($(".from", row), `${from} · ${TIME.format(ts)}`);
     setText($(".text", row), body ?? "");
-    setText($(".note", row), state ? NOTES[state] : readers.length ? `Read by ${readers.join(", ")}` : "");
-    $("button", row).hidden = state !== "open";
-    $("button", row).onclick = attempt(() => client.cancel({ room }, id, { author: from }));
+    setText($(".note", row), note ?? (readers.length ? `Read by ${readers.join(", ")}` : ""));
+    $(".stop", row).onclick = attempt(() => client.cancel({ room }, id, { author: from }));
+    $(".discard", row).onclick = () => chat.discard(id);
   }
 
-  // The text stays in the field until it is stored. The list then shows it as moderation has left it.
-  $("#composer").onsubmit = attempt(async () => {
-    if (field.readOnly) return;
-    field.readOnly = true;
-    try {
-      await client.send({ room }, field.value);
-      field.value = "";
-      $("#scroller").scrollTop = 0;
-    } finally {
-      field.readOnly = false;
-    }
+  // The message shows at once, also without a connection. When it is stored, it shows as moderation has left it.
+  $("#composer").onsubmit = attempt(() => {
+    chat.send(field.value);
+    field.value = "";
+    $("#scroller").scrollTop = 0;
   });
   $("#escalate").onclick = attempt(() => api(`tickets/${encodeURIComponent(room)}/escalate`));
   $("#close").onclick = attempt(() => api(`tickets/${encodeURIComponent(room)}/close`));
@@ -74,7 +65,6 @@ export function showTicket(client, chat, room, me) {
   document.onvisibilitychange = draw;
   chat.subscribe(draw);
 
-  setText($("#title"), titleOf(room, me));
   $("#welcome").hidden = true;
   $("#ticket").hidden = false;
   field.value = "";

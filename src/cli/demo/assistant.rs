@@ -1,4 +1,4 @@
-//! The assistant: a backend that answers a customer with a message that grows word by word, as a model's answer would.
+//! The assistant: a backend that answers a customer as a model would, with a tool call and then word by word.
 
 use std::time::Duration;
 
@@ -12,6 +12,8 @@ use super::desk::{AGENT, ASSISTANT, ASSISTED_ROOM, SCRIPTED_PREFIX};
 const ANSWER: &str = include_str!("answer.txt");
 /// Time between two words: slow enough to kill a node during an answer.
 const WORD_PAUSE: Duration = Duration::from_millis(130);
+/// Time that the tool seems to take: long enough to see that it runs.
+const TOOL_PAUSE: Duration = Duration::from_millis(900);
 /// Time between two looks at the room. A backend with more rooms would take webhooks.
 const POLL_PAUSE: Duration = Duration::from_millis(200);
 
@@ -41,15 +43,17 @@ fn is_question(message: &Value) -> bool {
     is_customer && !is_scripted && message["state"] != "deleted"
 }
 
-/// Sends the first word as an open message, and appends each further one when the last is accepted.
+/// Opens a list of parts: a tool call, its result, and a text. Appends each word when the last is accepted.
 async fn answer(api: &Api, turn: u64) -> Result<(), Refusal> {
     let (to, target) = (json!({"room": ASSISTED_ROOM}), format!("answer-{turn}"));
-    let words: Vec<_> = ANSWER.trim_end().split_inclusive(' ').collect();
-    let open = json!({"from": ASSISTANT, "to": to, "id": target, "body": words[0], "open": true});
+    let call = json!({"type": "tool-call", "name": "check_cluster"});
+    let open = json!({"from": ASSISTANT, "to": to, "id": target, "body": [call], "open": true});
     api.send(&open).await?;
-    for (number, word) in words.iter().enumerate().skip(1) {
-        sleep(WORD_PAUSE).await;
-        let append = json!({
+    sleep(TOOL_PAUSE).await;
+    let result = json!({"type": "tool-result", "output": check_cluster(api).await?});
+    let words: Vec<_> = ANSWER.trim_end().split_inclusive(' ').collect();
+    for (number, word) in words.iter().enumerate() {
+        let mut append = json!({
             "type": "append",
             "from": ASSISTANT,
             "to": to,
@@ -58,9 +62,24 @@ async fn answer(api: &Api, turn: u64) -> Result<(), Refusal> {
             "text": word,
             "done": number + 1 == words.len(),
         });
+        if number == 0 {
+            append["parts"] = json!([result, {"type": "text", "text": ""}]);
+        }
         api.send(&append).await?;
+        sleep(WORD_PAUSE).await;
     }
     Ok(())
+}
+
+/// The assistant's tool: says which nodes are running.
+async fn check_cluster(api: &Api) -> Result<String, Refusal> {
+    let cluster = api.get("/v1/cluster").await?;
+    let members = cluster["members"].as_array().into_iter().flatten();
+    let running: Vec<_> = members
+        .filter(|member| member["state"] == "alive")
+        .filter_map(|member| member["id"].as_str())
+        .collect();
+    Ok(format!("Running: {}", running.join(", ")))
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
-//! The conversations of the demonstration's support desk. Its backend knows their titles; all else is in the nodes.
+//! The conversations of the demonstration's support desk. The backend only creates them; the page gets all from the nodes.
 
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::sleep;
 
 use super::api::{Api, Refusal};
@@ -23,8 +23,12 @@ struct Conversation {
     room: &'static str,
     title: &'static str,
     members: &'static [&'static str],
-    /// Senders and texts.
+    /// Senders and texts. `@NAME` in a text mentions that member.
     messages: &'static [(&'static str, &'static str)],
+    /// Those who have reacted to the last message, and how.
+    reactions: &'static [(&'static str, &'static str)],
+    /// The members whose total counts only the messages that mention them.
+    muted_by: &'static [&'static str],
 }
 
 /// The oldest first.
@@ -36,8 +40,10 @@ const CONVERSATIONS: &[Conversation] = &[
         messages: &[
             (AGENT, "Welcome! This room is for everyone."),
             ("erin", "Hello from Lisbon."),
-            ("frank", "And from Oslo."),
+            ("frank", "And from Oslo. Where are you, @alice?"),
         ],
+        reactions: &[("erin", "👋"), ("dave", "👋"), ("carol", "🎉")],
+        muted_by: &[AGENT],
     },
     Conversation {
         room: "ticket:39",
@@ -47,6 +53,8 @@ const CONVERSATIONS: &[Conversation] = &[
             ("dave", "Can I get a copy of all my messages?"),
             (AGENT, "Of course. It is on its way."),
         ],
+        reactions: &[("dave", "🎉")],
+        muted_by: &[],
     },
     Conversation {
         room: "ticket:40",
@@ -55,8 +63,10 @@ const CONVERSATIONS: &[Conversation] = &[
         messages: &[
             ("carol", "My password no longer works."),
             ("carol", "The link to reset it has expired, too."),
-            ("carol", "Is anyone there?"),
+            ("carol", "Are you there, @bob?"),
         ],
+        reactions: &[],
+        muted_by: &[],
     },
     Conversation {
         room: "ticket:41",
@@ -66,6 +76,8 @@ const CONVERSATIONS: &[Conversation] = &[
             ("alice", "The invoice for March has our old address."),
             (AGENT, "Sorry about that. I have sent you a new one."),
         ],
+        reactions: &[],
+        muted_by: &[],
     },
     Conversation {
         room: ASSISTED_ROOM,
@@ -78,16 +90,10 @@ const CONVERSATIONS: &[Conversation] = &[
                 "Welcome, Alice. Ask anything here: our assistant answers first, and I read along.",
             ),
         ],
+        reactions: &[("alice", "👍")],
+        muted_by: &[],
     },
 ];
-
-/// The titles of the conversations, by room.
-pub fn titles() -> Value {
-    let titles = CONVERSATIONS
-        .iter()
-        .map(|conversation| (conversation.room, conversation.title));
-    titles.collect()
-}
 
 /// Creates the conversations, until the process ends: the nodes have no disks, so killing all of them loses everything.
 pub async fn run(api: Api) {
@@ -110,16 +116,45 @@ impl Conversation {
             return Ok(());
         }
         *is_unfinished = true;
+        let to = json!({"room": self.room});
         for (number, (from, text)) in self.messages.iter().enumerate() {
             // A backend cannot read in a member's name. So each joins just before its last message, and has nothing unread up to there.
             let later = &self.messages[number + 1..];
             let is_done = |member: &&&str| later.iter().all(|(from, _)| from != *member);
             let joining: Vec<_> = self.members.iter().filter(is_done).collect();
             api.patch(&members, &json!({"add": joining})).await?;
-            let to = json!({"room": self.room});
-            let id = format!("{SCRIPTED_PREFIX}{number}");
-            let message = json!({"from": from, "to": to, "id": id, "body": text});
+            if number == 0 {
+                // A room takes data only once it has a member.
+                let data = format!("/v1/rooms/{}/data", self.room);
+                api.patch(&data, &json!({"title": self.title})).await?;
+            }
+            let is_mentioned = |member: &&&str| text.contains(&format!("@{member}"));
+            let mentions: Vec<_> = self.members.iter().filter(is_mentioned).collect();
+            let message = json!({
+                "from": from,
+                "to": to,
+                "id": format!("{SCRIPTED_PREFIX}{number}"),
+                "body": text,
+                "mentions": mentions,
+            });
             api.send(&message).await?;
+        }
+        let last = self.messages.len() - 1;
+        for (number, (from, name)) in self.reactions.iter().enumerate() {
+            let reaction = json!({
+                "type": "react",
+                "from": from,
+                "to": to,
+                "id": format!("{SCRIPTED_PREFIX}reaction-{number}"),
+                "author": self.messages[last].0,
+                "target": format!("{SCRIPTED_PREFIX}{last}"),
+                "name": name,
+            });
+            api.send(&reaction).await?;
+        }
+        for member in self.muted_by {
+            let prefs = format!("{members}/{member}/prefs");
+            api.patch(&prefs, &json!({"alerts": "mentions"})).await?;
         }
         *is_unfinished = false;
         Ok(())

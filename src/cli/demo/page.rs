@@ -21,7 +21,6 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use super::cluster::{CLUSTER, Cluster, Machine, State};
-use super::desk;
 
 /// Delay after a failed `accept`. The usual cause is a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -124,9 +123,6 @@ impl Page {
                 let state = self.state(query.unwrap_or_default()).await;
                 return (200, "application/json", state.to_string().into());
             }
-            (_, ["api", "titles"]) => {
-                return (200, "application/json", desk::titles().to_string().into());
-            }
             _ => return file_at(path).unwrap_or_else(|| text(404, "not found")),
         };
         done.map_or_else(|why| text(409, &why.to_string()), |()| text(200, "done"))
@@ -213,16 +209,16 @@ macro_rules! files {
 /// Paths on the page's server, and texts.
 const FILES: &[(&str, &str)] = files! {
     "/" from "page/":
-        "bubble.js" "chat.css" "cluster.js" "demo.js" "desk.js" "dom.js" "index.html" "ledger.js" "list.js" "nodes.js"
-        "pane.js" "ring.js" "style.css" "thread.js" "traffic.js" "way.js";
+        "bubble.js" "chat.css" "cluster.js" "demo.js" "desk.js" "dom.js" "index.html" "ledger.js" "list.js" "network.js"
+        "nodes.js" "pane.js" "ring.js" "style.css" "thread.js" "traffic.js" "way.js";
     "/" from "../../admin/page/": "base.css" "favicon.svg";
     "/admin/page/" from "../../admin/page/": "dom.js";
     "/ringpost/" from "../../../clients/js/src/":
         "backoff.js" "catchup.js" "client.js" "connections.js" "errors.js" "events.js" "inbox.js" "index.js" "link.js" "machine.js"
-        "options.js" "pace.js" "position.js" "rooms.js" "route.js" "seen.js" "shell.js" "standing.js" "subscriptions.js" "urls.js"
-        "watches.js" "wire.js";
+        "options.js" "pace.js" "position.js" "rooms.js" "route.js" "seen.js" "shell.js" "standing.js" "storage.js" "subscriptions.js"
+        "urls.js" "watches.js" "wire.js";
     "/ringpost/live/" from "../../../clients/js/src/live/":
-        "entries.js" "index.js" "list.js" "model.js" "readers.js" "timeline.js" "view.js";
+        "activity.js" "chat.js" "entries.js" "index.js" "list.js" "model.js" "outbox.js" "readers.js" "timeline.js" "view.js";
 };
 
 fn file_at(path: &str) -> Option<(u16, &'static str, Bytes)> {

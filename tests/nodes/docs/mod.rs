@@ -10,8 +10,8 @@
 //!
 //! `cargo test --doc` compiles the Rust blocks of documents that the library includes. `text` blocks are not run.
 //!
-//! The tests need `RINGPOST_PYTHON`, `node` with `RINGPOST_JS_TOOLS`, `go`, `RINGPOST_CHROMIUM`, and the proxies in
-//! `RINGPOST_PROXIES`.
+//! The tests need `RINGPOST_PYTHON`, `node` with `RINGPOST_JS_TOOLS`, `go`, `RINGPOST_CHROMIUM`, the proxies in
+//! `RINGPOST_PROXIES`, PostgreSQL, and `garage`.
 
 mod browser;
 mod commands;
@@ -21,6 +21,8 @@ mod many_clients;
 pub mod markdown;
 mod matching;
 mod proxies;
+#[cfg(feature = "postgres")]
+mod recipes;
 pub mod sandbox;
 pub mod snippets;
 mod start;

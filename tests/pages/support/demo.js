@@ -49,7 +49,8 @@ export class Demo extends Browser {
     await this.until("all nodes share the ring", `${onRing} === ${nodes}`);
     // Users who connected earlier may have to move.
     for (const user of ["alice", "bob"]) await this.isHome(user);
-    await until("the desk is set up", async () => (await this.messages("alice")).length === 2, START_MS);
+    // That reaction is the last step.
+    await until("the desk is set up", async () => (await this.messages("alice"))[1]?.reactions, START_MS);
     await this.seesOnline("alice", "bob");
   }
 
@@ -70,20 +71,20 @@ export class Demo extends Browser {
     return this.run(`[...document.querySelectorAll(${JSON.stringify(selector)})].map(({ textContent }) => textContent)`);
   }
 
-  /** Waits until a user sees another member of the open conversation as online, or as away. @param {string} user @param {string} other */
+  /** Waits until a user sees another member of the open conversation as online, or as offline. @param {string} user @param {string} other */
   async seesOnline(user, other, is = true) {
-    const expected = `${other} is ${is ? "online" : "away"}.`;
-    await until(`${user} sees that ${expected}`, async () => (await this.text(`${pane(user)} .members`)).includes(expected));
+    const expected = `${other} is ${is ? "online" : "offline"}.`;
+    await until(`${user} sees that ${expected}`, async () => (await this.text(`${pane(user)} .members`)).toLowerCase().includes(expected));
   }
 
   /** Waits until the page shows that a user is on its owner. @param {string} user */
   async isHome(user) {
-    await until(`${user} at its owner`, async () => (await this.text(`${pane(user)} .here`)).endsWith(", the owner"));
+    await until(`${user} at its owner`, () => this.text(`${pane(user)} .here[data-home=true]`));
   }
 
   /** @param {string} user */
   async nodeOf(user) {
-    return /^on (n\d)/.exec(await this.text(`${pane(user)} .here`))?.[1];
+    return /^served by (n\d)/.exec(await this.text(`${pane(user)} .here`))?.[1];
   }
 
   /** Writes a message with mouse and keyboard, in the open conversation. @param {string} user @param {string} text */
@@ -100,7 +101,7 @@ export class Demo extends Browser {
       await until(`${user} has ${room}`, () => this.text(row));
       await this.click(row);
       await until(`${user} is in ${room}`, () => this.text(`${pane(user)} [aria-busy=false]`));
-      assert.ok((await this.text(`${pane(user)} .owner`)).startsWith(room));
+      assert.ok(await this.text(`${pane(user)} [data-open="${room}"]`));
     }
   }
 
@@ -112,12 +113,12 @@ export class Demo extends Browser {
 
   /**
    * Returns the messages of a user's open conversation.
-   * @param {string} user @returns {Promise<{from: string, state: string, text: string, note: string, receipt: string}[]>}
+   * @param {string} user @returns {Promise<{from: string, state: string, text: string, note: string, receipt: string, reactions: string}[]>}
    */
   messages(user) {
     return this.run(`[...document.querySelectorAll("${pane(user)} .bubble")].map((bubble) => ({
       ...bubble.dataset,
-      ...Object.fromEntries(["text", "note", "receipt"].map((name) => [name, bubble.querySelector("." + name).textContent])),
+      ...Object.fromEntries(["text", "note", "receipt", "reactions"].map((name) => [name, bubble.querySelector("." + name).textContent])),
     }))`);
   }
 

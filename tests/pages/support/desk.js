@@ -99,7 +99,7 @@ export class Visitor extends Browser {
 
   /** @param {string} selector @param {string} text */
   async fill(selector, text) {
-    await this.click(`${selector}:read-write`);
+    await this.click(selector);
     await this.run("document.activeElement.select()");
     await this.type(text);
   }
@@ -108,6 +108,12 @@ export class Visitor extends Browser {
   async logIn(user, password) {
     await this.fill("#user", user);
     await this.fill("#password", password);
+    await this.press("Enter");
+  }
+
+  /** @param {string} title */
+  async openTicket(title) {
+    await this.fill("#subject", title);
     await this.press("Enter");
   }
 

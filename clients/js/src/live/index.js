@@ -1,37 +1,47 @@
 // Live lists of a user's conversations and their messages, for a page to draw. README.md describes them.
 //
-// This file connects the model to a client, a timer and the subscribers.
+// This file connects the model to a client, a timer, the storage and the subscribers.
 
 import { RingpostError } from "../errors.js";
+import { reactionOf } from "./entries.js";
 import { createModel } from "./model.js";
+
+export { keyOf } from "./entries.js";
 
 const now = () => performance.now();
 
 /** @type {typeof import("../../live.d.ts").readersOf} */
-export const readersOf = ({ members }, { from, offset }) =>
+export const readersOf = ({ members }, { from, offset = Infinity }) =>
   members.filter(({ user, read }) => user !== from && read.offset >= offset).map(({ user }) => user);
 
 /** @type {typeof import("../../live.d.ts").conversations} */
-export function conversations(client) {
+export function conversations(client, { storage } = {}) {
   /** Each calls one subscriber if its snapshot has changed. @type {Set<() => void>} */
   const subscribers = new Set();
   /** @type {ReturnType<typeof setTimeout> | undefined} */
   let timer;
 
-  const model = createModel({
+  /** @type {import("./view.js").Host} */
+  const host = {
     now,
+    storage,
+    date: Date.now,
     random: Math.random,
-    user: () => client.user,
+    user: () => client.user ?? storage?.user ?? "",
     request({ type, room, stream, ...fields }, done) {
-      const { epoch, offset } = fields;
+      const { epoch, offset, to, body, options } = fields;
       const reply =
         type === "rooms" ? client.rooms(fields)
         : type === "members" ? client.members(room, fields)
         : type === "read" ? client.read(room, { epoch, offset })
+        : type === "send" ? client.send(to, body, options)
+        : type === "subscribe" ? client.subscribe({ room, members: true })
+        : type === "unsubscribe" ? client.unsubscribe({ room, members: true })
         : client.history(stream, fields);
       reply.then((reply) => run(() => done(undefined, reply)), (error) => run(() => done(error)));
     },
-  });
+  };
+  const model = createModel(host);
 
   /** Gives the model an input, does what is due, and tells the subscribers. @template T @param {() => T} happen */
   function run(happen) {
@@ -65,35 +75,71 @@ export function conversations(client) {
     };
   }
 
+  /** Gives the model what the storage has loaded. @template T @param {Promise<T | undefined> | undefined} loading @param {(saved: T) => void} take */
+  function restore(loading, take) {
+    loading?.then((saved) => saved && host.storage && run(() => take(saved)));
+  }
+
   /** @param {import("../../index.d.ts").State} now */
   function follow({ state, error }) {
+    // Somebody else has logged in. The saved messages must not go out in that user's name.
+    if (host.storage && host.storage.user !== host.user()) {
+      host.storage = undefined;
+      model.forget();
+    }
     if (state === "closed") run(() => model.end(error ?? new RingpostError("closed", "the program has closed it")));
     else run(state === "connected" ? model.online : () => model.offline(error));
   }
 
-  const listeners = [client.on("frame", (frame) => run(() => model.hear(frame))), client.on("state", follow)];
+  const listeners = [
+    // The client also reports the changes of presence that it finds when it subscribes again. Those are no frames.
+    client.on("frame", (frame) => frame.type === "presence_change" || run(() => model.hear(frame))),
+    client.on("presence_change", (change) => run(() => model.hear({ ...change, type: "presence_change" }))),
+    client.on("state", follow),
+    storage?.onDropped((id) => run(() => model.outbox.forget(id))),
+  ];
   follow(client);
 
   const { snapshot, subscribe } = storeOf(model.snapshot);
+  restore(host.storage?.loadList(), (rooms) => model.list.restore(rooms));
+  restore(host.storage?.loadOutbox(), (unsent) => model.outbox.restore(unsent));
+  if (storage) subscribe(({ status, rooms }) => status === "live" && host.storage?.saveList(rooms));
+
   return {
     snapshot,
     subscribe,
     open(room, options) {
       const chat = run(() => model.open(room, options));
       const { end, ...store } = storeOf(chat.snapshot);
+      restore(host.storage?.loadChat(room), (saved) => chat.restore(saved));
+      if (storage) {
+        store.subscribe(({ status, hasOlder, hasNewer, members, memberCount }) => {
+          if (status === "live" && !hasNewer) host.storage?.saveChat(room, { messages: chat.timeline.all(), hasOlder, members, memberCount });
+        });
+      }
       return {
         ...store,
-        loadOlder: () => run(chat.loadOlder),
+        send: (body, options) => run(() => chat.send(body, options)),
+        retry: (id) => run(() => model.outbox.retry(id)),
+        discard: (id) => run(() => model.outbox.discard(id)),
+        react(message, name, on = !reactionOf(chat.timeline.get(message), name)?.mine) {
+          return client.react({ room }, message.id, name, { author: message.from, on });
+        },
+        setTyping: (isTyping) => chat.setTyping(isTyping),
+        loadOlder: () => run(() => chat.timeline.loadOlder()),
+        loadNewer: () => run(() => chat.timeline.loadNewer()),
+        // It resolves behind the calls of the subscribers, so that a page can scroll to what they have drawn.
+        jumpTo: (message) => new Promise((resolve) => run(() => chat.jumpTo(message, (isShown) => queueMicrotask(() => resolve(isShown))))),
         markRead: (upTo) => run(() => chat.markRead(upTo)),
         close() {
           end();
-          run(chat.close);
+          run(() => chat.close());
         },
       };
     },
     close() {
       subscribers.clear();
-      for (const remove of listeners) remove();
+      for (const remove of listeners) remove?.();
       follow({ state: "closed" });
     },
   };

@@ -1,20 +1,24 @@
 // The user's conversations, with their last messages and counts.
 
 import { isReached, positionOf } from "../position.js";
-import { roomOf, untyped } from "../wire.js";
-import { changed, isEntry, isLoss, keyOf, targetOf } from "./entries.js";
+import { roomOf } from "../wire.js";
+import { changed, isEntry, isLoss, keyOf, shownTo, targetOf } from "./entries.js";
 import { View } from "./view.js";
 
 /** @typedef {import("../../index.d.ts").Conversation} Conversation */
 /** @typedef {import("../../index.d.ts").Position} Position */
+/** @typedef {import("../../index.d.ts").StoredMessage} StoredMessage */
 /** @typedef {import("./view.js").Frame} Frame */
 /**
  * A conversation and how its count came about.
  * - `top`: `shown` has all entries up to here. Missing while it cannot follow them
- * - `counted`: the newest unread messages, by their offsets. Each has the offset from which it is unread: that of its end if it was open
- * - `older`: the number of further unread messages, which are at `olderUpTo` or before
+ * - `counted`: the newest unread messages, by their offsets. Each is unread `from` an offset on: that of its end if it was open
+ * - `older`, `olderMentions`: the number of further unread messages, which are at `olderUpTo` or before, and of those that mention the user
  * - `open`: the offsets of the last messages that were seen open
- * @typedef {{shown: Conversation, top?: Position, counted: Map<number, number>, older: number, olderUpTo: number, open: number[]}} Row
+ * @typedef {{
+ *   shown: Conversation, top?: Position, counted: Map<number, {from: number, isMention: boolean}>, older: number,
+ *   olderMentions: number, olderUpTo: number, open: number[],
+ * }} Row
  */
 
 /** The longest page that nodes allow. */
@@ -23,6 +27,16 @@ const PAGE_ROOMS = 1000;
 const COUNTED_MAX = 256;
 /** A room that this many loads have not found is no conversation. */
 const SEARCHES_MAX = 4;
+
+/** Returns what a conversation adds to the user's total. @param {Conversation} conversation */
+export const alertsOf = ({ prefs, unread, mentions }) => ({ all: unread, mentions, none: 0 })[prefs.alerts];
+
+/** @param {Conversation} shown @param {Position} [top] @returns {Row} */
+function rowOf(shown, top) {
+  const { last, unread, mentions } = shown;
+  const open = last?.state === "open" ? [last.offset] : [];
+  return { shown, top, counted: new Map(), older: unread, olderMentions: mentions, olderUpTo: top?.offset ?? 0, open };
+}
 
 export class List extends View {
   /** @type {Map<string, Row>} */
@@ -35,7 +49,8 @@ export class List extends View {
   #strangers = new Map();
   /** Rooms whose owners have not answered. @type {string[]} */
   unavailable = [];
-  isLoaded = false;
+  /** The rows are the node's, not those of the storage. */
+  #isFromNode = false;
 
   /** Returns the conversations, the newest last message first. */
   all() {
@@ -50,7 +65,22 @@ export class List extends View {
 
   /** Returns whether the user is certainly not a member of a room. @param {string} room */
   lacks(room) {
-    return this.isLoaded && !this.#rows.has(room) && !this.unavailable.includes(room);
+    return this.#isFromNode && !this.#rows.has(room) && !this.unavailable.includes(room);
+  }
+
+  /** Shows what an earlier page has saved, unless the node has answered first. @param {readonly Conversation[]} rooms */
+  restore(rooms) {
+    if (this.isLoaded) return;
+    this.#rows = new Map(rooms.map((shown) => [shown.room, rowOf(shown)]));
+    this.isLoaded = true;
+    this.version += 1;
+  }
+
+  /** Forgets what `restore` has brought. */
+  clear() {
+    this.#rows.clear();
+    this.isLoaded = false;
+    this.version += 1;
   }
 
   start() {
@@ -67,9 +97,7 @@ export class List extends View {
     do {
       page = /** @type {import("../../index.d.ts").RoomList} */ (yield { type: "rooms", limit: PAGE_ROOMS, after: page?.next });
       for (const { top, start, last, ...fields } of page.rooms) {
-        const shown = last ? { ...fields, last: untyped(last) } : fields;
-        const open = last?.state === "open" ? [last.offset] : [];
-        rows.set(fields.room, { shown, top, counted: new Map(), older: fields.unread, olderUpTo: top.offset, open });
+        rows.set(fields.room, rowOf(last ? { ...fields, last: shownTo(last, this.host.user()) } : fields, top));
         this.#strangers.delete(fields.room);
       }
       for (const room of page.unavailable ?? []) unavailable.add(room);
@@ -83,12 +111,12 @@ export class List extends View {
     }
     for (const [room, loads] of this.#strangers) this.#strangers.set(room, loads + 1);
     this.#rows = rows;
-    this.isLoaded = true;
+    this.#isFromNode = true;
   }
 
   /** @param {Frame} frame */
   apply(frame) {
-    const { type, user, member } = frame;
+    const { type, user, member, alerts, data } = frame;
     const name = isEntry(frame) ? roomOf(/** @type {any} */ (frame)) : frame.room;
     const row = this.#rows.get(name);
     if (isLoss(frame)) {
@@ -97,6 +125,10 @@ export class List extends View {
     } else if (isEntry(frame)) {
       if (row) this.#entry(row, frame);
       else if (name !== undefined) this.#stranger(name);
+    } else if (type === "room" || type === "prefs") {
+      // These have no position. One that is older than the list is followed by the newer one.
+      if (row) this.#show(row, type === "room" ? { data } : { prefs: { alerts, data } });
+      else this.#stranger(name);
     } else if (user !== this.host.user()) return;
     else if (type === "member") {
       if (!member) this.version += +this.#rows.delete(name);
@@ -122,44 +154,64 @@ export class List extends View {
     }
     if (isReached(row.top, entry)) return;
     row.top = positionOf(entry);
-    if (entry.type === "message") return this.#message(row, untyped(entry));
+    if (entry.type === "message") return this.#message(row, shownTo(entry, this.host.user()));
     let { last } = row.shown;
-    if (last && keyOf(last) === targetOf(entry)) last = changed(last, entry);
-    const { offset, state = "complete", from } = entry.message ?? { state: "open" };
-    if (state === "deleted") {
-      if (row.older && offset <= row.olderUpTo) this.invalidate();
-      row.counted.delete(offset);
-    } else if (state !== "open" && from !== this.host.user()) {
-      // An edit also ends an open message. Only the node knows whether it has, unless the message was seen open.
-      if (state !== "edited" || row.open.includes(offset)) this.#count(row, offset, entry.offset);
-      this.verify();
-    }
-    if (state !== "open") row.open = row.open.filter((open) => open !== offset);
+    if (last && keyOf(last) === targetOf(entry)) last = changed(/** @type {any} */ (last), entry, this.host.user());
+    if (entry.message) this.#changed(row, entry.message, entry.offset);
     this.#show(row, last && { last });
   }
 
-  /** @param {Row} row @param {import("../../index.d.ts").StoredMessage} message */
+  /** Counts a message again after a `changed`. @param {Row} row @param {StoredMessage} message @param {number} at the offset of the change */
+  #changed(row, message, at) {
+    const { offset, state, reactions } = message;
+    const [counted, wasOpen] = [row.counted.get(offset), row.open.includes(offset)];
+    const mayBeOlder = row.older && offset <= row.olderUpTo;
+    if (state !== "open") row.open = row.open.filter((open) => open !== offset);
+    if (!this.#isNews(message)) {
+      row.counted.delete(offset);
+      if (state === "deleted" && mayBeOlder && !counted) this.invalidate();
+      return;
+    }
+    this.verify();
+    if (wasOpen) this.#count(row, message, at);
+    else if (counted) counted.isMention = this.#isMention(message);
+    // Only the node knows whether and where a message has ended that was not seen open, because a `changed` may also stand for a
+    // reaction. An edit rarely ends one, but it may change the mentions of a message that is not counted here.
+    const mayMention = mayBeOlder && !counted && (row.olderMentions || this.#isMention(message));
+    if (wasOpen ? reactions : state !== "edited" || mayMention) this.invalidate();
+  }
+
+  /** @param {Row} row @param {StoredMessage} message */
   #message(row, message) {
-    const { epoch, offset, state } = message;
+    const { epoch, offset, state, silent } = message;
     let { read } = row.shown;
     this.verify();
     if (state === "open") row.open = [...row.open.slice(1 - COUNTED_MAX), offset];
-    if (message.from === this.host.user()) {
-      // It moves the read position without an event, if nothing is unread.
-      if (!row.shown.unread && offset > read.offset) read = { epoch, offset };
-    } else if (state !== "open" && state !== "deleted") this.#count(row, offset, offset);
-    this.#show(row, { read, last: message });
+    if (this.#isNews(message)) this.#count(row, message, offset);
+    // An own message moves the read position without an event, if it is not silent and nothing is unread.
+    else if (message.from === this.host.user() && !silent && !row.shown.unread && offset > read.offset) read = { epoch, offset };
+    this.#show(row, silent ? { read } : { read, last: message });
   }
 
-  /** Counts a message as unread, from an offset on. @param {Row} row @param {number} message its offset @param {number} from */
+  /** Returns whether a message is unread until the user reads it. @param {StoredMessage} message */
+  #isNews({ from, state, silent }) {
+    return from !== this.host.user() && !silent && state !== "open" && state !== "deleted";
+  }
+
+  /** @param {StoredMessage} message */
+  #isMention({ mentions = [] }) {
+    return mentions.includes(this.host.user());
+  }
+
+  /** Counts a message as unread, from an offset on. @param {Row} row @param {StoredMessage} message @param {number} from */
   #count(row, message, from) {
-    row.counted.delete(message);
-    if (from > row.shown.read.offset) row.counted.set(message, from);
+    if (from > row.shown.read.offset) row.counted.set(message.offset, { from, isMention: this.#isMention(message) });
     if (row.counted.size <= COUNTED_MAX) return;
-    const [[oldest, oldestFrom]] = row.counted;
-    row.counted.delete(oldest);
+    const [[offset, oldest]] = row.counted;
+    row.counted.delete(offset);
     row.older += 1;
-    row.olderUpTo = oldestFrom;
+    row.olderMentions += +oldest.isMention;
+    row.olderUpTo = oldest.from;
   }
 
   /** @param {Row} row @param {Position} read */
@@ -169,16 +221,17 @@ export class List extends View {
     const isKnown = read.epoch === row.top?.epoch || (row.top && isReached(last, read));
     if (!isKnown || (row.older && read.offset < row.olderUpTo)) return this.invalidate();
     if (read.offset <= row.shown.read.offset) return;
-    row.older = 0;
-    for (const [message, from] of row.counted) if (from <= read.offset) row.counted.delete(message);
+    row.older = row.olderMentions = 0;
+    for (const [message, { from }] of row.counted) if (from <= read.offset) row.counted.delete(message);
     this.#show(row, { read });
   }
 
   /** Replaces what is shown of a conversation, if that changes. @param {Row} row @param {Partial<Conversation>} [fields] */
   #show(row, fields) {
-    const [before, now] = [row.shown, { ...row.shown, ...fields, unread: row.older + row.counted.size }];
-    if (before.last === now.last && before.read === now.read && before.unread === now.unread) return;
-    row.shown = now;
+    const mentions = row.olderMentions + [...row.counted.values()].filter(({ isMention }) => isMention).length;
+    const changes = { ...fields, unread: row.older + row.counted.size, mentions };
+    if (Object.entries(changes).every(([name, value]) => row.shown[/** @type {keyof Conversation} */ (name)] === value)) return;
+    row.shown = { ...row.shown, ...changes };
     this.version += 1;
   }
 }

@@ -12,13 +12,29 @@ import { View } from "./view.js";
 /** Nodes report the reads of other members only in rooms of up to this many. */
 const MEMBERS_MAX = 100;
 
-/** The first members of a room. It hears only the frames of that room, and losses without a room. */
+/**
+ * What the entries say about the messages that are unread for a member. Both are offsets.
+ * - `newsAt`: a message that is certainly unread until the member reads it
+ * - `doubtAt`: up to here there may be others
+ * @typedef {{newsAt: number, doubtAt: number}} Unread
+ */
+
+/**
+ * The first members of a room. It hears only the frames of that room, and losses without a room.
+ *
+ * A member's own message moves its read position if it is not silent and the member has nothing unread. There is no
+ * event for that. The view decides this from the entries that it has seen, and otherwise asks the node.
+ */
 export class Readers extends View {
-  /** @type {import("../../index.d.ts").Member[]} */
+  /** @type {readonly import("../../index.d.ts").Member[]} */
   members = [];
   count = 0;
-  /** The offset of the last message that has come. */
-  #last = 0;
+  /** By user. @type {Map<string, Unread>} */
+  #unread = new Map();
+  /** The offset of the last message or `changed` that has come. */
+  #top = 0;
+  /** The offset of the last message that was taken not to move its sender's position. */
+  #stayedAt = 0;
   #room;
 
   /** @param {Host} host @param {string} room */
@@ -30,32 +46,78 @@ export class Readers extends View {
   /** Forgets all members. */
   clear() {
     this.members = [];
-    this.count = this.#last = 0;
+    this.count = 0;
+    this.version += 1;
+  }
+
+  /** @param {Pick<import("../../storage.d.ts").SavedChat, "members" | "memberCount">} saved */
+  restore({ members, memberCount }) {
+    if (this.count) return;
+    this.members = members;
+    this.count = memberCount;
     this.version += 1;
   }
 
   /** @returns {Job} */
   *load() {
+    this.#stayedAt = 0;
     ({ members: this.members, count: this.count } = yield { type: "members", room: this.#room, limit: MEMBERS_MAX });
+    if (!this.isLive) this.#top = 0;
+    this.#unread = new Map([...this.#unread].filter(([user]) => this.isLive && this.#find(user)));
   }
 
   /** @param {Frame} frame */
   apply(frame) {
-    const { type } = frame;
-    if (isLoss(frame) || type === "member") return this.invalidate();
-    const read = positionOf(frame);
-    const user = type === "message" ? frame.from : type === "read" && frame.user;
-    const member = this.members.find((member) => member.user === user);
-    if (type === "message" && read) {
-      // A member's own message moves its read position without an event, if it has nothing unread. Only the node knows
-      // that, but it is nearly always so if the member has read as far as anybody could.
-      const end = Math.max(this.#last, ...this.members.map((other) => other.read.offset));
-      this.#last = Math.max(this.#last, read.offset);
-      if (member) this.verify();
-      if (member && member.read.offset < end) return;
+    const { type, user, from } = frame;
+    const position = positionOf(frame);
+    if (isLoss(frame)) return this.lose();
+    if (type === "member") return this.invalidate();
+    if (!position) return;
+    if (type === "read") return this.#move(user, position);
+    if (type === "message" && !frame.silent) this.#sent(from, position);
+    if (type === "message" || type === "changed") this.#track(frame);
+  }
+
+  /** @param {string} user */
+  #find(user) {
+    return this.members.find((member) => member.user === user);
+  }
+
+  /** Handles a message that a member may have sent. @param {string} user @param {Position} position */
+  #sent(user, position) {
+    const read = this.#find(user)?.read.offset ?? Infinity;
+    if (read >= position.offset) return;
+    // A read can overtake the message that it has followed, and a backend's removal of messages has no event.
+    this.verify();
+    // A message that is applied again, after a load, comes too late for what is tracked.
+    const { newsAt = 0, doubtAt = Infinity } = (position.offset > this.#top && this.#unread.get(user)) || {};
+    if (newsAt > read) this.#stayedAt = position.offset;
+    else if (doubtAt <= read) this.#move(user, position);
+    else if (this.count <= MEMBERS_MAX) this.invalidate();
+  }
+
+  /** @param {Frame} entry a message or a `changed` */
+  #track(entry) {
+    const { offset, message } = entry;
+    const { from, state, silent } = message ?? entry;
+    if (offset <= this.#top) return;
+    this.#top = offset;
+    // A session that reads slowly gets messages as they are now. So one that counted as unread may still have been open.
+    if (message?.offset < this.#stayedAt && !state) this.invalidate();
+    for (const { user } of this.members) {
+      const unread = this.#unread.get(user) ?? { newsAt: 0, doubtAt: offset };
+      this.#unread.set(user, unread);
+      if (user === from || silent || state === "open") continue;
+      if (!message && !state) unread.newsAt = offset;
+      else Object.assign(unread, { newsAt: 0, doubtAt: offset });
     }
+  }
+
+  /** @param {string} user @param {Position} read */
+  #move(user, read) {
+    const member = this.#find(user);
     // Offsets grow across epochs. After a loss they may not, but then the view is loaded again.
-    if (!read || !member || read.offset <= member.read.offset) return;
+    if (!member || read.offset <= member.read.offset) return;
     this.members = this.members.map((other) => (other === member ? { ...member, read } : other));
     this.version += 1;
   }

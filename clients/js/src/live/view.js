@@ -8,13 +8,15 @@ import { createBackoff } from "../backoff.js";
 
 /** @typedef {import("../errors.js").RingpostError} RingpostError */
 /** @typedef {{type: string, [field: string]: any}} Frame */
-/** A series of requests: it yields each, and gets its reply. @typedef {Generator<Frame, void, any>} Job */
+/** A series of requests: it yields each, and gets its reply. For a page around a message that is not found, it gets nothing. @typedef {Generator<Frame, void, any>} Job */
 /**
  * What the views need of their surroundings.
- * - `user`: returns the user of the connection
+ * - `now`, `date`: the monotonic clock, and the wall clock
+ * - `user`: returns the user; before the first connection, that of the storage or an empty string
  * - `request`: sends a request, and calls `done` later with its error or its reply
  * @typedef {{
- *   now: () => number, random: () => number, user: () => string | undefined,
+ *   now: () => number, date: () => number, random: () => number, user: () => string,
+ *   storage?: import("../../storage.d.ts").Storage,
  *   request: (request: Frame, done: (error: RingpostError | undefined, reply?: any) => void) => void,
  * }} Host
  */
@@ -36,6 +38,8 @@ export class View {
   error;
   /** The view has everything that the connection has brought, so it can apply the next frame. */
   isLive = false;
+  /** The view has content to show, from the node or from the storage. */
+  isLoaded = false;
   /** Counts the changes that a snapshot would show. */
   version = 0;
   /** @type {{job: Job, log: Frame[], isWhole: boolean} | undefined} */
@@ -64,6 +68,11 @@ export class View {
 
   get isLoading() {
     return !!this.#running;
+  }
+
+  /** @param {boolean} hasEnded no connection will follow @returns {import("../../live.d.ts").Status} */
+  status(hasEnded) {
+    return this.isLive ? "live" : hasEnded || this.error?.retry === false ? "failed" : this.isLoaded ? "stale" : "loading";
   }
 
   /** Has the view loaded again. @param {number} [withinMs] */
@@ -132,12 +141,13 @@ export class View {
     if (!done) {
       return this.host.request(value, (error, reply) => {
         if (running !== this.#running) return;
-        if (error) this.#fail(error);
-        else this.#step(reply);
+        if (error && !(value.around && error.code === "not_found")) this.#fail(error);
+        else this.#step(error ? undefined : reply);
       });
     }
     this.#running = this.error = undefined;
     this.isLive ||= running.isWhole;
+    this.isLoaded = true;
     this.version += 1;
     // A job that asks for its own repetition has not had all that it wants.
     if (this.#dueAt <= this.host.now()) this.#backOff();
@@ -158,4 +168,18 @@ export class View {
   #backOff() {
     this.#notBefore = this.host.now() + this.#retry.next(this.host.random());
   }
+}
+
+/**
+ * Returns a function that makes a value again only when its inputs have changed.
+ * @template T @param {() => unknown[]} inputs @param {() => T} make
+ */
+export function cached(inputs, make) {
+  /** @type {{inputs: unknown[], value: T} | undefined} */
+  let last;
+  return () => {
+    const now = inputs();
+    if (last?.inputs.length !== now.length || last.inputs.some((input, index) => input !== now[index])) last = { inputs: now, value: make() };
+    return last.value;
+  };
 }

@@ -4,6 +4,7 @@ import { readFile } from "node:fs/promises";
 import { createServer } from "node:http";
 
 import { Browser } from "./chromium.js";
+import { until } from "./wait.js";
 
 const SOURCES = new URL("../../src/", import.meta.url);
 
@@ -38,7 +39,7 @@ async function serve() {
     response.setHeader("Content-Type", pathname.endsWith(".js") ? "text/javascript" : "text/html");
     if (pathname === "/") return response.end(PAGE);
     if (pathname === "/page.js") return response.end(SCRIPT);
-    const source = /^\/src\/([a-z]+\.js)$/.exec(pathname)?.[1];
+    const source = /^\/src\/([a-z/]+\.js)$/.exec(pathname)?.[1];
     if (source) return response.end(await readFile(new URL(source, SOURCES)));
     response.writeHead(404).end();
   });
@@ -61,6 +62,13 @@ export class Page extends Browser {
       throw error;
     }
     return page;
+  }
+
+  /** Loads the page again, and waits until the old one is gone. */
+  async reload() {
+    await this.run("window.isReady = false");
+    await this.call("Page.reload");
+    await until("the new page", () => this.run("window.isReady").catch(() => false));
   }
 
   /** Opens a client in the page and returns its node. */

@@ -1,7 +1,7 @@
 // The page: some users of a support desk, and the cluster that it runs on.
 
 import { cluster, watch } from "./cluster.js";
-import { NAMES, ROOMS } from "./desk.js";
+import { NAMES, titles } from "./desk.js";
 import { byId, enable, isEnabled, say } from "./dom.js";
 import { drawNodes, listenForNodes } from "./nodes.js";
 import { Pane } from "./pane.js";
@@ -14,7 +14,6 @@ const panes = [];
 function addUser() {
   const pane = new Pane(NAMES[panes.length]);
   panes.push(pane);
-  pane.come();
   enable(byId("add-user"), panes.length < NAMES.length);
 }
 
@@ -31,10 +30,10 @@ byId("add-user").addEventListener("click", () => {
   byId("panes").lastElementChild.scrollIntoView({ block: "nearest" });
   say(`${panes.at(-1)?.user} is there`);
 });
-addEventListener("pagehide", () => panes.forEach((pane) => pane.client?.close()));
+addEventListener("pagehide", () => panes.forEach((pane) => pane.client.close()));
 document.addEventListener("visibilitychange", draw);
 listenForNodes();
-await watch(() => [...NAMES, ...ROOMS], draw);
+await watch(() => [...NAMES, ...titles.keys()], draw);
 if (cluster.answers) {
   addUser();
   addUser();

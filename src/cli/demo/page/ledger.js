@@ -7,6 +7,9 @@ export const LOST_MS = 15_000;
 /** @typedef {{lane: string, sentAt: number, state: "sent" | "accepted" | "refused", received: boolean}} Entry */
 /** @typedef {{id: string, body: any, state?: string}} Text */
 
+/** Returns the text that appends extend: the body, or that of its last part. @param {Text} message @returns {string} */
+const growingText = ({ body }) => (Array.isArray(body) ? (body.at(-1)?.text ?? "") : body);
+
 export class Ledger {
   /** Messages that are not both accepted and received, by number. @type {Map<number, Entry>} */
   #open = new Map();
@@ -133,7 +136,7 @@ export class ChatAccount {
   /** Checks the words so far. Every open message ends with such a change. @param {{message: Text}} change */
   changed({ message }) {
     const text = this.#texts.get(message.id);
-    if (text !== undefined && message.state !== "edited" && message.state !== "deleted") this.#ledger.compare(text, message.body);
+    if (text !== undefined && message.state !== "edited" && message.state !== "deleted") this.#ledger.compare(text, growingText(message));
     this.#keep(message);
   }
 
@@ -143,8 +146,8 @@ export class ChatAccount {
   }
 
   /** @param {Text} message */
-  #keep({ id, body, state }) {
-    if (state === "open") this.#texts.set(id, body);
-    else this.#texts.delete(id);
+  #keep(message) {
+    if (message.state === "open") this.#texts.set(message.id, growingText(message));
+    else this.#texts.delete(message.id);
   }
 }

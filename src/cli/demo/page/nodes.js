@@ -1,6 +1,7 @@
 // A card for each node, with buttons to stop, kill and start it.
 
 import { cluster, order, ownerOf } from "./cluster.js";
+import { titles } from "./desk.js";
 import { byId, copyOf, enable, find, isEnabled, percent, say, tint, write } from "./dom.js";
 
 const NODES_MAX = 8;
@@ -23,9 +24,8 @@ export function drawNodes(keys) {
   const link = byId("dashboard");
   if (!running.some(({ admin }) => link.href === `${admin}/`)) link.href = running[0]?.admin ?? "";
   link.hidden = !running.length;
-  const [digest, ...others] = new Set(running.flatMap(({ digest }) => digest ?? []));
-  const agreed = digest ? `All nodes agree on it (digest ${digest}).` : "";
-  write(byId("digest"), others.length ? `The nodes do not agree on it yet (${others.length + 1} versions).` : agreed);
+  const versions = new Set(running.flatMap(({ digest }) => digest ?? []));
+  write(byId("agreement"), versions.size > 1 ? "The nodes are changing it right now." : "");
   drawNotice();
 }
 
@@ -70,7 +70,7 @@ function drawCard(card, { id, state, sessions, url }, keys) {
   write(find(card, ".node-share"), percent(member?.share ?? 0));
   write(find(card, ".node-sessions"), String(sessions ?? "–"));
   write(find(card, ".node-copies"), member && state !== "stopped" ? copies : "–");
-  write(find(card, ".node-owns"), keys.filter((key) => ownerOf(key) === id).join(", ") || "–");
+  write(find(card, ".node-owns"), keys.filter((key) => ownerOf(key) === id).map((key) => (titles.has(key) ? `“${titles.get(key)}”` : key)).join(", ") || "–");
   write(find(card, ".node-at"), new URL(url).host);
   const can = { stop: state === "running", kill: state !== "stopped", start: state === "stopped" };
   for (const [what, may] of Object.entries(can)) enable(find(card, `[data-order=${what}]`), may);

@@ -1,6 +1,7 @@
 // The ring, to scale, with the parts that each node owns and the places of this page's users and open conversations.
 
 import { cluster, ownerOf } from "./cluster.js";
+import { titleOf } from "./desk.js";
 import { byId, percent, point, svg, tint } from "./dom.js";
 
 /** @typedef {{x: number, y: number}} Point */
@@ -83,7 +84,7 @@ function markOf(key, kind, node, labels) {
     ...lineTo(owner, rim, "to-owner"),
     ...lineTo(node === owner ? undefined : node, rim, "to-node"),
     svg("circle", { cx: rim.x, cy: rim.y, r: 5 }),
-    svg("text", { ...apart(labels, at), class: side > 0.4 ? "right" : side < -0.4 ? "left" : "middle" }, key),
+    svg("text", { ...apart(labels, at), class: side > 0.4 ? "right" : side < -0.4 ? "left" : "middle" }, titleOf(key)),
   );
   tint(mark, owner);
   return [mark];

@@ -1,144 +1,134 @@
 // The open conversation of one user: its messages, and the form that writes and edits them.
 
-import { readersOf } from "/ringpost/live/index.js";
+import { keyOf, readersOf } from "/ringpost/live/index.js";
 import { Bubble } from "./bubble.js";
 import { ownerOf } from "./cluster.js";
-import { AGENT, ASSISTANT, ASSISTED_ROOM, textOf, titleOf } from "./desk.js";
+import { AGENT, ASSISTANT, ASSISTED_ROOM, nameOf, piecesOf, textOf, userOf } from "./desk.js";
 import { arrange, chip, duration, find, make, now, say, write } from "./dom.js";
 import { countChatMessage } from "./traffic.js";
 import { drawWay, startAt } from "./way.js";
 
 /** @typedef {import("../../../../clients/js/index.d.ts").Client} Client */
 /** @typedef {import("../../../../clients/js/live.d.ts").Chat} Chat */
-/** @typedef {import("./desk.js").StoredMessage} StoredMessage */
+/** @typedef {import("./desk.js").ChatMessage} ChatMessage */
 
 /** Only this many of the latest messages keep their note. */
 const NOTES_MAX = 200;
 
-/** @param {{from: string, id: string}} message */
-const keyOf = ({ from, id }) => `${from} ${id}`;
-
 export class Thread {
   /** @type {string | undefined} */
   room;
-  /** Undefined while the user is away. @type {{client: Client, chat: Chat} | undefined} */
-  #open;
+  /** @type {Chat | undefined} */
+  #chat;
   /** @type {Map<string, Bubble>} */
   #bubbles = new Map();
   /** The route of a message that has arrived, or the copies of one that was sent. @type {Map<string, Element | string>} */
   #notes = new Map();
-  /** The user's messages that have neither come back nor failed. @type {Map<string, {room: string, text: string}>} */
-  #pending = new Map();
-  /** The message whose text is in the form. @type {StoredMessage | undefined} */
+  /** For each message of the user that has no final receipt yet, by id: takes that receipt. @type {Map<string, (receipt: any) => void>} */
+  #unanswered = new Map();
+  /** The message whose text is in the form. @type {ChatMessage | undefined} */
   #editing;
   #user;
-  #isOnline;
+  #client;
   #find;
 
-  /** @param {HTMLElement} root @param {string} user @param {(user: string) => boolean} isOnline */
-  constructor(root, user, isOnline) {
+  /** @param {HTMLElement} root @param {string} user @param {Client} client */
+  constructor(root, user, client) {
     this.#user = user;
-    this.#isOnline = isOnline;
+    this.#client = client;
     this.#find = (/** @type {string} */ selector) => find(root, selector);
+    const input = this.#find("[name=text]");
     this.#find(".write").addEventListener("submit", (/** @type {SubmitEvent} */ event) => {
       event.preventDefault();
       this.#submit();
     });
     this.#find(".write").addEventListener("keydown", (/** @type {KeyboardEvent} */ { key }) => key === "Escape" && this.#edit());
+    input.addEventListener("input", () => this.#chat?.setTyping(!!input.value && !this.#editing));
     this.#find(".editing button").addEventListener("click", () => this.#edit());
-    this.#find(".older").addEventListener("click", () => this.#open?.chat.loadOlder());
+    this.#find(".older").addEventListener("click", () => this.#chat?.loadOlder());
+    this.#find(".mute").addEventListener("click", () => this.#toggleMute());
     this.#find(".suggestion").addEventListener("click", () => {
       this.#send(this.#find(".suggestion").textContent);
-      this.#find("[name=text]").focus({ preventScroll: true });
+      input.focus({ preventScroll: true });
     });
+    // A chat needs no receipts. This page shows and counts them, so it looks at the frames.
+    client.on("frame", (frame) => frame.type === "receipt" && !frame.error?.retry && this.#unanswered.get(frame.id)?.(frame));
   }
 
-  /** Shows a conversation in place of the last one. @param {Client} client @param {string} room @param {Chat} chat */
-  open(client, room, chat) {
-    this.close();
+  /** Shows a conversation in place of the last one. @param {string} room @param {Chat} chat */
+  open(room, chat) {
+    this.#chat?.close();
     this.room = room;
-    this.#open = { client, chat };
-    this.#find(".messages").scrollTop = 0;
-    chat.subscribe(() => this.draw());
-  }
-
-  /** Stops following the conversation. Its messages stay on the screen. */
-  close() {
-    this.#open?.chat.close();
-    this.#open = undefined;
+    this.#chat = chat;
     this.#edit();
     this.#complain("");
+    this.#find(".messages").scrollTop = 0;
+    chat.subscribe(() => this.draw());
   }
 
   /** Notes how a message has come, in any room. @param {import("../../../../clients/js/index.d.ts").Message} message @param {string} room */
   async arrived(message, room) {
     if (message.from === this.#user) return;
-    const text = message.state === "open" ? "is answering" : textOf(/** @type {StoredMessage} */ (message));
-    say(`${message.from} to ${this.#user}: ${text}`);
-    if (typeof message.body?.at === "number") this.#note(keyOf(message), await drawWay(message.body, room, this.#open?.client.node));
+    say(`${message.from} to ${this.#user}: ${message.state === "open" ? "is answering" : textOf(message)}`);
+    if (typeof message.body?.at === "number") this.#note(keyOf(message), await drawWay(message.body, room, this.#client.node));
   }
 
   draw() {
-    const input = this.#find("[name=text]");
-    input.disabled = this.#find(".write [type=submit]").disabled = !this.#open;
-    input.placeholder = this.#open ? "Write a message" : "Not connected";
-    this.#find(".suggestion").hidden = true;
-    if (!this.#open || !this.room) return;
+    if (!this.#chat || !this.room) return;
     const { room } = this;
-    const snapshot = this.#open.chat.snapshot();
-    const { messages, members, hasOlder, status } = snapshot;
-    const owner = ownerOf(room);
-    write(this.#find(".subject"), titleOf(room));
-    write(this.#find(".owner"), ...(owner ? [`${room} on `, chip(owner)] : [room]));
+    const snapshot = this.#chat.snapshot();
+    const { conversation, messages, members, online, typing, hasOlder, status } = snapshot;
+    const [owner, isMuted] = [ownerOf(room), !!conversation && conversation.prefs.alerts !== "all"];
+    this.#find(".about").dataset.open = room;
+    write(this.#find(".subject"), conversation?.data.title ?? "");
+    write(this.#find(".owner"), ...(owner ? ["stored on ", chip(owner)] : []));
+    write(this.#find(".mute"), isMuted ? "Unmute" : "Mute");
     const others = members.filter(({ user }) => user !== this.#user);
-    write(this.#find(".members"), ...others.map(({ user }) => this.#member(user)));
+    write(this.#find(".members"), ...others.map(({ user }) => memberOf(user, user === ASSISTANT || online.includes(user))));
+    write(this.#find(".typing"), typing.length ? `${typing.map(nameOf).join(" and ")} ${typing.length > 1 ? "are" : "is"} typing` : "");
     this.#find(".older").hidden = !hasOlder;
     this.#find(".messages").setAttribute("aria-busy", String(status !== "live"));
     const isAssisted = room === ASSISTED_ROOM && this.#user !== AGENT && status === "live";
     this.#find(".suggestion").hidden = !isAssisted || !!this.#editing || messages.some(({ state }) => state === "open");
     this.#drawMessages(snapshot);
-    if (!document.hidden && status === "live") this.#open.chat.markRead();
-  }
-
-  /** @param {string} user */
-  #member(user) {
-    const isOnline = user === ASSISTANT || this.#isOnline(user);
-    return make("span", `member ${isOnline ? "online" : ""}`, user, make("span", "unseen", isOnline ? " is online. " : " is away. "));
+    if (!document.hidden && status === "live") this.#chat.markRead();
   }
 
   /** @param {ReturnType<Chat["snapshot"]>} snapshot */
   #drawMessages(snapshot) {
-    const before = this.#bubbles;
+    const [before, isConnected] = [this.#bubbles, this.#client.state === "connected"];
     this.#bubbles = new Map();
-    /** @param {string} key @param {boolean} isMine */
-    const bubbleOf = (key, isMine) => {
-      const bubble = before.get(`${this.room} ${key}`) ?? new Bubble(isMine, (action, message) => this.#act(action, message));
-      this.#bubbles.set(`${this.room} ${key}`, bubble);
-      return bubble;
-    };
     for (const message of snapshot.messages) {
-      const key = keyOf(message);
+      // The conversations at the start use the same ids.
+      const key = `${this.room} ${keyOf(message)}`;
+      const bubble = before.get(key) ?? new Bubble(this.#user, (...action) => this.#act(...action));
       const readers = readersOf(snapshot, message).filter((user) => user !== ASSISTANT);
-      this.#pending.delete(key);
-      bubbleOf(key, message.from === this.#user).draw(message, readers, this.#notes.get(key) ?? "");
+      bubble.draw(message, { readers, note: this.#notes.get(keyOf(message)) ?? "", isConnected });
+      this.#bubbles.set(key, bubble);
     }
-    for (const [key, { room, text }] of this.#pending) if (room === this.room) bubbleOf(key, true).drawPending(text);
     arrange(this.#find(".messages ol"), [...this.#bubbles.values()].map(({ root }) => root));
   }
 
-  /** @param {import("./bubble.js").Action} action @param {StoredMessage} message */
-  #act(action, message) {
-    if (!this.#open) return;
-    const { client } = this.#open;
+  /** @param {import("./bubble.js").Action} action @param {ChatMessage} message @param {string} reaction */
+  #act(action, message, reaction) {
+    const [chat, client] = [/** @type {Chat} */ (this.#chat), this.#client];
+    if (action === "react") return this.#request("No reaction", chat.react(message, reaction));
     // The button is about to go, and would take the keyboard's focus with it.
     this.#find("[name=text]").focus({ preventScroll: true });
+    if (action === "retry" || action === "discard") return chat[action](message.id);
     if (action === "edit") return this.#edit(message);
     if (action === "cancel") return this.#request("Not stopped", client.cancel(message.to, message.id, { author: message.from }));
     if (this.#editing?.id === message.id) this.#edit();
     this.#request("Not deleted", client.delete(message.to, message.id));
   }
 
-  /** Begins to edit a message, or without one, ends that. @param {StoredMessage} [message] */
+  /** In a muted conversation only mentions count for the user's total. */
+  #toggleMute() {
+    const { room, prefs } = this.#chat?.snapshot().conversation ?? {};
+    if (room) this.#request("Not changed", this.#client.prefs(room, { alerts: prefs?.alerts === "all" ? "mentions" : "all" }));
+  }
+
+  /** Begins to edit a message, or without one, ends that. @param {ChatMessage} [message] */
   #edit(message) {
     if (message || this.#editing) this.#find("[name=text]").value = message ? textOf(message) : "";
     this.#editing = message;
@@ -150,26 +140,36 @@ export class Thread {
   #submit() {
     const [input, message] = [this.#find("[name=text]"), this.#editing];
     const text = input.value.trim();
-    if (!text || !this.#open) return;
+    if (!text) return;
     input.value = "";
     if (!message) return this.#send(text);
-    this.#request("Not edited", this.#open.client.edit(message.to, message.id, { text }));
+    this.#request("Not edited", this.#client.edit(message.to, message.id, { text }, { mentions: this.#mentionsIn(text) }));
     this.#edit();
+  }
+
+  /** Returns the members that a text names with `@`. @param {string} text */
+  #mentionsIn(text) {
+    const named = piecesOf(text).filter((_, index) => index % 2).map(userOf);
+    return this.#chat?.snapshot().members.map(({ user }) => user).filter((user) => named.includes(user));
   }
 
   /** @param {string} text */
   #send(text) {
-    if (!this.#open || !this.room) return;
-    const [{ client }, room, id] = [this.#open, this.room, crypto.randomUUID()];
-    const [key, start] = [keyOf({ from: this.#user, id }), startAt(client.node)];
-    this.#pending.set(key, { room, text });
-    const sent = client.send({ room }, { text, ...start }, { id });
-    countChatMessage({ from: this.#user, room, id }, sent);
-    sent.then(
-      ({ copies }) => this.#note(key, `${copies === 1 ? "1 copy" : `${copies} copies`} · ${duration(now() - start.at)}`),
-      () => this.#pending.delete(key),
-    );
-    this.#request(`“${text}” was not accepted`, sent);
+    if (!this.#chat || !this.room) return;
+    const [from, start] = [this.#user, startAt(this.#client.node)];
+    const id = this.#chat.send({ text, ...start }, { mentions: this.#mentionsIn(text) });
+    const accepted = new Promise((resolve, reject) => {
+      this.#unanswered.set(id, ({ error, copies }) => {
+        this.#unanswered.delete(id);
+        if (error) return reject(error);
+        resolve(undefined);
+        if (copies) this.#note(keyOf({ from, id }), `${copies === 1 ? "1 copy" : `${copies} copies`} · ${duration(now() - start.at)}`);
+      });
+    });
+    // The bubble shows a refusal.
+    accepted.catch(() => {});
+    countChatMessage({ from, room: this.room, id }, accepted);
+    this.#complain("");
     // Scroll to the newest message.
     this.#find(".messages").scrollTop = 0;
   }
@@ -183,7 +183,6 @@ export class Thread {
   /** @param {string} text */
   #complain(text) {
     write(this.#find(".complaint"), text);
-    this.draw();
   }
 
   /** @param {string} key @param {Element | string} note */
@@ -193,4 +192,9 @@ export class Thread {
     if (this.#notes.size > NOTES_MAX) this.#notes.delete(oldest);
     this.draw();
   }
+}
+
+/** @param {string} user @param {boolean} isOnline */
+function memberOf(user, isOnline) {
+  return make("span", `member ${isOnline ? "online" : ""}`, nameOf(user), make("span", "unseen", isOnline ? " is online. " : " is offline. "));
 }

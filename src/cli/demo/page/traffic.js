@@ -37,13 +37,13 @@ export function listenForTraffic(panes) {
   draw(panes);
 }
 
-/** Sends a message from the next user, so that all write to all in turn. Users who are away are skipped. @param {Pane[]} panes */
+/** Sends a message from the next user, so that all write to all in turn. Users who are offline are skipped. @param {Pane[]} panes */
 function sendNext(panes) {
   const from = panes[turns % panes.length];
   const step = 1 + (Math.floor(turns / panes.length) % (panes.length - 1));
   const to = panes[(turns + step) % panes.length];
   turns += 1;
-  if (!from.client) return;
+  if (!from.isOnline) return;
   const number = ledger.send(`${from.user} ${to.user}`, now());
   settle(number, from.client.send({ user: to.user }, { run, number }));
 }
@@ -77,7 +77,7 @@ export function countArrivals(client, user, isMember) {
 }
 
 /**
- * Counts a message of a chat, once for each other member that has a client.
+ * Counts a message of a chat, once for each other member on this page.
  * @param {{from: string, room: string, id: string}} message @param {Promise<unknown>} receipt
  */
 export function countChatMessage({ from, room, id }, receipt) {

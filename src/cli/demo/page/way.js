@@ -5,7 +5,7 @@ import { chip, duration, make, now } from "./dom.js";
 
 /** Where and when a message began, and the ring at that time. @typedef {{at: number, node?: string, digest: string}} Start */
 
-/** A message that took longer was kept for its reader or sent again. */
+/** A message that took longer has waited for its sender or its reader. */
 const DIRECT_MS = 1500;
 
 /** Returns what a message carries so that its readers can draw its route. @param {string | undefined} node @returns {Start} */
@@ -24,7 +24,7 @@ export async function drawWay(start, room, here) {
   const runs = (/** @type {string} */ id) => cluster.nodes.some((node) => node.id === id && node.state !== "stopped");
   const changed = start.digest !== cluster.ring.digest || !nodes.every(runs);
   if (changed || took > DIRECT_MS || !start.node || !owner) {
-    return make("span", "way", `${duration(took)}: ${changed ? "the ring has changed meanwhile" : "it was kept for its reader"}`);
+    return make("span", "way", `${duration(took)}: ${changed ? "a node came or went meanwhile" : "it waited for a connection"}`);
   }
   return make("span", "way", ...nodes.flatMap((node) => [" → ", chip(node)]).slice(1), ` · ${duration(took)}`);
 }

@@ -1,0 +1,207 @@
+// The live lists with a scripted node: the outbox, reactions of many users, jumps, typing, and a storage.
+
+import assert from "node:assert/strict";
+import { describe, it } from "node:test";
+
+import { refusal } from "../src/errors.js";
+import { createModel } from "../src/live/model.js";
+import { VERIFY_MS } from "../src/live/view.js";
+
+const DAY_MS = 24 * 3600 * 1000;
+const at = (offset) => ({ epoch: "e", offset });
+const message = (offset, more) => ({ type: "message", stream: "room:a", ...at(offset), from: "bob", id: `m${offset}`, body: offset, ts: offset, ...more });
+const row = (more) => ({ room: "a", rights: "rw", unread: 0, mentions: 0, read: at(1), data: {}, prefs: { alerts: "all", data: {} }, ...more });
+const page = (top, messages, more) => ({ top: at(top), messages, more: false, ...more });
+
+/** Returns the lists of alice with the open chat `a`. They are live with these messages, unless there are none. */
+function scripted(messages) {
+  const script = { now: 0, requests: [], saved: new Map() };
+  const storage = { saveUnsent: (unsent) => script.saved.set(unsent.id, unsent), dropUnsent: (id) => script.saved.delete(id) };
+  const request = (fields, done) => script.requests.push({ ...fields, done });
+  const model = createModel({ now: () => script.now, date: () => script.now, random: () => 1, user: () => "alice", storage, request });
+  const chat = model.open("a", { pageSize: 2 });
+  Object.assign(script, {
+    model,
+    chat,
+    /** Lets time pass, and takes the requests of one type. */
+    take(type, afterMs = 0) {
+      script.now += afterMs;
+      model.tick();
+      const taken = script.requests.filter((request) => request.type === type);
+      script.requests = script.requests.filter((request) => request.type !== type);
+      return taken;
+    },
+    /** Answers the one request of a type, and returns it. */
+    answer(type, reply, afterMs) {
+      const [request, ...others] = script.take(type, afterMs);
+      assert.deepEqual(others, []);
+      request.done(reply?.code && refusal(reply), reply);
+      model.tick();
+      return request;
+    },
+    hear(...frames) {
+      frames.forEach(model.hear);
+      model.tick();
+    },
+    shown: () => chat.snapshot().messages.map(({ body, state }) => (state ? `${body} ${state}` : body)),
+  });
+  if (messages) {
+    model.online();
+    script.answer("rooms", { rooms: [{ ...row(), top: at(messages.at(-1).offset) }] });
+    script.answer("history", page(messages.at(-1).offset, messages));
+  }
+  return script;
+}
+
+describe("an unsent message", () => {
+  it("shows at once, and without a break until the room's message replaces it", () => {
+    const { chat, answer, hear, shown, saved } = scripted([message(1)]);
+    const id = chat.send("hi", { mentions: ["bob"] });
+    assert.deepEqual([shown(), [...saved.keys()]], [[1, "hi pending"], [id]]);
+    assert.deepEqual(answer("send", {}).options, { id, mentions: ["bob"], silent: undefined });
+    assert.deepEqual([shown(), saved.size], [[1, "hi pending"], 0]);
+    hear(message(2), message(3, { from: "alice", id, body: "hi" }));
+    assert.deepEqual(shown(), [1, 2, "hi"]);
+  });
+
+  it("is not shown for ever if it was accepted long ago, before the page that the chat has", () => {
+    const { chat, model, answer, take, shown } = scripted([message(9)]);
+    chat.send("hi");
+    answer("send", { duplicate: true });
+    assert.equal(model.deadline(), 10_000);
+    take("send", 10_000);
+    assert.deepEqual(shown(), [9]);
+  });
+
+  it("keeps its place while it is refused for a time, and lets later ones pass when it has failed", () => {
+    const { chat, model, answer, take, shown, saved } = scripted([message(1)]);
+    const [first, second] = [chat.send("one"), chat.send("two")];
+    assert.equal(answer("send", { code: "unknown", retry: true }).body, "one");
+    assert.deepEqual([take("send"), shown()], [[], [1, "one pending", "two pending"]]);
+    assert.equal(answer("send", { code: "not_allowed" }, 200).body, "one");
+    // The first attempt may have been accepted.
+    assert.deepEqual([chat.snapshot().messages[1].error.definite, saved.get(first).error.code], [false, "not_allowed"]);
+    assert.equal(answer("send", { code: "too_large" }).body, "two");
+    model.outbox.retry(first);
+    assert.deepEqual(shown(), [1, "two failed", "one pending"]);
+    model.outbox.discard(second);
+    assert.deepEqual([shown(), [...saved.values()].map(({ state }) => state)], [[1, "one pending"], ["pending"]]);
+    assert.equal(answer("send", {}).options.id, first);
+  });
+
+  it("waits for a connection, also after its chat is closed", () => {
+    const { chat, model, take } = scripted();
+    chat.send("hi");
+    chat.close();
+    assert.deepEqual(take("send"), []);
+    model.online();
+    assert.equal(take("send").length, 1);
+  });
+
+  it("fails when the client ends, but stays pending in the storage", () => {
+    const { chat, model, take, shown, saved } = scripted([message(1)]);
+    const id = chat.send("hi");
+    const [{ done }] = take("send");
+    model.end(refusal({ code: "closed" }));
+    done(refusal({ code: "closed" }));
+    assert.deepEqual([shown(), saved.get(id).state], [[1, "hi failed"], "pending"]);
+  });
+
+  it("from the storage goes ahead of new ones, unless it is over a day old", () => {
+    const script = scripted();
+    const saved = (body, ts) => ({ state: "pending", from: "alice", id: body, to: { room: "a" }, body, ts });
+    script.now = DAY_MS + 10;
+    script.chat.send("new");
+    script.model.outbox.restore([saved("late", 20), saved("old", 5), saved("early", 15)]);
+    assert.deepEqual(script.shown(), ["old failed", "early pending", "late pending", "new pending"]);
+    script.model.online();
+    assert.deepEqual([0, 1, 2].map(() => script.answer("send", {}).body), ["early", "late", "new"]);
+  });
+
+  it("is refused at once if it is no JSON, or if too many wait", () => {
+    const { chat } = scripted();
+    for (const body of [undefined, 1n]) assert.throws(() => chat.send(body), { code: "bad_request" });
+    for (let id = 0; id < 256; id += 1) chat.send("", { id: `${id}` });
+    assert.throws(() => chat.send("", { id: "0" }), { code: "id_in_use" });
+    assert.throws(() => chat.send(""), { code: "queue_full" });
+  });
+});
+
+describe("a chat", () => {
+  const twenty = Array.from({ length: 20 }, (_, number) => `u${number}`);
+  const reacted = (offset, from, on, count) => ({ type: "reacted", stream: "room:a", ...at(offset), author: "bob", target: "m1", from, name: "x", on, count });
+
+  it("knows the user's own reaction among more users than a node names", () => {
+    const { chat, model, hear } = scripted([message(1, { reactions: { x: { count: 30, users: twenty } } })]);
+    const reaction = () => chat.snapshot().messages[0].reactions.x;
+    hear(reacted(2, "other", true, 31));
+    assert.deepEqual(reaction(), { count: 31, users: twenty, mine: false });
+    hear(reacted(3, "alice", true, 32));
+    assert.equal(chat.timeline.deadline(), Infinity);
+    hear({ type: "changed", stream: "room:a", ...at(4), message: message(1, { state: "edited", reactions: { x: { count: 32, users: twenty } } }) });
+    assert.deepEqual(reaction(), { count: 32, users: [...twenty, "alice"], mine: true });
+    assert.ok(chat.timeline.deadline() <= VERIFY_MS);
+    hear(reacted(5, "alice", false, 31));
+    assert.deepEqual([reaction(), model.snapshot().unread], [{ count: 31, users: twenty, mine: false }, 0]);
+  });
+
+  it("after a jump reads only what it shows, and misses no message that overtakes the last page", () => {
+    const { chat, answer, take, hear, shown } = scripted([message(8), message(9)]);
+    const outcomes = [];
+    chat.jumpTo({ from: "bob", id: "m5" }, (isShown) => outcomes.push(isShown));
+    answer("history", page(9, [message(5), message(6)], { more: true, newer: true }));
+    hear(message(10));
+    chat.markRead();
+    assert.deepEqual([outcomes, shown(), take("read", 200)[0].offset], [[true], [5, 6], 6]);
+    chat.timeline.loadNewer();
+    const [request] = take("history", 200);
+    hear(message(11));
+    request.done(undefined, page(10, [5, 6, 8, 9, 10].map((offset) => message(offset))));
+    assert.deepEqual([request.around.id, shown(), chat.snapshot().hasNewer], ["m6", [5, 6, 8, 9, 10, 11], false]);
+  });
+
+  it("says that the user is typing at most once in 3 s, and shows others for 6 s or until their message", () => {
+    const { chat, model, take, hear } = scripted([message(1)]);
+    const signals = (typing, afterMs) => (take("send", afterMs), chat.setTyping(typing), take("send").map(({ body }) => body.typing));
+    assert.deepEqual([[false, 0], [true, 0], [true, 2999], [true, 1], [false, 0], [false, 0]].map((step) => signals(...step)), [[], [true], [], [true], [false], []]);
+    const signal = (from, body = { typing: true }) => ({ type: "message", stream: "room:a", from, id: "t", body });
+    hear(signal("bob"), signal("alice"), signal("cy"), signal("di"), signal("di", { typing: false }), signal("ed", null));
+    assert.deepEqual(chat.snapshot().typing, ["bob", "cy"]);
+    hear(message(2));
+    assert.deepEqual([chat.snapshot().typing, model.deadline()], [["cy"], 9000]);
+    take("send", 6000);
+    assert.deepEqual(chat.snapshot().typing, []);
+    model.offline();
+    assert.deepEqual(signals(true, 0), []);
+  });
+
+  it("keeps the same messages while only somebody's presence changes, and unsubscribes with the last chat of its room", () => {
+    const { chat, model, answer, take, hear } = scripted([message(1)]);
+    const { messages } = chat.snapshot();
+    answer("subscribe", { bob: false, alice: true });
+    hear({ type: "presence_change", user: "bob", online: true }, { type: "presence_change", user: "stranger", online: true });
+    assert.deepEqual(chat.snapshot().online, ["alice", "bob"]);
+    assert.equal(chat.snapshot().messages, messages);
+    const other = model.open("a");
+    chat.close();
+    assert.deepEqual(take("unsubscribe"), []);
+    other.close();
+    assert.equal(take("unsubscribe").length, 1);
+  });
+
+  it("shows saved messages until the node answers, and never in place of the node's", () => {
+    const { chat, model, answer, shown } = scripted();
+    const saved = { messages: [message(1)], hasOlder: false, members: [], memberCount: 0 };
+    // A saved list may lack a room of which the user is a member by now.
+    model.list.restore([row({ room: "b", unread: 2 })]);
+    model.tick();
+    chat.restore(saved);
+    assert.deepEqual([chat.snapshot().status, shown(), model.snapshot().status, model.snapshot().unread], ["stale", [1], "stale", 2]);
+    model.online();
+    answer("rooms", { rooms: [{ ...row(), top: at(9) }] });
+    answer("history", page(9, [message(8), message(9)], { more: true }));
+    chat.restore(saved);
+    model.list.restore([]);
+    assert.deepEqual([chat.snapshot().status, shown(), model.snapshot().rooms], ["live", [8, 9], [row()]]);
+  });
+});

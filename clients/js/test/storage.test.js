@@ -1,0 +1,172 @@
+// The live lists with `ringpost/storage`, in a browser and with a real node.
+
+import assert from "node:assert/strict";
+import { after, afterEach, before, describe, it } from "node:test";
+import { isDeepStrictEqual } from "node:util";
+
+import { indexedStorage } from "../src/storage.js";
+import { Page } from "./support/browser.js";
+import { Cluster } from "./support/cluster.js";
+import { withoutBrowser } from "./support/platform.js";
+import { until } from "./support/wait.js";
+
+/** No node listens there. */
+const NOWHERE = "ws://127.0.0.1:1";
+
+it("a storage without IndexedDB says so once, and has nothing", async () => {
+  const errors = [];
+  const storage = indexedStorage({ user: "ann", onError: (error) => errors.push(error) });
+  storage.saveUnsent({ id: "m" });
+  storage.onDropped(() => {})();
+  assert.deepEqual([await storage.loadList(), await storage.loadOutbox(), errors.length], [undefined, [], 1]);
+  await storage.clear();
+});
+
+describe("the storage in a browser", { skip: withoutBrowser }, () => {
+  let cluster, node, page;
+
+  before(async () => {
+    cluster = await Cluster.start(1);
+    [node] = cluster.nodes;
+    page = await Page.open();
+  });
+  afterEach(() => assert.deepEqual(page.errors, []));
+  after(async () => {
+    await page?.stop();
+    await cluster?.stop();
+  });
+
+  async function call(method, path, body) {
+    const answer = await node.admin(path, { method, body: JSON.stringify(body), headers: { "content-type": "application/json" } });
+    assert.equal(answer.error, undefined);
+  }
+
+  const stored = async (room) => (await node.admin(`/v1/rooms/${room}/messages`)).messages.map(({ from, body }) => `${from}: ${body}`);
+
+  /** Makes a room with one message. It has the name of its first member. */
+  async function fill(user, ...others) {
+    await call("PATCH", `/v1/rooms/${user}/members`, { add: [user, ...others] });
+    await call("PATCH", `/v1/rooms/${user}/data`, { title: "Ours" });
+    await call("POST", "/v1/send", { from: "bot", to: { room: user }, id: "m", body: "hello" });
+  }
+
+  /** Makes a client with lists and a storage of its own, as a tab has, in the variable `name`. */
+  function tab(name, url, user, connectsAs = user) {
+    return page.run(`(async () => {
+      const [{ connect }, { conversations }, { indexedStorage }] = await Promise.all(["index", "live/index", "storage"].map((path) => import("/src/" + path + ".js")));
+      const errors = [];
+      const storage = indexedStorage({ user: "${user}", onError: ({ name }) => errors.push(name) });
+      const list = conversations(connect({ url: "${url}", user: "${connectsAs}", catchUp: false }), { storage });
+      window.${name} = { storage, errors, list, chat: list.open("${user}") };
+    })()`);
+  }
+
+  async function becomes(expression, expected) {
+    await until(expression, async () => isDeepStrictEqual(await page.run(expression), expected)).catch(async () => assert.deepEqual(await page.run(expression), expected));
+  }
+
+  const shows = (name, status, ...bodies) =>
+    becomes(`(({ status, messages }) => [status, ...messages.map(({ body, state }) => state ? body + " " + state : body)])(${name}.chat.snapshot())`, [status, ...bodies]);
+  /** Another storage of a user. It sees only what is written. */
+  const disk = (user) => `(await import("/src/storage.js")).indexedStorage({ user: "${user}" })`;
+  const reads = (user, what, expected) => becomes(`(async () => ${disk(user)}.${what})()`, expected);
+  const hasUnsent = (user, count) => reads(user, "loadOutbox().then(({ length }) => length)", count);
+  const hasChat = (user, is = true) => reads(user, `loadChat("${user}").then(Boolean)`, is);
+
+  it("a reload without a connection shows the last lists, and what is written then is sent once after the next one", async () => {
+    await fill("ann");
+    await tab("one", node.url, "ann");
+    await shows("one", "live", "hello");
+    await hasChat("ann");
+    await reads("ann", "loadList().then(Boolean)", true);
+    await page.reload();
+    await tab("one", NOWHERE, "ann");
+    await shows("one", "stale", "hello");
+    await becomes(`[one.list.snapshot().unread, one.chat.snapshot().conversation?.data.title]`, [1, "Ours"]);
+    await page.run(`one.chat.send("first", { id: "z" }), one.chat.send("second", { id: "a" })`);
+    await hasUnsent("ann", 2);
+    await page.reload();
+    await Promise.all([tab("one", node.url, "ann"), tab("two", node.url, "ann")]);
+    for (const name of ["one", "two"]) await shows(name, "live", "hello", "first", "second");
+    await hasUnsent("ann", 0);
+    assert.deepEqual(await stored("ann"), ["bot: hello", "ann: first", "ann: second"]);
+  });
+
+  it("two tabs keep each other's messages, and one that is discarded goes in both", async () => {
+    for (const name of ["one", "two"]) await tab(name, NOWHERE, "ben");
+    await page.run(`one.chat.send("of one", { id: "1" }), two.chat.send("of two", { id: "2" })`);
+    await hasUnsent("ben", 2);
+    await tab("three", NOWHERE, "ben");
+    await becomes("three.chat.snapshot().messages.length", 2);
+    await page.run(`three.chat.discard("1")`);
+    await shows("one", "loading");
+    await shows("two", "loading", "of two pending");
+  });
+
+  it("another user in the same browser neither sees nor sends what the first has left", async () => {
+    await fill("cy", "di");
+    await tab("one", NOWHERE, "cy");
+    await page.run(`one.chat.send("private")`);
+    await hasUnsent("cy", 1);
+    await hasUnsent("di", 0);
+    await page.reload();
+    // The page still believes in cy, but the cookie or the token is di's.
+    await tab("one", node.url, "cy", "di");
+    await shows("one", "live", "hello");
+    await page.run(`one.chat.send("mine")`);
+    await shows("one", "live", "hello", "mine");
+    assert.deepEqual(await stored("cy"), ["bot: hello", "di: mine"]);
+    await reads("cy", "loadOutbox().then((all) => all.map(({ body }) => body))", ["private"]);
+  });
+
+  it("after a logout nothing is left, and another tab saves no more", async () => {
+    for (const name of ["one", "two"]) await tab(name, NOWHERE, "ed");
+    await page.run(`two.chat.send("before")`);
+    await hasUnsent("ed", 1);
+    await page.run("one.storage.clear()");
+    await page.run(`two.chat.send("after"), two.storage.loadOutbox()`);
+    await hasUnsent("ed", 0);
+  });
+
+  it("keeps the latest 50 messages of 20 chats, and none of a room that has left the list", async () => {
+    await page.run(`(async () => {
+      const storage = ${disk("flo")};
+      const rooms = Array.from({ length: 25 }, (_, number) => ({ room: "r" + (10 + number) }));
+      for (const { room } of rooms) storage.saveChat(room, { messages: Array.from({ length: 60 }, (_, body) => ({ body })), hasOlder: false });
+      storage.saveList(rooms.slice(0, -1));
+    })()`);
+    await reads("flo", `loadChat("r33").then((chat) => chat && [chat.messages.length, chat.messages[0].body, chat.hasOlder])`, [50, 10, true]);
+    const kept = await page.run(`(async () => {
+      const storage = ${disk("flo")};
+      return Promise.all(["r13", "r14", "r34"].map(async (room) => !!(await storage.loadChat(room))));
+    })()`);
+    assert.deepEqual(kept, [false, true, false]);
+  });
+
+  it("on a full disk a message takes the place of the lists, and one that does not fit is still sent", async () => {
+    await fill("gus");
+    await tab("one", node.url, "gus");
+    await hasChat("gus");
+    await page.run(`{
+      const { put } = IDBObjectStore.prototype;
+      window.refusals = 1;
+      IDBObjectStore.prototype.put = function (...record) {
+        if (this.name === "outbox" && window.refusals-- > 0) throw new DOMException("full", "QuotaExceededError");
+        return put.apply(this, record);
+      };
+    }`);
+    await page.run("one.list.close()");
+    await tab("two", NOWHERE, "gus");
+    await page.run(`two.chat.send("fits")`);
+    await hasUnsent("gus", 1);
+    await hasChat("gus", false);
+    await page.run("refusals = Infinity");
+    await tab("three", node.url, "gus");
+    await shows("three", "live", "hello", "fits");
+    await page.run(`three.chat.send("does not")`);
+    await shows("three", "live", "hello", "fits", "does not");
+    assert.deepEqual(await page.run("two.errors"), []);
+    await page.run(`two.chat.send("nor this")`);
+    await becomes("two.errors", ["QuotaExceededError"]);
+  });
+});
