@@ -88,7 +88,7 @@ export interface ChatSnapshot<Body = any> {
 }
 
 export interface ChatOptions {
-  /** Number of messages at the start, and for each `loadOlder` and `loadNewer`. Default: 50. */
+  /** Number of messages at the start, and for each `loadOlder` and `loadNewer`. Default: 50. More than 1000 counts as 1000. */
   pageSize?: number;
   /** With more messages than this, and those of `loadOlder`, a new one drops the oldest from the snapshot. Default: 1000. */
   messagesMax?: number;
@@ -128,7 +128,7 @@ export interface Chat<Body = any> extends Store<ChatSnapshot<Body>> {
   loadNewer: () => void;
   /**
    * Shows the messages around this one, or without one, the latest. Resolves with `true` when the snapshot has them. With `false`:
-   * the message is not found, the request was refused, or another jump or `close` came first.
+   * the message is not found, the request was refused, or another jump or `close` came first. A malformed message does not make the chat fail.
    */
   jumpTo: (message?: MessageRef) => Promise<boolean>;
   /**

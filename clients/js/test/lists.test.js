@@ -12,7 +12,7 @@ import { conversations, readersOf } from "../src/live/index.js";
 import { listen, numbers } from "./support/clients.js";
 import { Cluster } from "./support/cluster.js";
 import { binary, withoutCluster } from "./support/platform.js";
-import { until } from "./support/wait.js";
+import { until, within } from "./support/wait.js";
 
 /** Starts nodes that end with the test, and returns the first. */
 async function start(test, count, flags, tokenOf) {
@@ -200,6 +200,26 @@ describe("a chat on two nodes", { skip: withoutCluster }, () => {
       if (hasNewer && !isLoadingNewer) chat.loadNewer();
     });
     await becomes(ids, numbers(31).map((number) => `m${number}`));
+  });
+
+  it("stays live after a jump to something that is no message", async (test) => {
+    const { ann, ben } = await pair(test, "malformed");
+    const ids = ["", "x".repeat(65), "x".repeat(70_000), "\ud800", 7, null];
+    const targets = [...ids.map((id) => ({ from: ann.user, id })), { from: "", id: "m" }, ben.now().conversation.read, "m"];
+    for (const [number, target] of targets.entries()) {
+      assert.equal(await within(`jump ${number}`, ben.chat.jumpTo(target)), false);
+      ann.chat.send(number);
+      await becomes(() => [ben.now().status, ben.now().error, ben.bodies().at(-1)], ["live", undefined, number]);
+    }
+  });
+
+  it("loads older messages with a page size above the nodes' limit", async (test) => {
+    const { ann, ben } = await pair(test, "pages");
+    // Only two of them fit into a page.
+    for (const number of numbers(6)) await ann.client.send({ room: "pages" }, `${number}`.padEnd(30_000));
+    const chat = ben.list.open("pages", { pageSize: 2000 });
+    chat.subscribe(({ hasOlder, isLoadingOlder }) => hasOlder && !isLoadingOlder && chat.loadOlder());
+    await becomes(() => [chat.snapshot().status, chat.snapshot().messages.length], ["live", 6]);
   });
 
   it("shows a refused message as failed, and sends it again when asked", async (test) => {

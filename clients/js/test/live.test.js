@@ -160,6 +160,35 @@ describe("a chat", () => {
     assert.deepEqual([request.around.id, shown(), chat.snapshot().hasNewer], ["m6", [5, 6, 8, 9, 10, 11], false]);
   });
 
+  it("goes on when a page of older or newer messages is refused", () => {
+    for (const load of ["loadOlder", "loadNewer"]) {
+      const { chat, answer, take } = scripted([message(9)]);
+      const middle = page(9, [message(5)], { more: true, newer: true });
+      chat.jumpTo({ from: "bob", id: "m5" }, () => {});
+      answer("history", middle);
+      chat.timeline[load]();
+      answer("history", { code: "bad_request" }, 200);
+      answer("history", load === "loadOlder" ? middle : page(9, [message(9)]), 5000);
+      const { status, isLoadingOlder, isLoadingNewer } = chat.snapshot();
+      assert.deepEqual([status, isLoadingOlder, isLoadingNewer, take("history", 5000)], ["live", false, false, []]);
+    }
+  });
+
+  it("fails if its latest messages are refused, too, and the next jump loads it again", () => {
+    const { chat, answer, shown } = scripted([message(8)]);
+    const outcomes = [];
+    chat.jumpTo({ from: "bob", id: "m5" }, (isShown) => outcomes.push(isShown));
+    answer("history", { code: "not_allowed" });
+    answer("history", { code: "not_allowed" });
+    chat.jumpTo(undefined, (isShown) => outcomes.push(isShown));
+    assert.deepEqual(outcomes, [false]);
+    answer("history", { code: "not_allowed" });
+    assert.deepEqual([outcomes, chat.snapshot().status], [[false, false], "failed"]);
+    chat.jumpTo(undefined, (isShown) => outcomes.push(isShown));
+    answer("history", page(9, [message(8), message(9)]));
+    assert.deepEqual([outcomes, chat.snapshot().status, shown()], [[false, false, true], "live", [8, 9]]);
+  });
+
   it("says that the user is typing at most once in 3 s, and shows others for 6 s or until their message", () => {
     const { chat, model, take, hear } = scripted([message(1)]);
     const signals = (typing, afterMs) => (take("send", afterMs), chat.setTyping(typing), take("send").map(({ body }) => body.typing));

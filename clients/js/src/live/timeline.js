@@ -38,7 +38,7 @@ export class Timeline extends View {
   constructor(host, room, { pageSize, messagesMax }) {
     super(host);
     this.#stream = `room:${room}`;
-    this.#pageSize = pageSize;
+    this.#pageSize = Math.min(pageSize, PAGE_MAX);
     this.#messagesMax = messagesMax;
   }
 
@@ -81,7 +81,8 @@ export class Timeline extends View {
 
   /** Shows a message, or the latest ones. @param {MessageRef | undefined} to @param {(isShown: boolean) => void} done */
   jumpTo(to, done) {
-    const isShown = this.top && (to ? this.get(to) : !this.hasNewer);
+    // A chat that has failed gets no new messages, so the jump has to load it again.
+    const isShown = this.top && this.error?.retry !== false && (to ? this.get(to) : !this.hasNewer);
     const wasJumping = this.#jump;
     this.endJump(false);
     // Otherwise the refusal of an earlier load would end this jump at once.
@@ -158,13 +159,14 @@ export class Timeline extends View {
   }
 
   /**
-   * Asks for the page before a message. Returns nothing, and has the view loaded again, if the page is of another epoch.
+   * Asks for the page before a message. Returns nothing, and has the view loaded again, if the page is refused or of another epoch.
    * @param {Line} line @param {Position} top
-   * @returns {Generator<Frame, History | undefined, History>}
+   * @returns {Generator<Frame, History | undefined, History | undefined>}
    */
   *#before({ message }, top) {
     const page = yield { type: "history", stream: this.#stream, limit: this.#pageSize, before: positionOf(message) };
-    if (page.recovered !== false && page.top.epoch === top.epoch) return page;
+    if (!page) this.wantsOlder = false;
+    else if (page.recovered !== false && page.top.epoch === top.epoch) return page;
     this.invalidate();
   }
 

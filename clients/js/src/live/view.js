@@ -8,7 +8,11 @@ import { createBackoff } from "../backoff.js";
 
 /** @typedef {import("../errors.js").RingpostError} RingpostError */
 /** @typedef {{type: string, [field: string]: any}} Frame */
-/** A series of requests: it yields each, and gets its reply. For a page around a message that is not found, it gets nothing. @typedef {Generator<Frame, void, any>} Job */
+/**
+ * A series of requests: it yields each, and gets its reply. If a page around or before a message is refused for good, it gets
+ * nothing: the refusal may be about that place alone, so the view does not fail.
+ * @typedef {Generator<Frame, void, any>} Job
+ */
 /**
  * What the views need of their surroundings.
  * - `now`, `date`: the monotonic clock, and the wall clock
@@ -141,7 +145,7 @@ export class View {
     if (!done) {
       return this.host.request(value, (error, reply) => {
         if (running !== this.#running) return;
-        if (error && !(value.around && error.code === "not_found")) this.#fail(error);
+        if (error && (error.retry || !(value.around || value.before))) this.#fail(error);
         else this.#step(error ? undefined : reply);
       });
     }
