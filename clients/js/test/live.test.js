@@ -189,6 +189,17 @@ describe("a chat", () => {
     assert.deepEqual([outcomes, chat.snapshot().status, shown()], [[false, false, true], "live", [8, 9]]);
   });
 
+  it("keeps its snapshot if a page is asked for again, so that a subscriber of a failed chat does not loop", () => {
+    const { chat, model, answer } = scripted([message(9)]);
+    chat.jumpTo({ from: "bob", id: "m5" }, () => {});
+    answer("history", page(9, [message(5)], { more: true, newer: true }));
+    model.end(refusal({ code: "closed" }));
+    for (const load of ["loadOlder", "loadNewer"]) {
+      const [first, second] = [0, 1].map(() => (chat.timeline[load](), chat.snapshot()));
+      assert.equal(second, first);
+    }
+  });
+
   it("says that the user is typing at most once in 3 s, and shows others for 6 s or until their message", () => {
     const { chat, model, take, hear } = scripted([message(1)]);
     const signals = (typing, afterMs) => (take("send", afterMs), chat.setTyping(typing), take("send").map(({ body }) => body.typing));

@@ -69,14 +69,15 @@ export class Timeline extends View {
 
   /** Asks for one more page of older messages. */
   loadOlder() {
+    // A subscriber may call this for each snapshot. If each call made a new one, they would never end.
+    this.version += +(this.wantsOlder !== this.hasOlder);
     this.wantsOlder = this.hasOlder;
-    this.version += 1;
   }
 
   /** Asks for one more page of newer messages. */
   loadNewer() {
+    this.version += +(this.wantsNewer !== this.hasNewer);
     this.wantsNewer = this.hasNewer;
-    this.version += 1;
   }
 
   /** Shows a message, or the latest ones. @param {MessageRef | undefined} to @param {(isShown: boolean) => void} done */
