@@ -379,6 +379,40 @@ describe("a muted room of the demo page", { skip: withoutBrowser }, () => {
   });
 });
 
+describe("a visitor of the demo page", { skip: withoutBrowser }, () => {
+  /** @type {Demo} */
+  let demo;
+  const alice = (selector) => `${pane("alice")} ${selector}`;
+  const has = (selector, text) => until(`${selector} shows ${text}`, async () => (await demo.text(selector)) === text);
+
+  before(async () => {
+    demo = await Demo.open(2);
+  });
+  after(() => demo?.stop());
+  afterEach(() => assert.deepEqual(demo.errors, []));
+
+  it("has a draft in each room, which outlasts an edit and ends when it is sent", async () => {
+    const draft = () => demo.run(`document.querySelector("${alice("[name=text]")}").value`);
+    await demo.choose(PRIVATE, "alice");
+    await demo.write("alice", "sent");
+    await demo.last("alice", { text: "sent", state: "complete" });
+    await demo.type("private");
+    await demo.choose("lobby", "alice");
+    assert.equal(await draft(), "");
+    await demo.choose(PRIVATE, "alice");
+    assert.equal(await draft(), "private");
+    await demo.click(alice(".bubble:last-child [data-action=edit]"));
+    await demo.type("!");
+    await demo.press("Enter");
+    await demo.last("alice", { text: "sent!" });
+    assert.equal(await draft(), "private");
+    await demo.press("Enter");
+    await demo.choose("lobby", "alice");
+    await demo.choose(PRIVATE, "alice");
+    assert.equal(await draft(), "");
+  });
+});
+
 describe("the Content-Security-Policy of the demo page", { skip: withoutBrowser }, () => {
   it("blocks inline scripts and foreign hosts", async () => {
     const demo = await Demo.open(2);

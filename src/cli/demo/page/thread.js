@@ -28,6 +28,8 @@ export class Thread {
   #unanswered = new Map();
   /** The message whose text is in the form. @type {ChatMessage | undefined} */
   #editing;
+  /** What the user has typed and not sent, by room. @type {Map<string | undefined, string>} */
+  #drafts = new Map();
   #user;
   #client;
   #find;
@@ -43,7 +45,10 @@ export class Thread {
       this.#submit();
     });
     this.#find(".write").addEventListener("keydown", (/** @type {KeyboardEvent} */ { key }) => key === "Escape" && this.#edit());
-    input.addEventListener("input", () => this.#chat?.setTyping(!!input.value && !this.#editing));
+    input.addEventListener("input", () => {
+      if (!this.#editing) this.#drafts.set(this.room, input.value);
+      this.#chat?.setTyping(!!input.value && !this.#editing);
+    });
     this.#find(".editing button").addEventListener("click", () => this.#edit());
     this.#find(".older").addEventListener("click", () => this.#chat?.loadOlder());
     this.#find(".mute").addEventListener("click", () => this.#toggleMute());
@@ -128,9 +133,9 @@ export class Thread {
     if (room) this.#request("Not changed", this.#client.prefs(room, { alerts: prefs?.alerts === "all" ? "mentions" : "all" }));
   }
 
-  /** Begins to edit a message, or without one, ends that. @param {ChatMessage} [message] */
+  /** Begins to edit a message, or without one, goes back to the room's draft. @param {ChatMessage} [message] */
   #edit(message) {
-    if (message || this.#editing) this.#find("[name=text]").value = message ? textOf(message) : "";
+    this.#find("[name=text]").value = message ? textOf(message) : (this.#drafts.get(this.room) ?? "");
     this.#editing = message;
     this.#find(".editing").hidden = !message;
     write(this.#find(".write [type=submit]"), message ? "Save" : "Send");
@@ -142,7 +147,10 @@ export class Thread {
     const text = input.value.trim();
     if (!text) return;
     input.value = "";
-    if (!message) return this.#send(text);
+    if (!message) {
+      this.#drafts.delete(this.room);
+      return this.#send(text);
+    }
     this.#request("Not edited", this.#client.edit(message.to, message.id, { text }, { mentions: this.#mentionsIn(text) }));
     this.#edit();
   }
