@@ -411,6 +411,24 @@ describe("a visitor of the demo page", { skip: withoutBrowser }, () => {
     await demo.choose(PRIVATE, "alice");
     assert.equal(await draft(), "");
   });
+
+  it("is told what waits for a connection, and not who is offline", async () => {
+    await demo.choose(ASSISTED, "alice");
+    await demo.seesOnline("alice", "bob");
+    await demo.click(alice(".network"));
+    await has(alice(".members"), "Assistant. Bob. ");
+    await demo.click(alice(".reactions button"));
+    await has(alice(".waiting"), "1 change waits for a connection");
+    await demo.click(alice(".mute"));
+    await has(alice(".waiting"), "2 changes wait for a connection");
+    assert.equal(await demo.text(alice(".unloaded:not([hidden])")), "");
+    await demo.click(alice("[data-room=lobby] button"));
+    assert.match(await demo.text(alice(".unloaded:not([hidden])")), /when there is a connection/);
+    await demo.click(alice(".network"));
+    await has(alice(".muted .title"), "Node failures");
+    await demo.seesOnline("alice", "bob");
+    assert.deepEqual(await demo.texts(alice(":is(.waiting, .unloaded:not([hidden]))")), [""]);
+  });
 });
 
 describe("the Content-Security-Policy of the demo page", { skip: withoutBrowser }, () => {

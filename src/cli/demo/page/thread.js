@@ -30,6 +30,8 @@ export class Thread {
   #editing;
   /** What the user has typed and not sent, by room. @type {Map<string | undefined, string>} */
   #drafts = new Map();
+  /** The number of reactions and other changes that have no receipt yet. */
+  #waiting = 0;
   #user;
   #client;
   #find;
@@ -89,9 +91,15 @@ export class Thread {
     write(this.#find(".owner"), ...(owner ? ["stored on ", chip(owner)] : []));
     write(this.#find(".mute"), isMuted ? "Unmute" : "Mute");
     const others = members.filter(({ user }) => user !== this.#user);
-    write(this.#find(".members"), ...others.map(({ user }) => memberOf(user, user === ASSISTANT || online.includes(user))));
+    // The user is a member, too. So nobody is online only while the chat does not know who is.
+    const isOnline = (/** @type {string} */ user) => (online.length ? user === ASSISTANT || online.includes(user) : undefined);
+    write(this.#find(".members"), ...others.map(({ user }) => memberOf(user, isOnline(user))));
     write(this.#find(".typing"), typing.length ? `${typing.map(nameOf).join(" and ")} ${typing.length > 1 ? "are" : "is"} typing` : "");
     this.#find(".older").hidden = !hasOlder;
+    const isConnected = this.#client.state === "connected";
+    this.#find(".unloaded").hidden = isConnected || status !== "loading";
+    const waiting = isConnected ? 0 : this.#waiting;
+    write(this.#find(".waiting"), waiting ? `${waiting} ${waiting > 1 ? "changes wait" : "change waits"} for a connection` : "");
     this.#find(".messages").setAttribute("aria-busy", String(status !== "live"));
     const isAssisted = room === ASSISTED_ROOM && this.#user !== AGENT && status === "live";
     this.#find(".suggestion").hidden = !isAssisted || !!this.#editing || messages.some(({ state }) => state === "open");
@@ -182,10 +190,17 @@ export class Thread {
     this.#find(".messages").scrollTop = 0;
   }
 
-  /** Shows why a request fails, if it does. @param {string} what @param {Promise<unknown>} receipt */
+  /** Shows that a request waits for a connection, and why it fails, if it does. @param {string} what @param {Promise<unknown>} receipt */
   #request(what, receipt) {
     this.#complain("");
-    receipt.catch((error) => this.#complain(`${what}: ${error.message}`));
+    this.#countWaiting(1);
+    receipt.catch((error) => this.#complain(`${what}: ${error.message}`)).finally(() => this.#countWaiting(-1));
+  }
+
+  /** @param {number} more */
+  #countWaiting(more) {
+    this.#waiting += more;
+    this.draw();
   }
 
   /** @param {string} text */
@@ -202,7 +217,8 @@ export class Thread {
   }
 }
 
-/** @param {string} user @param {boolean} isOnline */
+/** @param {string} user @param {boolean | undefined} isOnline undefined if it is not known */
 function memberOf(user, isOnline) {
+  if (isOnline === undefined) return make("span", "member unknown", nameOf(user), make("span", "unseen", ". "));
   return make("span", `member ${isOnline ? "online" : ""}`, nameOf(user), make("span", "unseen", isOnline ? " is online. " : " is offline. "));
 }
