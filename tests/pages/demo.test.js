@@ -429,6 +429,19 @@ describe("a visitor of the demo page", { skip: withoutBrowser }, () => {
     await demo.seesOnline("alice", "bob");
     assert.deepEqual(await demo.texts(alice(":is(.waiting, .unloaded:not([hidden]))")), [""]);
   });
+
+  it("sees all of the ring's labels, also if they are long and at one place", async () => {
+    const cutOff = await demo.run(`Promise.all([import("/cluster.js"), import("/ring.js")]).then(([{ cluster }, { drawRing }]) => {
+      const rooms = ["A long title of a room", "A second", "A third"];
+      return [0, 0.25, 0.5, 0.75].filter((at) => {
+        for (const room of rooms) cluster.places.set(room, { at });
+        drawRing([], rooms);
+        const [ring, marks] = ["ring", "marks"].map((id) => document.getElementById(id).getBoundingClientRect());
+        return Math.max(ring.left - marks.left, ring.top - marks.top, marks.right - ring.right, marks.bottom - ring.bottom) > 1;
+      });
+    })`);
+    assert.deepEqual(cutOff, []);
+  });
 });
 
 describe("the Content-Security-Policy of the demo page", { skip: withoutBrowser }, () => {

@@ -12,6 +12,8 @@ const RIM = 112;
 const NODES = 56;
 const NODE_SIZE = 20;
 const LABELS = 127;
+/** Half the width and half the height of the drawing, unless its labels need more. */
+const [HALF_WIDTH, HALF_HEIGHT] = [180, 140];
 
 /** Digest of the ring that is drawn. */
 let drawn = "";
@@ -25,9 +27,18 @@ export function drawRing(people, rooms) {
   const labels = [];
   const marks = people.flatMap(({ user, node }) => markOf(user, "user", node, labels));
   byId("marks").replaceChildren(...marks, ...rooms.flatMap((room) => markOf(room, "room", undefined, labels)));
+  fitLabels();
   const shares = cluster.ring.nodes.map((id) => `${id} ${percent(cluster.members.get(id)?.share ?? 0)}`);
   const owned = people.map(({ user }) => `${user} at ${ownerOf(user) ?? "nobody"}`);
   byId("ring").setAttribute("aria-label", `The ring: ${[...shares, ...owned].join(", ") || "empty"}`);
+}
+
+/** Enlarges the drawing where long or stacked labels would be cut off. The ring stays in the middle. */
+function fitLabels() {
+  const { x, y, width, height } = byId("marks").getBBox();
+  const side = Math.max(HALF_WIDTH, -x, x + width);
+  const [top, bottom] = [Math.min(-HALF_HEIGHT, y), Math.max(HALF_HEIGHT, y + height)];
+  byId("ring").setAttribute("viewBox", `${-side} ${top} ${2 * side} ${bottom - top}`);
 }
 
 /** Returns a path for each node, with an arc for each run of its parts. @param {import("./cluster.js").Ring} ring */
