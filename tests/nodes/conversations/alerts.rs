@@ -58,9 +58,8 @@ fn mentions_follow_the_changes_of_their_messages_and_alerts_select_what_the_tota
     }
 
     let users = |count| {
-        json!(Vec::from_iter(
-            (0..count).map(|number| format!("u{number}"))
-        ))
+        let users = (0..count).map(|number| format!("u{number}"));
+        users.collect::<Value>()
     };
     for (wrong, code) in [
         (say("3", users(51)), "too_large"),

@@ -21,7 +21,8 @@ pub fn outline(page: &Value) -> (Vec<u64>, bool, bool) {
         .unwrap_or_else(|| panic!("{page}"));
     let ids = messages
         .iter()
-        .map(|message| message["id"].as_str().unwrap().parse().unwrap());
+        .map(|message| message["id"].as_str().expect("an id"))
+        .map(|id| id.parse().expect("a number"));
     (ids.collect(), page["more"] == true, page["newer"] == true)
 }
 

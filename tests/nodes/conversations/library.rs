@@ -47,8 +47,11 @@ fn a_handle_sets_data_and_settings_mentions_reacts_and_appends_parts() {
         let all = room.patch_data(&data(r#"{"a":null}"#)).await.unwrap();
         assert_eq!(all.as_str(), r#"{"b":2}"#);
         assert_eq!(room.data().await.unwrap(), all);
-        let set = room.patch_prefs(&bob, &prefs).await.unwrap();
-        assert_eq!((set.alerts, &set.data), (Alerts::Mentions, &prefs.data));
+        let stored = room.patch_prefs(&bob, &prefs).await.unwrap();
+        assert_eq!(
+            (stored.alerts, &stored.data),
+            (Alerts::Mentions, &prefs.data)
+        );
 
         for (id, mentions, silent) in [
             ("plain", None, false),
@@ -67,7 +70,7 @@ fn a_handle_sets_data_and_settings_mentions_reacts_and_appends_parts() {
         let list = handle.rooms_of(&bob, RoomsQuery::default()).await.unwrap();
         let entry = &list.rooms[0];
         assert_eq!((entry.unread, entry.mentions, list.unread), (2, 1, 1));
-        assert_eq!((&entry.data, &entry.prefs), (&all, &set));
+        assert_eq!((&entry.data, &entry.prefs), (&all, &stored));
         assert_eq!(entry.last.as_ref().unwrap().message.id(), "named");
     });
 

@@ -18,9 +18,10 @@ impl Chat {
         let keys = KeyFile::of(&[&issuer]);
         let cluster = Cluster::reserve(2).with(&["--jwt-keys", keys.name()]);
         let cluster = cluster.with_rules("").started();
-        for (room, users) in rooms.as_object().unwrap() {
-            for user in users.as_array().unwrap() {
-                let target = format!("/v1/rooms/{room}/members/{}", user.as_str().unwrap());
+        for (room, users) in rooms.as_object().expect("rooms by name") {
+            for user in users.as_array().expect("a list of users") {
+                let user = user.as_str().expect("a user id");
+                let target = format!("/v1/rooms/{room}/members/{user}");
                 cluster.nodes[0].call_admin("PUT", &target, "{}");
             }
         }
@@ -74,7 +75,8 @@ fn ended(client: &mut Client, count: usize) -> Vec<String> {
             .find(PATIENCE, |event| event["type"] == "error")
             .expect("a subscription ends");
         assert_eq!(error["code"], "not_allowed", "{error}");
-        users.push(error["presence"]["user"].as_str().unwrap().to_owned());
+        let user = error["presence"]["user"].as_str().expect("a user id");
+        users.push(user.to_owned());
     }
     users.sort();
     users
