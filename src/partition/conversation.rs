@@ -139,7 +139,13 @@ impl Conversation<'_> {
         let tally = before.as_ref().unwrap_or(tally);
         let counter = (self.copy).counter_for_one(tally, &self.room, member, self.committed);
         let unread = counter.unread(user, member);
-        (unread, counter.mentions(user, member).min(unread))
+        // The stream loses a message before its drop is committed. Only the latest membership has that mention then.
+        let latest = (self.copy).member_record(&self.room, &Key::Member(user.clone()));
+        let dropped = &latest
+            .map_or(member, |(latest, _)| latest)
+            .details
+            .mentioned;
+        (unread, counter.mentions(user, member, dropped).min(unread))
     }
 
     /// Returns what a member's list shows of this room, or `None` if the user is no member. It

@@ -20,6 +20,7 @@ use super::keyed::Key;
 use super::log::PartitionLog;
 use super::member::MembershipRecord;
 use super::meta::{Mentions, MessageState};
+use super::number_set::NumberSet;
 use super::operation::Operation;
 use super::stream::{Entry, Stream};
 use super::tally::{Number, Run, Tally};
@@ -121,9 +122,9 @@ impl<F: Fn(Number, Number) -> u64> Counter<'_, F> {
         (self.counted)(count, self.last).saturating_sub(not_news) + begun
     }
 
-    /// Returns the number of those that mention the member.
-    pub fn mentions(&self, user: &UserId, member: &MembershipRecord) -> u64 {
-        let dropped = &member.details.mentioned;
+    /// Returns the number of those that mention the member. `dropped` has the numbers of the mentions that the
+    /// stream has lost.
+    pub fn mentions(&self, user: &UserId, member: &MembershipRecord, dropped: &NumberSet) -> u64 {
         let is_news = |entry: &&Entry| {
             (member.count + 1..=self.last).contains(&entry.number)
                 && entry.state_as_of(self.through) != Some(MessageState::Open)

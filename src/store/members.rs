@@ -120,7 +120,7 @@ impl PartitionLog {
         }
     }
 
-    pub(super) fn member_record(
+    pub(crate) fn member_record(
         &self,
         room: &StreamKey,
         key: &Key,

@@ -43,9 +43,6 @@ pub enum Excuse {
     MissedRemoved,
     /// A member has missed a message: the room has dropped it, and the client was told of the gap.
     MissedDropped,
-    /// A count of mentions is too low: the owner had dropped messages, and had not committed that yet. The committed membership
-    /// does not have their mentions, and the stream no longer has them.
-    MentionWhileDropping,
     /// A client counts a reaction of an erased user: its message is only in the archive, and readers get no event for those.
     ErasedInArchive,
     /// One copy with `--min-copies auto`: the map had fewer than three members while the message was on its way.

@@ -141,16 +141,13 @@ impl World {
         let read_before = standing.counts_from(loss);
         // After a loss, a message may be stored a second time.
         let (most, is_lost) = (2 * room.messages.len(), loss.is_since(read_before));
-        let is_dropping = room.dropping_until >= asked;
         let is_right = allowed.contains(&unread)
             || (*allowed.end()..=most).contains(&unread) && self.excuse(Excuse::StateLost, is_lost);
         if !is_right {
             return Err(format!("unread must be in {allowed:?}"));
         }
         let is_right = mentioning.contains(&mentions)
-            || mentions > *mentioning.end() && self.excuse(Excuse::StateLost, is_lost)
-            || mentions < *mentioning.start()
-                && self.excuse(Excuse::MentionWhileDropping, is_dropping);
+            || mentions > *mentioning.end() && self.excuse(Excuse::StateLost, is_lost);
         (is_right && mentions <= unread)
             .then_some(())
             .ok_or_else(|| format!("mentions must be in {mentioning:?}, and at most unread"))

@@ -300,9 +300,6 @@ impl World {
                     if let Some(copy) = partition.copy() {
                         room.note_order(copy, self.now);
                     }
-                    if let Some((copy, committed)) = partition.served() {
-                        room.note_drops(copy, committed, self.now);
-                    }
                 });
         }
     }

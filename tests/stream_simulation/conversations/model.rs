@@ -67,10 +67,6 @@ pub struct Conversation {
     pub amended: BTreeSet<usize>,
     pub reads: Vec<Read>,
     pub patches: Patches,
-    /// Until this time an owner had dropped messages without having committed that. `u64::MAX` while that lasts.
-    pub dropping_until: u64,
-    /// The floor that an owner had when all its operations were last committed.
-    committed_floor: u64,
     orders: BTreeMap<EpochId, Order>,
     acceptances: Vec<Acceptance>,
     /// The messages with the versions that copies have had. A message that was not committed may get another one.
@@ -119,8 +115,6 @@ impl Conversation {
             amended: BTreeSet::new(),
             reads: Vec::new(),
             patches: Patches::default(),
-            dropping_until: 0,
-            committed_floor: 0,
             orders: BTreeMap::new(),
             acceptances: Vec::new(),
             versions: BTreeSet::new(),
@@ -161,16 +155,6 @@ impl Conversation {
                     at: now,
                 });
             }
-        }
-    }
-
-    /// Notes whether an owner has a drop of messages that is not committed.
-    pub fn note_drops(&mut self, copy: &PartitionLog, committed: u64, now: u64) {
-        if committed == copy.end() {
-            self.committed_floor = copy.floor(&self.key);
-            self.dropping_until = self.dropping_until.min(now);
-        } else if copy.floor(&self.key) > self.committed_floor {
-            self.dropping_until = u64::MAX;
         }
     }
 

@@ -5,7 +5,8 @@ use crate::id::RoomName;
 use crate::partition::member_log::MemberLog;
 use crate::partition::{Conversation, MemberChangeKind, MemberUpdate, ReadError};
 use crate::store::{
-    Account, Eviction, Evictor, IndexChange, SavedStream, Shortage, Summary, Value, Versioned,
+    Account, Eviction, Evictor, IndexChange, Mentions, Meta, SavedStream, Shortage, Summary, Value,
+    Versioned,
 };
 
 fn user(name: &str) -> UserId {
@@ -463,6 +464,43 @@ fn a_message_counts_until_its_delete_is_committed() {
             committed,
         };
         assert_eq!(conversation.summary(&user("ann")).unwrap().unread, unread);
+    }
+}
+
+#[test]
+fn a_mention_counts_once_at_each_step_of_the_drop_of_its_message() {
+    let mut node = Node::new();
+    node.update(&["ann"], &[]).unwrap();
+    let meta = Meta {
+        mentions: Some(Mentions("ann")),
+        ..Meta::default()
+    };
+    let messages = vec![Message::joined("bob", "m", meta, "1", 0, false)];
+    let ctx = node.world.context();
+    (node.set).append(&ctx, &stream(), messages, None, SendCondition::Always, ());
+    let through = node.copy().end();
+    node.send(&stream(), "bob", 1);
+    let mut copy = node.copy().duplicate();
+    let (mut log, before) = (MemberLog::new(copy.end()), copy.end());
+    let drop = Operation::Drop {
+        stream: stream(),
+        through,
+    };
+    for operation in copy.keep_mentions_operations(&drop).iter().chain([&drop]) {
+        log.note(0, &copy, operation);
+        copy.apply(0, operation);
+    }
+    for committed in before..=copy.end() {
+        log.commit(committed);
+        let conversation = Conversation {
+            room: stream(),
+            copy: &copy,
+            log: &log,
+            body_bytes_max: 1000,
+            committed,
+        };
+        let summary = conversation.summary(&user("ann")).unwrap();
+        assert_eq!((summary.unread, summary.mentions), (2, 1), "{committed}");
     }
 }
 
