@@ -264,7 +264,8 @@ impl Access {
                     decision.verdict = AccessVerdict::Allowed;
                     decision.membership_effect = MembershipEffect::Allowed;
                 }
-            } else if self.refuses_readers(&decision) {
+            } else if decision.verdict == AccessVerdict::Refused || self.refuses_readers(&decision)
+            {
                 decision.verdict = AccessVerdict::Refused;
                 decision.membership_effect = MembershipEffect::Refused;
             }

@@ -67,6 +67,25 @@ fn check(
 }
 
 #[test]
+fn a_member_who_may_only_read_is_told_so_unless_its_token_lets_it_send() {
+    let (access, alice, room) = (Access::default(), user("alice"), room("news"));
+    for (claims, reason) in [
+        (json!({}), "the user is a member who may only read"),
+        (json!({"rooms": {"news": "w"}}), "the token has a match"),
+    ] {
+        let claims = claims.as_object().map(SessionClaims::new);
+        let subject = Subject::new(&alice, claims.as_ref());
+        let reader = subject.with_membership(Some(store::Rights::Read));
+        let action = Action::SendToRoom {
+            room: &room,
+            is_subscriber: true,
+        };
+        let decision = access.decide(&reader, action).to_string();
+        assert!(decision.contains(reason), "{decision}");
+    }
+}
+
+#[test]
 fn without_rules_the_claims_of_the_token_decide() {
     let access = Access::default();
     let claims = json!({
