@@ -108,9 +108,7 @@ fn why(outcome: Outcome, code: ErrorCode) -> &'static str {
         Outcome::Closed(Some(MessageState::TimedOut)) => {
             "the message is not open: it got no append within its `timeout_s`"
         }
-        Outcome::NotAllowed => {
-            "you are not a member of this room, or no longer one who may send to it"
-        }
+        Outcome::NotAllowed => "you are not a member of this room, or one who may only read",
         Outcome::NoMember => "the room has no members, or the user is not one of them",
         Outcome::DataTooLarge => {
             "the data of a room may have 8 KiB in all, and that of settings 1 KiB; nothing has changed"

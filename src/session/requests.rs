@@ -770,7 +770,7 @@ impl ClientSession<'_> {
             return Some(result);
         }
         let Some(backend) = &self.context.backend else {
-            let message = "this server has no methods";
+            let message = "this server has no such method";
             return Some(Err(Refusal::new(ErrorCode::Unsupported, message)));
         };
         let question = {
