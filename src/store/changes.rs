@@ -619,19 +619,21 @@ impl Stream {
 
     /// Checks a change against its target, and returns the target. An edit may give the message
     /// `bytes_max` bytes, including its [`Meta`]. Appends may give its body `open_bytes_max` bytes of
-    /// UTF-8.
+    /// UTF-8. Messages of others from before `visible_from` are hidden from the sender of the change.
     ///
     /// # Errors
     /// [`Outcome::NotFound`], [`Outcome::Closed`], [`Outcome::WrongForm`] or [`Outcome::TooLarge`].
     pub(crate) fn target_of(
         &self,
         change: &Message,
+        visible_from: Version,
         bytes_max: usize,
         open_bytes_max: usize,
     ) -> Result<&Entry, Outcome> {
         let (kind, author, id) = change.target().ok_or(Outcome::NotFound)?;
         let mut named = self.named(author, id);
         let entry = named.find(|entry| kind != ChangeKind::Delete || !entry.is_deleted());
+        let entry = entry.filter(|entry| entry.version >= visible_from || author == change.from());
         let entry = entry.ok_or(Outcome::NotFound)?;
         let needs_open = matches!(
             kind,

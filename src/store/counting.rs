@@ -62,36 +62,43 @@ impl Arrival<'_> {
 }
 
 impl Stream {
-    /// Returns the ends of open messages after an offset, the oldest first.
-    pub(super) fn endings(&self, after: Offset) -> impl DoubleEndedIterator<Item = Arrival<'_>> {
+    /// Returns the ends of open messages after an offset, the oldest first. Those of silent ones are among them.
+    fn all_endings(&self, after: Offset) -> impl DoubleEndedIterator<Item = Arrival<'_>> {
         let index = self.changes.iter();
         let endings = index.flat_map(move |index| index.endings.range(after.saturating_add(1)..));
         endings.filter_map(|(&offset, target)| {
-            Some(Arrival {
-                offset,
-                entry: (self.entry(*target)).filter(|entry| !entry.message.is_silent())?,
-            })
+            let entry = self.entry(*target)?;
+            Some(Arrival { offset, entry })
         })
     }
 
-    /// Returns the arrivals after an offset, the oldest first. Those of deleted messages are among them.
-    pub(crate) fn arrivals(&self, after: Offset) -> impl Iterator<Item = Arrival<'_>> {
-        let complete = (self.after(after)).filter(|entry| {
-            !entry.message.is_silent() && !entry.is_open() && entry.ending().is_none()
-        });
+    /// Like [`Self::all_endings`], without silent messages.
+    pub(super) fn endings(&self, after: Offset) -> impl DoubleEndedIterator<Item = Arrival<'_>> {
+        (self.all_endings(after)).filter(|ending| !ending.entry.message.is_silent())
+    }
+
+    /// Returns the messages that have become complete after an offset, in that order.
+    pub(super) fn completions(&self, after: Offset) -> impl Iterator<Item = Arrival<'_>> {
+        let complete =
+            (self.after(after)).filter(|entry| !entry.is_open() && entry.ending().is_none());
         let mut complete = complete
             .map(|entry| Arrival {
                 offset: entry.offset,
                 entry,
             })
             .peekable();
-        let mut endings = self.endings(after).peekable();
+        let mut endings = self.all_endings(after).peekable();
         std::iter::from_fn(move || match endings.peek() {
             Some(&Arrival { offset, .. }) => complete
                 .next_if(|next| next.offset < offset)
                 .or_else(|| endings.next()),
             None => complete.next(),
         })
+    }
+
+    /// Returns the arrivals after an offset, the oldest first. Those of deleted messages are among them.
+    pub(crate) fn arrivals(&self, after: Offset) -> impl Iterator<Item = Arrival<'_>> {
+        (self.completions(after)).filter(|arrival| !arrival.entry.message.is_silent())
     }
 }
 
@@ -193,19 +200,28 @@ impl PartitionLog {
         }
     }
 
-    /// Returns a member's count, or the number before the first message whose end it has not read, if that is lower.
-    pub(super) fn count_before_unread_endings(
+    /// Moves a member's count back before the first message whose end it has not read. Its own messages after that stay read.
+    pub(super) fn rewind_to_unread_endings(
         &self,
         room: &StreamKey,
         user: &UserId,
-        member: &MembershipRecord,
-    ) -> Number {
+        member: &mut MembershipRecord,
+    ) {
         let Counter { endings, .. } =
             self.counter((), 0, room, (member.read, Number::MAX), Offset::MAX);
         let unread = endings.iter().filter(|ending| ending.is_for(user, member));
-        unread.fold(member.count, |count, ending| {
-            count.min(ending.entry.number.saturating_sub(1))
-        })
+        let first = unread
+            .map(|ending| ending.entry)
+            .min_by_key(|entry| entry.number);
+        let Some((first, stream)) = first.zip(self.stream(room)) else {
+            return;
+        };
+        let passed = (stream.after(first.offset)).take_while(|entry| entry.number <= member.count);
+        let own = passed
+            .filter(|entry| entry.message.from() == user.as_str() && !entry.message.is_silent());
+        member.details =
+            (member.details).with(|details| own.for_each(|entry| details.own.insert(entry.number)));
+        member.count = member.count.min(first.number.saturating_sub(1));
     }
 
     /// Returns the counter for many members. It includes what is not committed.

@@ -558,6 +558,9 @@ impl Stream {
     /// then the oldest messages of anybody. It would be fairer to always take from the user who has
     /// the most. But that user may have only two recent messages, and dropping one would keep all
     /// clients from resuming at any earlier position.
+    ///
+    /// An answer is as old as its end, and an open message is newer than all others. Otherwise the
+    /// talk in a busy room would push out an answer that waits for a tool.
     pub(crate) fn surplus(
         &self,
         limits: &StreamLimits,
@@ -566,7 +569,7 @@ impl Stream {
     ) -> Vec<Offset> {
         let read = self.entries.range(..self.read_messages as usize);
         let mut of_users = ByAuthor::<Amount>::default();
-        for entry in read.clone().filter(|entry| !entry.message.is_of_backend()) {
+        for entry in read.filter(|entry| !entry.message.is_of_backend()) {
             let own = of_users.entry(entry.message.author).or_default();
             own.add(entry.message.size());
         }
@@ -582,10 +585,15 @@ impl Stream {
             bytes: self.read_bytes as usize,
         };
         of_users.retain(|_, own| exceeds_share(own, &left));
-        let oldest = read.take_while(|entry| entry.offset <= droppable);
-        let oldest = oldest.filter(|entry| Some(entry.offset) != spared);
+        let oldest = || {
+            let complete = self.completions(0).map(|completion| completion.entry);
+            let all = complete.chain(self.changing().filter(|entry| entry.is_open()));
+            all.filter(|entry| {
+                entry.offset <= droppable.min(self.read) && Some(entry.offset) != spared
+            })
+        };
         let mut offsets = Vec::with_capacity(left.messages.saturating_sub(limits.read_max));
-        for entry in oldest.clone() {
+        for entry in oldest() {
             if of_users.is_empty() {
                 break;
             }
@@ -596,8 +604,9 @@ impl Stream {
                 of_users.retain(|_, own| exceeds_share(own, &left));
             }
         }
+        offsets.sort_unstable();
         let over_share = offsets.len();
-        for entry in oldest {
+        for entry in oldest() {
             if !is_too_much(&left) {
                 break;
             }

@@ -21,6 +21,8 @@ use super::keyed::Key;
 use super::log::PartitionLog;
 use super::member::MembershipRecord;
 use super::members::record;
+use super::message::Message;
+use super::meta::ChangeKind;
 use super::operation::{Operation, Reported};
 use super::reactions::Reactions;
 use super::stream::{Entry, Stream};
@@ -33,7 +35,7 @@ const MEMBERS_MAX: usize = 1000;
 /// The [arrivals](Arrival) of a stream that should have been read by now.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Overdue {
-    /// Earlier scans have covered the arrivals up to this offset.
+    /// The offset before the arrival that this scan has waited for, or 0.
     pub after: Offset,
     /// The last arrival that is overdue, or 0.
     pub through: Offset,
@@ -47,8 +49,18 @@ pub(crate) struct Overdue {
 pub(crate) struct NoticeContext {
     /// The node's wall clock.
     pub clock: Version,
-    /// See [`Message::preview`](super::Message::preview).
+    /// See [`Message::preview`].
     pub body_bytes_max: usize,
+}
+
+impl Message {
+    /// Returns true for a change that can make an earlier message worth a notice: an edit with mentions, or new settings.
+    pub(crate) fn may_alert_anew(&self) -> bool {
+        match self.kind() {
+            Some(ChangeKind::Edit) => self.mentions().is_some(),
+            kind => kind == Some(ChangeKind::Prefs),
+        }
+    }
 }
 
 /// The user of an inbox, or a member of a room.
@@ -61,6 +73,10 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
+    fn alerts(self) -> Alerts {
+        (self.member).map_or(Alerts::All, |(member, _)| member.details.prefs.alerts)
+    }
+
     fn has_not_read(self, arrival: &Arrival<'_>, after: Offset) -> bool {
         arrival.offset > after.max(self.read)
             && (self.member).is_none_or(|(member, _)| arrival.is_for(self.user, member))
@@ -69,16 +85,16 @@ impl Reader<'_> {
     /// Returns the newest of these arrivals after an offset that the user has not read, and wants to be
     /// told of.
     fn newest<'e>(self, all: &Arrivals<'e>, after: Offset) -> Option<Arrival<'e>> {
-        match self.member.map(|(member, _)| member.details.prefs.alerts) {
-            None | Some(Alerts::All) => {
+        match self.alerts() {
+            Alerts::All => {
                 let later = all.list.iter().rev();
                 let mut later = later.take_while(|arrival| arrival.offset > after.max(self.read));
                 later
                     .find(|arrival| self.has_not_read(arrival, after))
                     .copied()
             }
-            Some(Alerts::Mentions) => self.newest_mention(all, after),
-            Some(Alerts::None) => None,
+            Alerts::Mentions => self.newest_mention(all, after),
+            Alerts::None => None,
         }
     }
 
@@ -178,16 +194,18 @@ impl PartitionLog {
         let Some(stream) = self.stream(key).filter(|_| self.reports_unread(key)) else {
             return UnreadScan::default();
         };
-        let late = Arrivals::between(stream, overdue.after, overdue.through);
-        if late.list.is_empty() && !overdue.is_displaced {
-            return UnreadScan::default();
-        }
+        // Earlier scans do not count: an edit or other settings may have made their messages worth a notice since.
+        let readers = self.readers(key, stream);
+        let listening = readers
+            .iter()
+            .filter(|reader| reader.alerts() != Alerts::None);
+        let told = listening.map(|reader| reader.read.max(reader.notice)).min();
+        let late = Arrivals::between(stream, told.unwrap_or(Offset::MAX), overdue.through);
         let is_due = |reader: &Reader<'_>| {
             reader.newest(&late, reader.notice).is_some()
                 || overdue.is_displaced && reader.read.max(reader.notice) <= overdue.after
         };
-        let (mut due, others): (Vec<_>, Vec<_>) =
-            self.readers(key, stream).into_iter().partition(is_due);
+        let (mut due, others): (Vec<_>, Vec<_>) = readers.into_iter().partition(is_due);
         let members = due.len() + others.len();
         let waits = |notice: &Offset| {
             let event = self.feed.event(Consumer::Webhook, key, *notice);

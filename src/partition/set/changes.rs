@@ -168,8 +168,10 @@ pub(super) fn check(
         .stream(key)
         .ok_or(Outcome::NotFound)
         .and_then(|stream| {
+            let member = copy.member(key, &change.sender());
             let entry = stream.target_of(
                 change,
+                member.map_or(Version::default(), |member| member.visible_from()),
                 ctx.config.message_bytes_max,
                 ctx.config.open_bytes_max,
             )?;

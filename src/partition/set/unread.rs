@@ -39,6 +39,15 @@ impl<T> PartitionSet<T> {
         }
     }
 
+    /// Sets a timer for the messages that a room has already, unless it has one.
+    pub(super) fn await_read_again(&mut self, ctx: &Context<'_>, key: &StreamKey) {
+        let feed = ctx.config.feed;
+        if feed.filter.posts(WebhookEvent::Unread) && !self.unread.has(key) {
+            let (due_ms, first) = (millis(ctx.now) + feed.unread_after_ms, None);
+            self.unread.set(key, Timer { due_ms, first });
+        }
+    }
+
     /// Sets the timers of a partition that this node begins to serve.
     pub(super) fn await_all_reads(&mut self, ctx: &Context<'_>, partition: PartitionId) {
         let copy = self.all[self.index_of(partition)].copy();

@@ -49,6 +49,7 @@ impl<T> PartitionSet<T> {
         // Clients learn positions from the messages that they read, so their receipts need no such
         // list.
         let wants_positions = messages.first().is_some_and(Message::is_of_backend);
+        let may_alert = messages.iter().any(Message::may_alert_anew);
         let partition = ctx.partition(stream);
         let mut targets = std::mem::take(&mut self.targets);
         let before = self.of(partition).copy().map_or(0, PartitionLog::end);
@@ -120,6 +121,9 @@ impl<T> PartitionSet<T> {
         self.effects.extend(lookups.map(Effect::LookUp));
         self.targets = targets;
         self.await_read(ctx, stream, before);
+        if may_alert {
+            self.await_read_again(ctx, stream);
+        }
         if displaced_count > 0 {
             self.effects.push_back(Effect::Displaced(displaced_count));
         }

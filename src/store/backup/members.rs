@@ -56,7 +56,7 @@ impl PartitionLog {
             (Key::Room(_), _) | (Key::Tally, Value::Removed) => return None,
             (Key::Member(user), Value::Member(member)) => {
                 // A backup has no endings. So the count goes back before the answers whose end the member has not read.
-                member.count = self.count_before_unread_endings(&entry.stream, user, member);
+                self.rewind_to_unread_endings(&entry.stream, user, member);
                 // A restore needs to know only whether a notice has told the member of all messages.
                 let is_notified = member.notice > self.last_offset(&entry.stream);
                 (member.read, member.notice) = (0, is_notified.into());

@@ -189,11 +189,12 @@ impl Side {
             0,
             false,
         );
-        let found = self
-            .copy
-            .stream(&room())
-            .unwrap()
-            .target_of(&change, usize::MAX, usize::MAX);
+        let found = self.copy.stream(&room()).unwrap().target_of(
+            &change,
+            Version::default(),
+            usize::MAX,
+            usize::MAX,
+        );
         let refusal = match kind {
             Edit | Delete => {
                 (before.state == Some(MessageState::Deleted)).then_some(Outcome::NotFound)

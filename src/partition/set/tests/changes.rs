@@ -395,6 +395,7 @@ fn a_restore_keeps_own_messages_out_of_the_count_and_the_end_of_an_answer_in_it(
     chat.add("cy", false);
     let beginning = chat.send(open("m", r#""a""#));
     chat.read("cy", beginning);
+    chat.say("cy", "4");
     chat.send(change("end", Finish, "m", r#""b""#));
     let cursor = Cursor {
         backup: 1,
@@ -413,7 +414,27 @@ fn a_restore_keeps_own_messages_out_of_the_count_and_the_end_of_an_answer_in_it(
             .partitions
             .restore(&ctx, cursor.partition, vec![part], |_| ());
     }
-    assert_eq!(restored.unread(["ann", "bob", "cy"]), [2, 2, 1]);
+    assert_eq!(restored.unread(["ann", "bob", "cy"]), [3, 3, 1]);
+}
+
+#[test]
+fn a_member_cannot_cancel_or_find_an_answer_that_is_hidden_from_it() {
+    let mut chat = Chat::new();
+    chat.send(open("m", r#""a""#));
+    chat.add("cy", true);
+    let meta = Meta {
+        change: Some(MessageChange {
+            author: "ann",
+            ..MessageChange::new(ChangeKind::Cancel, "m")
+        }),
+        ..Meta::default()
+    };
+    let cancels = [("cy", "1"), ("bob", "2"), ("cy", "3")];
+    let cancels = cancels.map(|(from, id)| Message::joined(from, id, meta, "null", 0, false));
+    assert_eq!(
+        chat.0.send(&room(), &cancels),
+        [Outcome::NotFound, Outcome::Done, Outcome::NotFound]
+    );
 }
 
 #[test]

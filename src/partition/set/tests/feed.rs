@@ -13,8 +13,8 @@ use crate::partition::MemberUpdate;
 use crate::store::ChangeKind::{Append, Delete, Edit};
 use crate::store::Consumer::{Archive, Webhook};
 use crate::store::{
-    ArchivePage, ChangeKind, Coverage, EventKind, FeedEvent, FeedFilter, FeedSurvey, MessageChange,
-    MessageRecord, MessageState, Meta, PageQuery, SortKey,
+    ArchivePage, ChangeKind, Coverage, EventKind, FeedEvent, FeedFilter, FeedSurvey, Mentions,
+    MessageChange, MessageRecord, MessageState, Meta, PageQuery, SortKey,
 };
 
 fn user(name: &str) -> UserId {
@@ -314,7 +314,64 @@ fn a_message_that_is_dropped_while_it_grows_is_reported_with_its_last_text() {
     node.change(Append, "m", r#""b""#);
     assert_eq!(node.told(&room()), [""; 0]);
     let _ = ["x", "y", "z"].map(|id| node.send(&room(), id));
-    assert_eq!(node.told(&room()), [r#"changed m "ab""#]);
+    assert_eq!(node.told(&room()), [""; 0], "complete messages go first");
+    for id in ["n", "o", "p"] {
+        node.append(
+            &room(),
+            Message::joined("ann", id, open, r#""a""#, 0, false),
+        );
+    }
+    assert_eq!(node.told(&room())[0], r#"changed m "ab""#);
+}
+
+#[test]
+fn an_answer_outlasts_the_talk_of_a_busy_room_and_is_as_old_as_its_end() {
+    let mut node = Node::new(&[]);
+    let open = Meta {
+        state: Some(MessageState::Open),
+        ..Meta::default()
+    };
+    node.append(
+        &room(),
+        Message::joined("ann", "m", open, r#""a""#, 0, false),
+    );
+    let stored = |node: &Node| -> String {
+        let all = node.copy(&room()).messages(&room());
+        all.map(|entry| entry.message.id()).collect()
+    };
+    let _ = ["1", "2", "3", "4"].map(|id| node.send(&room(), id));
+    assert_eq!(stored(&node), "m34");
+    node.change(ChangeKind::Finish, "m", r#""b""#);
+    let _ = ["5", "6"].map(|id| node.send(&room(), id));
+    assert_eq!(stored(&node), "m56");
+    node.send(&room(), "7");
+    assert_eq!(stored(&node), "567");
+}
+
+#[test]
+fn a_later_mention_and_other_alerts_cause_a_notice_for_a_message_that_had_none() {
+    let change = |from, id, kind, mentions, body| {
+        let meta = Meta {
+            change: Some(MessageChange::new(kind, "m")),
+            mentions,
+            ..Meta::default()
+        };
+        Message::joined(from, id, meta, body, 0, false)
+    };
+    let mention = change("ann", "e", ChangeKind::Edit, Some(Mentions("bob")), "2");
+    let unmute = change("bob", "q", ChangeKind::Prefs, None, r#"["all",{}]"#);
+    for later in [mention, unmute] {
+        let mut node = Node::new(&[WebhookEvent::Unread]);
+        node.add_members(["ann", "bob"].map(user));
+        let mute = change("bob", "p", ChangeKind::Prefs, None, r#"["mentions",{}]"#);
+        node.append(&room(), mute);
+        node.send(&room(), "m");
+        node.pass(30);
+        assert_eq!(node.told(&room()), [""; 0]);
+        node.append(&room(), later);
+        node.pass(11);
+        assert_eq!(node.told(&room()), ["bob m 1"]);
+    }
 }
 
 #[test]
