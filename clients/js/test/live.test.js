@@ -160,18 +160,25 @@ describe("a chat", () => {
     assert.deepEqual([request.around.id, shown(), chat.snapshot().hasNewer], ["m6", [5, 6, 8, 9, 10, 11], false]);
   });
 
-  it("goes on when a page of older or newer messages is refused", () => {
-    for (const load of ["loadOlder", "loadNewer"]) {
-      const { chat, answer, take } = scripted([message(9)]);
-      const middle = page(9, [message(5)], { more: true, newer: true });
-      chat.jumpTo({ from: "bob", id: "m5" }, () => {});
-      answer("history", middle);
-      chat.timeline[load]();
-      answer("history", { code: "bad_request" }, 200);
-      answer("history", load === "loadOlder" ? middle : page(9, [message(9)]), 5000);
-      const { status, isLoadingOlder, isLoadingNewer } = chat.snapshot();
-      assert.deepEqual([status, isLoadingOlder, isLoadingNewer, take("history", 5000)], ["live", false, false, []]);
-    }
+  it("goes on when a page of newer messages is refused", () => {
+    const { chat, answer, take } = scripted([message(9)]);
+    chat.jumpTo({ from: "bob", id: "m5" }, () => {});
+    answer("history", page(9, [message(5)], { more: true, newer: true }));
+    chat.timeline.loadNewer();
+    answer("history", { code: "bad_request" }, 200);
+    answer("history", page(9, [message(9)]), 5000);
+    const { status, isLoadingNewer } = chat.snapshot();
+    assert.deepEqual([status, isLoadingNewer, take("history", 5000)], ["live", false, []]);
+  });
+
+  it("fails when a page of older messages is refused, and does not ask for it again by itself", () => {
+    const { chat, answer, take } = scripted([message(9)]);
+    chat.jumpTo({ from: "bob", id: "m5" }, () => {});
+    answer("history", page(9, [message(5)], { more: true, newer: true }));
+    chat.timeline.loadOlder();
+    answer("history", { code: "bad_request" }, 200);
+    chat.timeline.loadOlder();
+    assert.deepEqual([chat.snapshot().status, take("history", 5000)], ["failed", []]);
   });
 
   it("fails if its latest messages are refused, too, and the next jump loads it again", () => {

@@ -160,14 +160,13 @@ export class Timeline extends View {
   }
 
   /**
-   * Asks for the page before a message. Returns nothing, and has the view loaded again, if the page is refused or of another epoch.
+   * Asks for the page before a message. Returns nothing, and has the view loaded again, if the page is of another epoch.
    * @param {Line} line @param {Position} top
-   * @returns {Generator<Frame, History | undefined, History | undefined>}
+   * @returns {Generator<Frame, History | undefined, History>}
    */
   *#before({ message }, top) {
     const page = yield { type: "history", stream: this.#stream, limit: this.#pageSize, before: positionOf(message) };
-    if (!page) this.wantsOlder = false;
-    else if (page.recovered !== false && page.top.epoch === top.epoch) return page;
+    if (page.recovered !== false && page.top.epoch === top.epoch) return page;
     this.invalidate();
   }
 

@@ -9,8 +9,8 @@ import { createBackoff } from "../backoff.js";
 /** @typedef {import("../errors.js").RingpostError} RingpostError */
 /** @typedef {{type: string, [field: string]: any}} Frame */
 /**
- * A series of requests: it yields each, and gets its reply. If a page around or before a message is refused for good, it gets
- * nothing: the refusal may be about that place alone, so the view does not fail.
+ * A series of requests: it yields each, and gets its reply. If a page around a message is refused for good, it gets
+ * nothing: the refusal may be about that message alone, so the view does not fail.
  * @typedef {Generator<Frame, void, any>} Job
  */
 /**
@@ -145,7 +145,7 @@ export class View {
     if (!done) {
       return this.host.request(value, (error, reply) => {
         if (running !== this.#running) return;
-        if (error && (error.retry || !(value.around || value.before))) this.#fail(error);
+        if (error && (error.retry || !value.around)) this.#fail(error);
         else this.#step(error ? undefined : reply);
       });
     }
