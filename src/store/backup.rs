@@ -18,7 +18,7 @@ use super::message::{Message, MessageKey};
 use super::operation::Operation;
 use super::reactions::Reactions;
 use super::sent::SentMarks;
-use super::stream::Stream;
+use super::stream::{Entry, Stream};
 use super::tally::{Count, Number, Sender};
 use super::version::Version;
 use crate::error::Outcome;
@@ -438,7 +438,10 @@ impl PartitionLog {
     /// versions, so it is also enough that the stream has a newer message and remembers this one's
     /// id.
     fn has_evicted(&self, stream: &Stream, key: &MessageKey, version: Version) -> bool {
-        let (first, last) = (stream.entries.front(), stream.entries.back());
+        // An answer may have outlasted the messages that followed it.
+        let is_plain = |entry: &&Entry| !entry.is_open() && entry.ending().is_none();
+        let first = stream.entries.iter().find(is_plain);
+        let (first, last) = (first.or(stream.entries.front()), stream.entries.back());
         let is_known = || self.accepted(key).is_some();
         stream.has_dropped
             && (first.is_some_and(|first| version < first.version)

@@ -77,11 +77,10 @@ impl Stream {
         (self.all_endings(after)).filter(|ending| !ending.entry.message.is_silent())
     }
 
-    /// Returns the messages that have become complete after an offset, in that order.
-    pub(super) fn completions(&self, after: Offset) -> impl Iterator<Item = Arrival<'_>> {
-        let complete =
-            (self.after(after)).filter(|entry| !entry.is_open() && entry.ending().is_none());
-        let mut complete = complete
+    /// Returns the messages that have come or ended after an offset, in that order. One that has ended is only at its end.
+    pub(super) fn in_order_of_ending(&self, after: Offset) -> impl Iterator<Item = Arrival<'_>> {
+        let others = (self.after(after)).filter(|entry| entry.ending().is_none());
+        let mut others = others
             .map(|entry| Arrival {
                 offset: entry.offset,
                 entry,
@@ -89,16 +88,17 @@ impl Stream {
             .peekable();
         let mut endings = self.all_endings(after).peekable();
         std::iter::from_fn(move || match endings.peek() {
-            Some(&Arrival { offset, .. }) => complete
+            Some(&Arrival { offset, .. }) => others
                 .next_if(|next| next.offset < offset)
                 .or_else(|| endings.next()),
-            None => complete.next(),
+            None => others.next(),
         })
     }
 
     /// Returns the arrivals after an offset, the oldest first. Those of deleted messages are among them.
     pub(crate) fn arrivals(&self, after: Offset) -> impl Iterator<Item = Arrival<'_>> {
-        (self.completions(after)).filter(|arrival| !arrival.entry.message.is_silent())
+        (self.in_order_of_ending(after))
+            .filter(|arrival| !arrival.entry.message.is_silent() && !arrival.entry.is_open())
     }
 }
 

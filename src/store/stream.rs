@@ -2,7 +2,7 @@
 //! checks of its limits.
 
 use std::cell::OnceCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::Range;
 
@@ -559,8 +559,8 @@ impl Stream {
     /// the most. But that user may have only two recent messages, and dropping one would keep all
     /// clients from resuming at any earlier position.
     ///
-    /// An answer is as old as its end, and an open message is newer than all others. Otherwise the
-    /// talk in a busy room would push out an answer that waits for a tool.
+    /// An answer is as old as its end, and [some open messages](Self::open_to_keep) go last. Otherwise
+    /// the talk in a busy room would push out an answer that waits for a tool.
     pub(crate) fn surplus(
         &self,
         limits: &StreamLimits,
@@ -585,12 +585,14 @@ impl Stream {
             bytes: self.read_bytes as usize,
         };
         of_users.retain(|_, own| exceeds_share(own, &left));
+        let last = self.open_to_keep(limits);
         let oldest = || {
-            let complete = self.completions(0).map(|completion| completion.entry);
-            let all = complete.chain(self.changing().filter(|entry| entry.is_open()));
-            all.filter(|entry| {
+            let others = self.in_order_of_ending(0).map(|arrival| arrival.entry);
+            let others = others.filter(|entry| !last.contains_key(&entry.offset));
+            let may_go = |entry: &&Entry| {
                 entry.offset <= droppable.min(self.read) && Some(entry.offset) != spared
-            })
+            };
+            others.chain(last.values().copied()).filter(may_go)
         };
         let mut offsets = Vec::with_capacity(left.messages.saturating_sub(limits.read_max));
         for entry in oldest() {
@@ -617,6 +619,19 @@ impl Stream {
         }
         offsets.sort_unstable();
         offsets
+    }
+
+    /// Returns the open messages that are dropped after all others: as many as fit into half of the limits,
+    /// first those of backends, and then the oldest. So users cannot fill the history by leaving messages open.
+    fn open_to_keep(&self, limits: &StreamLimits) -> BTreeMap<Offset, &Entry> {
+        let mut open: Vec<_> = self.changing().filter(|entry| entry.is_open()).collect();
+        open.sort_by_key(|entry| !entry.message.is_of_backend());
+        let mut all = Amount::default();
+        let fitting = open.into_iter().take_while(|entry| {
+            all.add(entry.message.size());
+            all.messages <= limits.read_max / 2 && all.bytes <= limits.read_bytes_max / 2
+        });
+        fitting.map(|entry| (entry.offset, entry)).collect()
     }
 
     /// Returns the last message that has reached the maximum age.

@@ -100,7 +100,9 @@ impl Reader<'_> {
 
     /// Like [`Self::newest`], for the arrivals that mention the user, whatever it wants.
     fn newest_mention<'e>(self, all: &Arrivals<'e>, after: Offset) -> Option<Arrival<'e>> {
-        let mentions = all.stream.mentioning(self.user, all.before, Offset::MAX);
+        let mentions =
+            all.stream
+                .mentioning(self.user, all.before(after.max(self.read)), Offset::MAX);
         let arrivals = mentions.filter_map(|entry| {
             let offset = entry.ending().map_or(entry.offset, |ending| ending.offset);
             let index = all
@@ -119,8 +121,8 @@ struct Arrivals<'a> {
     stream: &'a Stream,
     /// The oldest first.
     list: Vec<Arrival<'a>>,
-    /// All their messages are after this offset.
-    before: Offset,
+    /// For each of them, the offset of the first message that arrives there or later. An answer arrives after later messages.
+    firsts: Vec<Offset>,
 }
 
 impl<'a> Arrivals<'a> {
@@ -130,13 +132,21 @@ impl<'a> Arrivals<'a> {
         let list: Vec<_> = all
             .filter(|arrival| !arrival.is_deleted(Offset::MAX))
             .collect();
-        let first = list.iter().map(|arrival| arrival.entry.offset).min();
-        let before = first.unwrap_or(Offset::MAX) - 1;
+        let mut firsts: Vec<_> = list.iter().map(|arrival| arrival.entry.offset).collect();
+        for index in (1..firsts.len()).rev() {
+            firsts[index - 1] = firsts[index - 1].min(firsts[index]);
+        }
         Self {
             stream,
             list,
-            before,
+            firsts,
         }
+    }
+
+    /// Returns an offset before the messages of all arrivals after `after`.
+    fn before(&self, after: Offset) -> Offset {
+        let index = self.list.partition_point(|arrival| arrival.offset <= after);
+        self.firsts.get(index).unwrap_or(&Offset::MAX) - 1
     }
 
     /// Returns those up to an offset that any of these readers may not have read.
@@ -151,8 +161,8 @@ impl<'a> Arrivals<'a> {
 pub(crate) struct UnreadScan {
     /// They must be the next operations of the copy.
     pub operations: Vec<Operation>,
-    /// Number of members that were read.
-    pub members: usize,
+    /// Number of members and messages that were read.
+    pub reads: usize,
 }
 
 impl PartitionLog {
@@ -206,7 +216,7 @@ impl PartitionLog {
                 || overdue.is_displaced && reader.read.max(reader.notice) <= overdue.after
         };
         let (mut due, others): (Vec<_>, Vec<_>) = readers.into_iter().partition(is_due);
-        let members = due.len() + others.len();
+        let reads = due.len() + others.len() + late.list.len();
         let waits = |notice: &Offset| {
             let event = self.feed.event(Consumer::Webhook, key, *notice);
             event.is_some_and(|event| !event.unread_by().is_empty())
@@ -241,10 +251,7 @@ impl PartitionLog {
             stream: key.clone(),
             offsets: replaced.into_iter().collect(),
         }));
-        UnreadScan {
-            operations,
-            members,
-        }
+        UnreadScan { operations, reads }
     }
 
     /// Returns the operations that make up for an `unread` at this offset that is given up: its users

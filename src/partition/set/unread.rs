@@ -13,9 +13,9 @@ const SCAN_MS: Millis = 250;
 /// Pause after a scan, for each unit of work that it took. With a short `--unread-after` a sender
 /// can have all members notified again and again. This bounds that to 500 notices a second in one room.
 const WORK_MS: Millis = 2;
-/// Reading so many members is one unit of work. A scan itself and each of its operations are one
+/// Reading so many members or messages is one unit of work. A scan itself and each of its operations are one
 /// unit, too.
-const MEMBERS_PER_WORK: usize = 32;
+const READS_PER_WORK: usize = 32;
 /// Time for which a new owner waits before its first scan, because readers could not acknowledge
 /// while the partition had no owner.
 const NEW_OWNER_MS: Millis = 2000;
@@ -39,10 +39,15 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Sets a timer for the messages that a room has already, unless it has one.
-    pub(super) fn await_read_again(&mut self, ctx: &Context<'_>, key: &StreamKey) {
+    /// Sets a timer for the messages that a room has already, unless it has one, or its partition has not changed after an offset.
+    pub(super) fn await_read_again(&mut self, ctx: &Context<'_>, key: &StreamKey, after: Offset) {
         let feed = ctx.config.feed;
-        if feed.filter.posts(WebhookEvent::Unread) && !self.unread.has(key) {
+        if feed.filter.posts(WebhookEvent::Unread)
+            && !self.unread.has(key)
+            && let Some(copy) = self.of(ctx.partition(key)).copy()
+            && copy.end() > after
+            && copy.reports_unread(key)
+        {
             let (due_ms, first) = (millis(ctx.now) + feed.unread_after_ms, None);
             self.unread.set(key, Timer { due_ms, first });
         }
@@ -139,7 +144,7 @@ impl<T> PartitionSet<T> {
             is_displaced: first.is_some() && stored != first && displaces(),
         };
         let scan = copy.scan_unread(key, overdue, notice_context(ctx));
-        let work = scan.operations.len() + scan.members / MEMBERS_PER_WORK;
+        let work = scan.operations.len() + scan.reads / READS_PER_WORK;
         if let Some((due_ms, offset)) = next {
             let rested = soon.max(now + work as Millis * WORK_MS);
             let (due_ms, first) = (rested.max(due_ms), Some(offset));

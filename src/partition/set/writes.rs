@@ -122,7 +122,7 @@ impl<T> PartitionSet<T> {
         self.targets = targets;
         self.await_read(ctx, stream, before);
         if may_alert {
-            self.await_read_again(ctx, stream);
+            self.await_read_again(ctx, stream, before);
         }
         if displaced_count > 0 {
             self.effects.push_back(Effect::Displaced(displaced_count));

@@ -313,15 +313,10 @@ fn a_message_that_is_dropped_while_it_grows_is_reported_with_its_last_text() {
     );
     node.change(Append, "m", r#""b""#);
     assert_eq!(node.told(&room()), [""; 0]);
-    let _ = ["x", "y", "z"].map(|id| node.send(&room(), id));
-    assert_eq!(node.told(&room()), [""; 0], "complete messages go first");
-    for id in ["n", "o", "p"] {
-        node.append(
-            &room(),
-            Message::joined("ann", id, open, r#""a""#, 0, false),
-        );
-    }
-    assert_eq!(node.told(&room())[0], r#"changed m "ab""#);
+    // A room of one message has no place to keep an open one.
+    node.world.config.rooms.read_max = 1;
+    node.send(&room(), "x");
+    assert_eq!(node.told(&room()), [r#"changed m "ab""#]);
 }
 
 #[test]
@@ -339,8 +334,12 @@ fn an_answer_outlasts_the_talk_of_a_busy_room_and_is_as_old_as_its_end() {
         let all = node.copy(&room()).messages(&room());
         all.map(|entry| entry.message.id()).collect()
     };
+    node.append(
+        &room(),
+        Message::joined("ann", "n", open, r#""a""#, 0, false),
+    );
     let _ = ["1", "2", "3", "4"].map(|id| node.send(&room(), id));
-    assert_eq!(stored(&node), "m34");
+    assert_eq!(stored(&node), "m34", "open messages keep half of the room");
     node.change(ChangeKind::Finish, "m", r#""b""#);
     let _ = ["5", "6"].map(|id| node.send(&room(), id));
     assert_eq!(stored(&node), "m56");
