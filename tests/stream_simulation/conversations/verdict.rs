@@ -150,12 +150,13 @@ impl World {
             }
         }
         let has_dropped = room.may_drop && self.floor(Target::Room(number)) > 0;
-        // A room drops its oldest messages.
-        let stays = stored
-            .texts
-            .keys()
-            .map(|number| room.messages[*number].sent);
-        let first = stays.map(|sent| sent.ended).min().unwrap_or(u64::MAX);
+        // A room drops its oldest messages. An answer is as old as its end, so it may outlast later ones.
+        let stays = stored.texts.keys().map(|number| &room.messages[*number]);
+        let stays = stays.filter(|message| !message.is_open);
+        let first = stays
+            .map(|message| message.sent.ended)
+            .min()
+            .unwrap_or(u64::MAX);
         let lacking = room.messages.iter().enumerate().find(|(number, message)| {
             let may_be_dropped = has_dropped && message.sent.began <= first;
             room.keeps(message, now, loss) && !may_be_dropped && !stored.texts.contains_key(number)

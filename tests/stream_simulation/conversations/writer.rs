@@ -324,7 +324,7 @@ impl World {
         let message = &room.messages[write.message];
         let has_own_right = self.right(client, write.room).may_write();
         let is_lost = loss.is_since(message.sent.began);
-        let is_cancel = write.part == Part::Cancel;
+        let (is_cancel, user) = (write.part == Part::Cancel, self.clients[client].user);
         match (write.part, code) {
             (_, None) => has_own_right || self.may_be_member(client, write.room, began),
             (part, Some("not_allowed")) => {
@@ -343,6 +343,7 @@ impl World {
                     || is_lost
                     || room.may_be_erased(message)
                     || is_cancel && message.may_be_deleted()
+                    || is_cancel && message.user != user && room.may_be_hidden(user, message)
             }
             (Part::Revision(_) | Part::Cancel, Some("closed")) => {
                 if is_cancel {
