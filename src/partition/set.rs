@@ -375,6 +375,7 @@ impl<T> PartitionSet<T> {
             Output::Committed(stream) => Effect::Committed(stream),
             Output::Serving => {
                 self.opened.insert(partition);
+                self.restart_tallies(ctx, partition);
                 self.await_all_reads(ctx, partition);
                 // A new owner's copy may have a mark about a sender that the node's index lacks. It
                 // may also have messages whose removal the previous owner missed.

@@ -78,6 +78,15 @@ pub struct MembershipRecord {
     pub details: Details,
 }
 
+impl MembershipRecord {
+    /// Returns the highest number of a message that the membership has.
+    pub(super) fn last_known(&self) -> Number {
+        let sets = [&self.details.own, &self.details.mentioned];
+        let runs = sets.into_iter().filter_map(|set| set.runs().last());
+        runs.fold(self.count, |last, run| last.max(run.last))
+    }
+}
+
 /// The fields of a membership that may all have their defaults.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MemberDetails {

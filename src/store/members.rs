@@ -380,9 +380,27 @@ impl PartitionLog {
     /// Returns the operation that has to precede the addition of members, if the room has no tally.
     pub fn start_tally_operation(&self, room: &StreamKey, version: Version) -> Option<Operation> {
         self.tally(room).is_none().then(|| {
-            let value = Value::Tally(Arc::new(self.first_tally(room, version)));
+            let mut tally = self.first_tally(room, version);
+            // After a loss, members may know of later messages than the room. New ones need higher numbers than those.
+            for (_, state, _) in self.keyed_of(room, Some(&Key::Members)) {
+                if let Some((member, _)) = record(Some(state), self.erased(room)) {
+                    tally.number = tally.number.max(member.last_known());
+                }
+            }
+            let value = Value::Tally(Arc::new(tally));
             Self::put_operation(room, Key::Tally, Versioned { version, value })
         })
+    }
+
+    /// Returns the operations that give a tally to each room with members. A copy that was not whole when
+    /// all others were lost has the memberships that have changed lately, and may lack their tally. Nothing would be
+    /// unread in such a room.
+    pub(crate) fn missing_tally_operations(&self, clock: Version) -> Vec<Operation> {
+        let rooms = self.keyed.streams().filter(|key| self.is_conversation(key));
+        let version = self.next_version(clock);
+        rooms
+            .filter_map(|room| self.start_tally_operation(room, version))
+            .collect()
     }
 
     /// Returns the operation that adds a member, or repeats its addition. The room must have a

@@ -304,6 +304,14 @@ impl<T> PartitionSet<T> {
         })
     }
 
+    /// Lets the conversations of a partition count again, if a loss has taken their tallies.
+    pub(super) fn restart_tallies(&mut self, ctx: &Context<'_>, partition: PartitionId) {
+        if let Some((copy, _)) = self.of(partition).served() {
+            let operations = copy.missing_tally_operations(ctx.clock());
+            self.apply(ctx, partition, operations);
+        }
+    }
+
     /// Returns the served copies that [need repair](PartitionLog::needs_repair), each with its last
     /// committed offset.
     fn copies_to_repair(&self) -> impl Iterator<Item = (&PartitionLog, Offset)> {

@@ -468,6 +468,31 @@ fn a_message_counts_until_its_delete_is_committed() {
 }
 
 #[test]
+fn members_who_have_outlived_their_tally_and_their_messages_count_new_messages() {
+    let mut node = Node::new();
+    node.update(&["ann"], &[]).unwrap();
+    let sent = node.send(&stream(), "bob", 3);
+    node.read("ann", sent[2]).unwrap();
+    let (partition, ctx) = (node.partition(), node.world.context());
+    let loss = vec![
+        Operation::Put {
+            stream: stream(),
+            key: Key::Tally,
+            state: Versioned::removed(node.copy().next_version(ctx.clock())),
+            through: 0,
+        },
+        Operation::Drop {
+            stream: stream(),
+            through: sent[2].offset,
+        },
+    ];
+    node.set.apply(&ctx, partition, loss);
+    node.set.restart_tallies(&ctx, partition);
+    node.send(&stream(), "bob", 2);
+    assert_eq!(node.unread("ann"), 2);
+}
+
+#[test]
 fn a_mention_counts_once_at_each_step_of_the_drop_of_its_message() {
     let mut node = Node::new();
     node.update(&["ann"], &[]).unwrap();
