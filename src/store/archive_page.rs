@@ -18,7 +18,7 @@ use super::limits::Millis;
 use super::log::PartitionLog;
 use super::read::{Served, later_half};
 use super::sent::SentMarks;
-use super::stream::{Entry, Stream};
+use super::stream::Entry;
 use super::version::Version;
 use crate::id::{StreamKey, UserId};
 
@@ -263,8 +263,7 @@ impl ArchivePage {
         };
         // A *recent* message is newer than all messages that the stream has dropped, so a page that
         // begins with one has no hole. A restored message may be older than its offset suggests.
-        let whole_after = whole_after(served.copy, &self.query.stream, stream);
-        let is_recent = |entry: &Entry| entry.offset > whole_after && !entry.is_restored();
+        let is_recent = |entry: &Entry| entry.offset > stream.floor && !entry.is_restored();
         // After a loss or a restore, the archive may have messages that the stream never had. A
         // message is *sure* if it came after the last such event, so that none of those follows it.
         let history = served.copy.history();
@@ -448,18 +447,4 @@ impl ArchivePage {
         page.reverse();
         (page, more)
     }
-}
-
-/// Returns an offset after which a stream has dropped no message. The floor is such an offset, but
-/// it also rises when a change is dropped. In a conversation, consecutive message numbers may prove
-/// an earlier one.
-fn whole_after(copy: &PartitionLog, key: &StreamKey, stream: &Stream) -> Offset {
-    let numbers = (1..=copy.tally(key).map_or(0, |tally| tally.number)).rev();
-    let run = stream.after(0).rev().zip(numbers);
-    let first = run
-        .take_while(|(entry, number)| entry.number == *number)
-        .last();
-    first.map_or(stream.floor, |(entry, _)| {
-        stream.floor.min(entry.offset - 1)
-    })
 }

@@ -348,6 +348,28 @@ fn an_answer_outlasts_the_talk_of_a_busy_room_and_is_as_old_as_its_end() {
 }
 
 #[test]
+fn a_page_has_a_silent_message_that_was_dropped_behind_an_answer() {
+    let mut node = Node::new(&[]);
+    node.world.config.conversations.read_max = 6;
+    node.add_members(["ann", "bob"].map(user));
+    for id in ["m", "n", "s", "1", "2", "3", "4"] {
+        let meta = Meta {
+            state: matches!(id, "m" | "n").then_some(MessageState::Open),
+            is_silent: id == "s",
+            ..Meta::default()
+        };
+        node.append(
+            &room(),
+            Message::joined("ann", id, meta, r#""a""#, 0, false),
+        );
+    }
+    let page = node.page(None, 5, 0);
+    let (records, _) = page.messages();
+    let ids: String = records.iter().map(|record| record.message.id()).collect();
+    assert_eq!(ids, "s1234");
+}
+
+#[test]
 fn a_later_mention_and_other_alerts_cause_a_notice_for_a_message_that_had_none() {
     let change = |from, id, kind, mentions, body| {
         let meta = Meta {
