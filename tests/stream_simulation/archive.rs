@@ -66,7 +66,8 @@ impl World {
             };
             let (stream, id) = (&lookup.stream, lookup.target.id());
             let unarchived = process.router.read_served(stream, |served, _| {
-                let mut records = served.copy.unarchived(stream, served.committed);
+                // As in a node, what is not committed counts, too.
+                let mut records = served.copy.unarchived(stream, u64::MAX);
                 records.find(|record| record.message.id() == id).cloned()
             });
             let row = archive

@@ -239,7 +239,10 @@ impl World {
                 .server_side
                 .insert(stream, start);
             if let Target::Room(room) = stream {
-                if let Some(&since) = before.get(&stream) {
+                // A user who is added again while it connects gets a new subscription, which recovers nothing.
+                let is_added = subscription["was_recovering"] != true
+                    && !self.is_known_member(client, room, self.connections[id].made_at);
+                if let Some(&since) = before.get(&stream).filter(|_| !is_added) {
                     let recovered = subscription["recovered"] == true;
                     self.check_recovered(id, stream, (since, start), recovered, subscription);
                 }

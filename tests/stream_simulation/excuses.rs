@@ -43,6 +43,9 @@ pub enum Excuse {
     MissedRemoved,
     /// A member has missed a message: the room has dropped it, and the client was told of the gap.
     MissedDropped,
+    /// A patch has won over a later one of its client: its user may have been no member at first, and its connection ended before
+    /// the refusal came. The repeat then follows the later patch, as docs/protocol.md says.
+    RefusalUnheard,
     /// A client counts a reaction of an erased user: its message is only in the archive, and readers get no event for those.
     ErasedInArchive,
     /// One copy with `--min-copies auto`: the map had fewer than three members while the message was on its way.

@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use ringpost::store::{Consumer, Key, PartitionLog, UnreadCount, Value as Stored};
 use serde_json::{Value, json};
 
+use super::fact::Fact;
 use super::fields::{Assignment, Field, KEYS, Patch, REACTIONS, possible};
 use super::text::Text;
+use crate::excuses::Excuse;
 use crate::ledger::{Target, number_in, user_id};
 use crate::observer::text_of;
 use crate::scenario::MEMORY_AMPLE;
@@ -65,6 +67,39 @@ impl World {
         )
     }
 
+    /// Returns whether a patch with this value may have been refused unheard, and was repeated on another connection.
+    fn is_late_repeat(&mut self, number: usize, field: Field, value: &Value, asked: u64) -> bool {
+        let (room, loss) = (
+            &self.chat.rooms[number],
+            self.last_loss(Target::Room(number)),
+        );
+        let all = room.patches.assignments(field);
+        let has_lost_its_place = |patch: &Assignment<Value>| {
+            let (Some(client), Fact { began, ended, .. }) = (patch.client, patch.fact) else {
+                return false;
+            };
+            let mut own = self.connections.iter().filter(|own| own.client == client);
+            let is_overtaken = |later: &Assignment<Value>| {
+                later.client == patch.client
+                    && (began..ended).contains(&later.fact.began)
+                    && later.value != *value
+            };
+            patch.value == *value
+                && all.iter().any(is_overtaken)
+                && all.iter().all(|later| {
+                    !later.fact.is_confirmed
+                        || later.fact.ended > asked
+                        || later.fact.began <= ended
+                })
+                && own.any(|own| (began..ended).contains(&own.made_at))
+                && !room
+                    .standing(self.clients[client].user, (began, ended), loss)
+                    .is_member
+        };
+        let is_late = all.iter().any(has_lost_its_place);
+        self.excuse(Excuse::RefusalUnheard, is_late)
+    }
+
     /// Checks fields for somebody who has asked at `asked`.
     pub(super) fn check_fields(
         &mut self,
@@ -74,7 +109,7 @@ impl World {
     ) -> Result<(), String> {
         for (field, value) in shown {
             let allowed = self.possible_values(room, *field, asked);
-            if !allowed.contains(value) {
+            if !allowed.contains(value) && !self.is_late_repeat(room, *field, value, asked) {
                 let patches = self.chat.rooms[room].patches.assignments(*field);
                 return Err(format!(
                     "{field:?} is {value}, but must be in {allowed:?} at {asked}, after {patches:?}"

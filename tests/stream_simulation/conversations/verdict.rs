@@ -220,7 +220,7 @@ impl World {
         let is_reader = self.is_known_member(client, number, self.now);
         let is_owed = |message: &Message| {
             self.is_owed(client, number, message)
-                || is_reader && message.sent.began >= self.scenario.end + CALM
+                || is_reader && message.sent.began >= view.begun_at.max(self.scenario.end + CALM)
         };
         let mut excuses = Vec::new();
         for (number, message) in room.messages.iter().enumerate() {

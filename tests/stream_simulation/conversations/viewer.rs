@@ -24,6 +24,8 @@ pub struct View {
     pub following: Following,
     /// The last time when the program was told that messages may be missing.
     pub gap_at: Option<u64>,
+    /// When its subscription last began without what came before, or 0.
+    pub begun_at: u64,
 }
 
 /// Which messages of a room a library owes its program.
@@ -113,7 +115,39 @@ impl World {
 
     /// Notes that a subscription begins without what came before. A real program would load the history now.
     pub fn begin_view(&mut self, client: usize, room: usize) {
-        *self.view(client, room) = View::default();
+        *self.view(client, room) = View {
+            begun_at: self.now,
+            ..View::default()
+        };
+    }
+
+    /// Returns whether a program's text is right but for reactions of which it cannot know better.
+    fn has_stale_reactions(
+        &mut self,
+        (room, number): (usize, usize),
+        text: &Text,
+        was_told_of_gap: bool,
+    ) -> bool {
+        let began = self.chat.rooms[room].messages[number].sent.began;
+        let mut rest = text.clone();
+        let (excuse, applies) = if text.state == "deleted" {
+            // A loss has taken the delete, so the message gets reactions again.
+            rest.reactions.clear();
+            (
+                Excuse::MissedLost,
+                was_told_of_gap && self.is_lost_since(Target::Room(room), began),
+            )
+        } else {
+            rest.reactions
+                .retain(|(_, user)| self.erasures_of_sent(*user).is_empty());
+            (
+                Excuse::ErasedInArchive,
+                self.chat.rooms[room].amended.contains(&number),
+            )
+        };
+        applies
+            && self.check_message(room, number, began, &rest).is_ok()
+            && self.excuse(excuse, true)
     }
 
     pub fn note_gap(&mut self, client: usize, room: usize) {
@@ -221,6 +255,7 @@ impl World {
         let was_told_of_gap = *gap_at >= Some(began);
         if let Some(text) = texts.get(&number).filter(|_| is_complete).cloned()
             && let Err(wrong) = self.check_message(room, number, began, &text)
+            && !self.has_stale_reactions((room, number), &text, was_told_of_gap)
         {
             self.wrong_at(client, &format!("has {text:?} for {id}: {wrong}"));
         }
