@@ -7,7 +7,7 @@ use crate::wire::WireError;
 
 /// The format of `proto/ringpost/disk/v1`. Each change of the files raises it, and a node reads no
 /// other one.
-pub(super) const FORMAT: u32 = 8;
+pub(super) const FORMAT: u32 = 9;
 
 /// Why a node must not use a directory. The node has not changed its files, and only the operator
 /// can help. A full disk and damaged files are not among the reasons: the node starts in spite of

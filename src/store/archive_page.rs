@@ -263,7 +263,7 @@ impl ArchivePage {
         };
         // A *recent* message is newer than all messages that the stream has dropped, so a page that
         // begins with one has no hole. A restored message may be older than its offset suggests.
-        let is_recent = |entry: &Entry| entry.offset > stream.floor && !entry.is_restored();
+        let is_recent = |entry: &Entry| entry.offset > stream.whole_after && !entry.is_restored();
         // After a loss or a restore, the archive may have messages that the stream never had. A
         // message is *sure* if it came after the last such event, so that none of those follows it.
         let history = served.copy.history();

@@ -951,6 +951,7 @@ impl PartitionLog {
             now_ms: now,
             read: stream.map_or(0, |stream| stream.read),
             floor: self.floor(key),
+            whole_after: stream.map_or(self.floor(key), |stream| stream.whole_after),
             last: stream.map_or(self.end(), |stream| stream.last),
             has_dropped: stream.is_none_or(|stream| stream.has_dropped),
             notice: stream.map_or(0, |stream| stream.notice),
@@ -1094,7 +1095,7 @@ impl PartitionLog {
             let replaced = stream.replace(state.after, state.through, state.entries);
             refund(budget, &replaced, history_end);
             (stream.floor, stream.has_dropped) = (state.floor, state.has_dropped);
-            stream.notice = state.notice;
+            (stream.whole_after, stream.notice) = (state.whole_after, state.notice);
         });
     }
 

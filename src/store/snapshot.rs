@@ -19,6 +19,7 @@ pub struct StreamState {
     pub now_ms: Millis,
     pub read: Offset,
     pub floor: Offset,
+    pub whole_after: Offset,
     pub last: Offset,
     pub has_dropped: bool,
     /// The offset of the last `unread` for an inbox, or 0.

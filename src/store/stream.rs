@@ -136,8 +136,10 @@ pub struct Stream {
     /// Offset up to which the user has read. In a room: up to which every node with members has the
     /// messages.
     pub read: Offset,
-    /// Last message that was dropped. If none is known, the common floor of all streams.
+    /// Last message or change that was dropped. If none is known, the common floor of all streams.
     pub(super) floor: Offset,
+    /// No message after this offset was dropped. It is below the floor if that is a change of an old message.
+    pub(super) whole_after: Offset,
     /// Last operation that changed this stream.
     pub(crate) last: Offset,
     /// True if `floor` is a message of this stream, and not the common floor.
@@ -165,6 +167,7 @@ impl Stream {
     pub(super) fn new(floor: Option<Offset>, horizon: Offset) -> Self {
         Self {
             floor: floor.unwrap_or(horizon),
+            whole_after: floor.unwrap_or(horizon),
             has_dropped: floor.is_some(),
             ..Self::default()
         }
@@ -661,6 +664,7 @@ impl Stream {
             self.uncount(entry);
             // A reader before the last change has missed that.
             self.floor = self.floor.max(entry.last_change());
+            self.whole_after = self.whole_after.max(entry.offset);
             self.has_dropped = true;
         }
         self.shrink();

@@ -1047,6 +1047,7 @@ pub fn stream() -> StreamState {
         now_ms: 2000,
         read: 18,
         floor: 17,
+        whole_after: 15,
         last: 21,
         has_dropped: true,
         notice: 0,

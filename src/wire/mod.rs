@@ -76,7 +76,7 @@ pub mod proto {
 }
 
 /// The version of the protocol between nodes. Each change of its messages raises it, and a node refuses peers with another one.
-pub const PROTOCOL_VERSION: u32 = 35;
+pub const PROTOCOL_VERSION: u32 = 36;
 
 /// Why a value from a peer or from the disk is refused. Nothing of it was used, and the same bytes would be refused again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -370,6 +370,17 @@ fn a_page_has_a_silent_message_that_was_dropped_behind_an_answer() {
 }
 
 #[test]
+fn the_latest_page_needs_no_archive_after_the_drop_of_an_edited_message() {
+    let mut node = Node::new(&[]);
+    let _ = ["1", "2", "3"].map(|id| node.send(&room(), id));
+    node.change(Edit, "1", "2");
+    node.send(&room(), "4");
+    let mut page = node.page(None, 2, 0);
+    let served = node.set.served(&node.world.context(), &room()).unwrap();
+    assert_eq!(page.read_stream(&served), Coverage::Whole);
+}
+
+#[test]
 fn a_later_mention_and_other_alerts_cause_a_notice_for_a_message_that_had_none() {
     let change = |from, id, kind, mentions, body| {
         let meta = Meta {
