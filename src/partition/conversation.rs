@@ -140,12 +140,11 @@ impl Conversation<'_> {
         let counter = (self.copy).counter_for_one(tally, &self.room, member, self.committed);
         let unread = counter.unread(user, member);
         // The stream loses a message before its drop is committed. Only the latest membership has that mention then.
+        // But a read that is not committed has taken mentions out of it, which only the committed one still has.
         let latest = (self.copy).member_record(&self.room, &Key::Member(user.clone()));
-        let dropped = &latest
-            .map_or(member, |(latest, _)| latest)
-            .details
-            .mentioned;
-        (unread, counter.mentions(user, member, dropped).min(unread))
+        let latest = latest.map_or(member, |(latest, _)| latest);
+        let dropped = (member.details.mentioned).union(&latest.details.mentioned);
+        (unread, counter.mentions(user, member, &dropped).min(unread))
     }
 
     /// Returns what a member's list shows of this room, or `None` if the user is no member. It

@@ -569,21 +569,19 @@ impl Stream {
         offsets.filter_map(|offset| self.entry(*offset))
     }
 
-    /// Returns the messages after an offset that mention a user after their changes up to `through`, the
-    /// oldest first.
-    pub(super) fn mentioning<'a>(
+    /// Returns the messages after an offset that may mention a user, the oldest first. The index has only
+    /// a hash of the user, and also the mentions that an edit has replaced, so [`Entry::mentions`] decides.
+    pub(super) fn may_mention<'a>(
         &'a self,
         user: &'a UserId,
         after: Offset,
-        through: Offset,
     ) -> impl DoubleEndedIterator<Item = &'a Entry> {
         let index = (self.changes.iter()).filter(|index| !index.mentions.is_empty());
         let keys = index.flat_map(move |index| {
             let key = Author::user(user.as_str());
             (index.mentions).range((key, after.saturating_add(1))..=(key, Offset::MAX))
         });
-        let entries = keys.filter_map(|(_, offset)| self.entry(*offset));
-        entries.filter(move |entry| entry.mentions(user, through))
+        keys.filter_map(|(_, offset)| self.entry(*offset))
     }
 
     /// Returns the memory of the changes that are not folded, in bytes.

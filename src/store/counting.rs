@@ -137,9 +137,10 @@ impl<F: Fn(Number, Number) -> u64> Counter<'_, F> {
                 && entry.state_as_of(self.through) != Some(MessageState::Open)
                 && entry.message.from() != user.as_str()
                 && !dropped.contains(entry.number)
+                && entry.mentions(user, self.through)
         };
         let stored = self.stream.into_iter();
-        let stored = stored.flat_map(|stream| stream.mentioning(user, member.read, self.through));
+        let stored = stored.flat_map(|stream| stream.may_mention(user, member.read));
         let begun = (self.begun(user, member)).filter(|entry| entry.mentions(user, self.through));
         (stored.filter(is_news).count() + begun.count()) as u64
             + self.counted_of(dropped.runs(), member)
@@ -201,6 +202,7 @@ impl PartitionLog {
     }
 
     /// Moves a member's count back before the first message whose end it has not read. Its own messages after that stay read.
+    /// The count goes back by at most [`CORRECTIONS_MAX`], because each member's way back is searched for its own messages.
     pub(super) fn rewind_to_unread_endings(
         &self,
         room: &StreamKey,
@@ -212,6 +214,7 @@ impl PartitionLog {
         let unread = endings.iter().filter(|ending| ending.is_for(user, member));
         let first = unread
             .map(|ending| ending.entry)
+            .filter(|entry| member.count < entry.number + CORRECTIONS_MAX as Number)
             .min_by_key(|entry| entry.number);
         let Some((first, stream)) = first.zip(self.stream(room)) else {
             return;

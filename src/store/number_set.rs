@@ -41,6 +41,14 @@ impl NumberSet {
         Self(clipped.filter(|run| run.first <= run.last).collect())
     }
 
+    /// Returns the numbers that are in either set. They may have more than [`Self::RUNS_MAX`] runs.
+    #[must_use]
+    pub(crate) fn union(&self, other: &Self) -> Self {
+        let mut runs = [self.runs(), other.runs()].concat();
+        join(&mut runs);
+        Self(runs)
+    }
+
     /// Adds a number.
     pub(super) fn insert(&mut self, number: Number) {
         self.0.reserve_exact(1);

@@ -11,6 +11,7 @@
 //! messages, and how many of them are deleted, so the work must not grow with messages times
 //! members.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::counting::Arrival;
@@ -100,17 +101,18 @@ impl Reader<'_> {
 
     /// Like [`Self::newest`], for the arrivals that mention the user, whatever it wants.
     fn newest_mention<'e>(self, all: &Arrivals<'e>, after: Offset) -> Option<Arrival<'e>> {
-        let mentions =
-            all.stream
-                .mentioning(self.user, all.before(after.max(self.read)), Offset::MAX);
+        let mentions = (all.stream).may_mention(self.user, all.before(after.max(self.read)));
         let arrivals = mentions.filter_map(|entry| {
+            all.reads.set(all.reads.get() + 1);
             let offset = entry.ending().map_or(entry.offset, |ending| ending.offset);
             let index = all
                 .list
                 .binary_search_by_key(&offset, |arrival| arrival.offset);
             Some(all.list[index.ok()?])
         });
-        let unread = arrivals.filter(|arrival| self.has_not_read(arrival, after));
+        let unread = arrivals.filter(|arrival| {
+            self.has_not_read(arrival, after) && arrival.entry.mentions(self.user, Offset::MAX)
+        });
         unread.max_by_key(|arrival| arrival.offset)
     }
 }
@@ -123,6 +125,8 @@ struct Arrivals<'a> {
     list: Vec<Arrival<'a>>,
     /// For each of them, the offset of the first message that arrives there or later. An answer arrives after later messages.
     firsts: Vec<Offset>,
+    /// The number of these arrivals, and of the mentions that were read for them. A sender chooses both.
+    reads: Cell<usize>,
 }
 
 impl<'a> Arrivals<'a> {
@@ -138,6 +142,7 @@ impl<'a> Arrivals<'a> {
         }
         Self {
             stream,
+            reads: list.len().into(),
             list,
             firsts,
         }
@@ -161,7 +166,7 @@ impl<'a> Arrivals<'a> {
 pub(crate) struct UnreadScan {
     /// They must be the next operations of the copy.
     pub operations: Vec<Operation>,
-    /// Number of members and messages that were read.
+    /// Number of members, messages and mentions that were read.
     pub reads: usize,
 }
 
@@ -216,7 +221,7 @@ impl PartitionLog {
                 || overdue.is_displaced && reader.read.max(reader.notice) <= overdue.after
         };
         let (mut due, others): (Vec<_>, Vec<_>) = readers.into_iter().partition(is_due);
-        let reads = due.len() + others.len() + late.list.len();
+        let reads = due.len() + others.len() + late.reads.get();
         let waits = |notice: &Offset| {
             let event = self.feed.event(Consumer::Webhook, key, *notice);
             event.is_some_and(|event| !event.unread_by().is_empty())
@@ -251,6 +256,7 @@ impl PartitionLog {
             stream: key.clone(),
             offsets: replaced.into_iter().collect(),
         }));
+        let reads = reads + all.reads.get();
         UnreadScan { operations, reads }
     }
 

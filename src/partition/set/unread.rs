@@ -13,7 +13,7 @@ const SCAN_MS: Millis = 250;
 /// Pause after a scan, for each unit of work that it took. With a short `--unread-after` a sender
 /// can have all members notified again and again. This bounds that to 500 notices a second in one room.
 const WORK_MS: Millis = 2;
-/// Reading so many members or messages is one unit of work. A scan itself and each of its operations are one
+/// Reading so many members, messages or mentions is one unit of work. A scan itself and each of its operations are one
 /// unit, too.
 const READS_PER_WORK: usize = 32;
 /// Time for which a new owner waits before its first scan, because readers could not acknowledge

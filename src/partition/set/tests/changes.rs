@@ -397,6 +397,26 @@ fn a_restore_keeps_own_messages_out_of_the_count_and_the_end_of_an_answer_in_it(
     chat.read("cy", beginning);
     chat.say("cy", "4");
     chat.send(change("end", Finish, "m", r#""b""#));
+    assert_eq!(restored(&mut chat).unread(["ann", "bob", "cy"]), [3, 3, 1]);
+}
+
+#[test]
+fn a_restore_does_not_make_a_long_talk_unread_for_the_end_of_an_answer_before_it() {
+    let mut chat = Chat::new();
+    let config = &mut chat.0.world.config;
+    (config.rooms.waiting_max, config.conversations.read_max) = (1000, 1000);
+    chat.send(open("m", r#""a""#));
+    for number in 0..256 {
+        let last = chat.say("ann", &number.to_string());
+        chat.read("bob", last);
+    }
+    chat.send(change("end", Finish, "m", r#""b""#));
+    assert_eq!(chat.unread(["bob"]), [1]);
+    assert_eq!(restored(&mut chat).unread(["bob"]), [0]);
+}
+
+/// Returns a new node with a backup of the room.
+fn restored(chat: &mut Chat) -> Chat {
     let cursor = Cursor {
         backup: 1,
         partition: chat.0.partition(),
@@ -414,7 +434,7 @@ fn a_restore_keeps_own_messages_out_of_the_count_and_the_end_of_an_answer_in_it(
             .partitions
             .restore(&ctx, cursor.partition, vec![part], |_| ());
     }
-    assert_eq!(restored.unread(["ann", "bob", "cy"]), [3, 3, 1]);
+    restored
 }
 
 #[test]

@@ -515,8 +515,15 @@ fn a_mention_counts_once_at_each_step_of_the_drop_of_its_message() {
         log.note(0, &copy, operation);
         copy.apply(0, operation);
     }
-    for committed in before..=copy.end() {
+    // This read is never committed, so no list may show it.
+    let read = copy.read_operation(&stream(), &user("ann"), Offset::MAX);
+    let dropped = copy.end();
+    for committed in before..=dropped {
         log.commit(committed);
+        if let Some(read) = read.as_ref().filter(|_| committed == dropped) {
+            log.note(0, &copy, read);
+            copy.apply(0, read);
+        }
         let conversation = Conversation {
             room: stream(),
             copy: &copy,

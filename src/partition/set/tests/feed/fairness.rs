@@ -289,6 +289,34 @@ fn time_of_look(members: usize, messages: usize) -> Duration {
 }
 
 #[test]
+fn a_look_for_unread_counts_the_mentions_that_it_reads_in_vain() {
+    let mut node = Node::new(&[WebhookEvent::Unread]);
+    node.world.config.conversations.read_max = 1000;
+    node.add_members(["ann", "bob"].map(user));
+    node.send(&room(), "first");
+    for number in 0..100 {
+        let meta = Meta {
+            mentions: Some(Mentions("bob")),
+            is_silent: true,
+            ..Meta::default()
+        };
+        let message = Message::joined("ann", &number.to_string(), meta, "1", 0, false);
+        node.append(&room(), message);
+    }
+    let overdue = Overdue {
+        after: 0,
+        through: node.end(&room()).offset,
+        is_displaced: false,
+    };
+    let context = NoticeContext {
+        clock: Version::default(),
+        body_bytes_max: 1000,
+    };
+    let look = node.copy(&room()).scan_unread(&room(), overdue, context);
+    assert!(look.reads > 100, "{}", look.reads);
+}
+
+#[test]
 fn a_look_for_unread_costs_the_sum_of_members_and_deleted_messages_and_not_their_product() {
     let apart = time_of_look(1000, 4) + time_of_look(2, 4000);
     let together = time_of_look(1000, 4000);
