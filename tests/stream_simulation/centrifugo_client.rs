@@ -247,7 +247,7 @@ impl World {
                     self.check_recovered(id, stream, (since, start), recovered, subscription);
                 }
                 if subscription["recovered"] != true {
-                    self.begin_view(client, room);
+                    self.begin_view(client, room, true);
                 }
             }
             self.take_recovered(id, stream, subscription);
@@ -306,7 +306,9 @@ impl World {
             let library = self.centrifugo_client(client);
             library.server_side.insert(stream, start);
             if let (Target::Room(room), false) = (stream, library.session.moving.remove(&stream)) {
-                self.begin_view(client, room);
+                let may_be_added =
+                    !self.is_known_member(client, room, self.connections[id].made_at);
+                self.begin_view(client, room, may_be_added);
             }
         } else if let Some(code) = push["unsubscribe"]["code"].as_u64() {
             self.unsubscribed(id, stream, code, push);

@@ -180,12 +180,21 @@ impl Message {
 
     /// Returns whether the message is certainly not open.
     pub fn has_ended(&self, at: u64, loss: LastLoss) -> bool {
+        self.complete_by(at, loss).is_some()
+    }
+
+    /// Returns a time by which the message was sent and no longer open, if that is certain at `at`.
+    pub fn complete_by(&self, at: u64, loss: LastLoss) -> Option<u64> {
+        if !self.is_open {
+            return Some(self.sent.ended);
+        }
         let closing = self
             .revisions
             .iter()
             .filter(|revision| revision.0 != Revision::Append);
-        let mut facts = closing.map(|revision| &revision.1).chain(&self.cancel);
-        !self.is_open || facts.any(|fact| fact.holds(at, loss))
+        let facts = closing.map(|revision| &revision.1).chain(&self.cancel);
+        let certain = facts.filter(|fact| fact.holds(at, loss));
+        certain.map(|fact| fact.ended).min()
     }
 
     /// Returns whether anybody but the author may have closed the message.

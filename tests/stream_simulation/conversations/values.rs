@@ -84,7 +84,11 @@ impl World {
                     && (began..ended).contains(&later.fact.began)
                     && later.value != *value
             };
+            // A token that may write needs no membership for a reaction, so nothing refuses that.
+            let needs_membership =
+                !matches!(field, Field::Reaction { .. }) || !self.right(client, number).may_write();
             patch.value == *value
+                && needs_membership
                 && all.iter().any(is_overtaken)
                 && all.iter().all(|later| {
                     !later.fact.is_confirmed

@@ -152,9 +152,8 @@ impl World {
         let has_dropped = room.may_drop && self.floor(Target::Room(number)) > 0;
         // A room drops its oldest messages. An answer is as old as its end, so it may outlast later ones.
         let stays = stored.texts.keys().map(|number| &room.messages[*number]);
-        let stays = stays.filter(|message| !message.is_open);
         let first = stays
-            .map(|message| message.sent.ended)
+            .filter_map(|message| message.complete_by(now, loss))
             .min()
             .unwrap_or(u64::MAX);
         let lacking = room.messages.iter().enumerate().find(|(number, message)| {

@@ -24,7 +24,7 @@ pub struct View {
     pub following: Following,
     /// The last time when the program was told that messages may be missing.
     pub gap_at: Option<u64>,
-    /// When its subscription last began without what came before, or 0.
+    /// When it was last told of a gap while it connected, or may have been added to the room again; or 0.
     pub begun_at: u64,
 }
 
@@ -114,9 +114,12 @@ impl World {
     }
 
     /// Notes that a subscription begins without what came before. A real program would load the history now.
-    pub fn begin_view(&mut self, client: usize, room: usize) {
-        *self.view(client, room) = View {
-            begun_at: self.now,
+    /// Without a reason for that, a member is still owed the last message of the run.
+    pub fn begin_view(&mut self, client: usize, room: usize, has_reason: bool) {
+        let now = self.now;
+        let view = self.view(client, room);
+        *view = View {
+            begun_at: if has_reason { now } else { view.begun_at },
             ..View::default()
         };
     }
