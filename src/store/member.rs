@@ -31,7 +31,8 @@ pub enum SendCondition {
     Always,
     /// The sender is no member with [`Rights::Read`].
     NotReader,
-    /// The sender is a member with [`Rights::ReadWrite`].
+    /// The sender is a member with [`Rights::ReadWrite`]. The owner refuses only a sender that it knows to be
+    /// none, so this does not prove a membership.
     Writer,
 }
 

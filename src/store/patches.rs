@@ -26,9 +26,11 @@ impl PartitionLog {
     /// Returns the operation for a change that [is a patch](Message::is_patch), or `None` if that
     /// changes nothing.
     ///
+    /// The sender of a patch of a room's data is not checked, because no request of a client makes one.
+    ///
     /// # Errors
-    /// [`Outcome::NoMember`], or [`Outcome::NotAllowed`] for a client; [`Outcome::DataTooLarge`]; and
-    /// the errors of a full node or a full share.
+    /// [`Outcome::NoMember`], or [`Outcome::NotAllowed`] for the settings of a client that is no member;
+    /// [`Outcome::DataTooLarge`]; and the errors of a full node or a full share.
     pub(crate) fn patch_operation(
         &self,
         room: &StreamKey,
