@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::hash::{BuildHasher, RandomState};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -317,11 +318,11 @@ pub fn free_addresses(ip: IpAddr) -> [SocketAddr; 3] {
             .lock()
             .expect("no thread has panicked")
             .insert((ip, port));
-        new.then(|| TcpListener::bind((ip, port)).ok()).flatten()
+        // Listening would be no safe probe. A process that another test is just starting has a copy of each socket until
+        // its `exec`, and could still hold the port when the node wants it.
+        let is_refused = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
+        let address = SocketAddr::new(ip, port);
+        (new && TcpStream::connect(address).is_err_and(is_refused)).then_some(address)
     };
-    let listeners = [(); 3].map(|()| {
-        let found = (0..100).find_map(|_| free());
-        found.expect("a free port")
-    });
-    listeners.map(|listener| listener.local_addr().expect("the listener is bound"))
+    [(); 3].map(|()| (0..100).find_map(|_| free()).expect("a free port"))
 }
