@@ -74,6 +74,9 @@ struct Listener<H, J> {
     join: Option<J>,
     /// Number of the fetch in flight, or 0.
     fetch: u64,
+    /// The listener has fetched a page since it was last live. A page that ends early leaves each later changed message to
+    /// its last change, for which a delivery may have only an append or a reaction. So only a last page lets it go live.
+    needs_last_page: bool,
     /// The position of the node when the client asked for earlier messages, until the listener is live.
     replay_until: Option<Position>,
 }
@@ -451,7 +454,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
                 }
                 let is_ahead =
                     |after: Position| after.epoch != at.epoch || after.offset > at.offset;
-                if listener.member.is_some() && !is_ahead(live) {
+                if listener.member.is_some() && !listener.needs_last_page && !is_ahead(live) {
                     // The deliveries that the node still gets have all that the member lacks.
                     listener.go_live(at, self.fan_out.next);
                     self.waiting.swap_remove(&id);
@@ -470,6 +473,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
         }
         self.fetches += 1;
         listener.fetch = self.fetches;
+        listener.needs_last_page |= purpose != Purpose::Check;
         Some(Fetch {
             session: id,
             number: listener.fetch,
@@ -718,6 +722,7 @@ impl<H, J> Listener<H, J> {
             stage: Stage::Joining { since: None },
             join: None,
             fetch: 0,
+            needs_last_page: false,
             replay_until: None,
         }
     }
@@ -731,7 +736,7 @@ impl<H, J> Listener<H, J> {
     fn go_live(&mut self, after: Position, next: u64) {
         let after = Some(after);
         self.stage = Stage::Live { after, next };
-        self.replay_until = None;
+        (self.replay_until, self.needs_last_page) = (None, false);
         if let Some(member) = &mut self.member {
             member.start = None;
         }

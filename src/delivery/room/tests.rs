@@ -192,6 +192,21 @@ fn a_listener_is_live_only_after_the_last_page() {
 }
 
 #[test]
+fn a_member_that_is_ahead_of_its_node_is_live_only_after_the_last_page() {
+    let mut room = TestRoom::default();
+    let terms = members::Terms {
+        not_before: Version::default(),
+        is_muted: false,
+        found: Found::AtStart,
+    };
+    room.add_member((SessionId(1), '1', &user("a")), terms);
+    join(&mut room, 1, "a", Some(Resume::After(at(0))));
+    let first = fetch(&mut room, at(0));
+    fetched(&mut room, &first, &full_page(5), at(0));
+    assert_eq!(fetch(&mut room, at(0)).from, Resume::After(at(5)));
+}
+
+#[test]
 fn a_listener_that_joins_again_while_it_catches_up_misses_nothing() {
     let mut room = TestRoom::default();
     join(&mut room, 1, "a", Some(Resume::After(at(0))));
