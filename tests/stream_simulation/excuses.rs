@@ -48,6 +48,9 @@ pub enum Excuse {
     RefusalUnheard,
     /// A client counts a reaction of an erased user: its message is only in the archive, and readers get no event for those.
     ErasedInArchive,
+    /// The count of a reaction includes users of whom a client has not heard: it was behind, and the text has changed since. The
+    /// earlier reactions then come with that change, so the whole message must be the next thing that it gets of the text.
+    ReactionsFollow,
     /// One copy with `--min-copies auto`: the map had fewer than three members while the message was on its way.
     AloneInSmallCluster,
     /// A message has no outcome yet: an owner may have stored it, and it has found its stream full since. So it waits for its

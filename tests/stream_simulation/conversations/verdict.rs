@@ -225,7 +225,7 @@ impl World {
         for (number, message) in room.messages.iter().enumerate() {
             let (has, text) = (view.texts.get(&number), stored.texts.get(&number));
             let is_right = match text {
-                Some(_) => has == text,
+                Some(_) => has == text && !view.miscounted.contains(&number),
                 None => has.is_some() || !room.keeps(message, self.now, loss),
             };
             if is_right || !is_owed(message) {

@@ -26,6 +26,8 @@ pub struct View {
     pub gap_at: Option<u64>,
     /// When it was last told of a gap while it connected, or may have been added to the room again; or 0.
     pub begun_at: u64,
+    /// The messages that must come again as a whole; see [`Excuse::ReactionsFollow`].
+    pub miscounted: BTreeSet<usize>,
 }
 
 /// Which messages of a room a library owes its program.
@@ -231,6 +233,14 @@ impl World {
             .scenario
             .erasable_user()
             .expect("there are conversations");
+        let may_have_changed = !message.revisions.is_empty() || message.may_be_cancelled(self.now);
+        if self.view(client, room).miscounted.contains(&number) {
+            match entry {
+                Entry::Whole(_) => _ = self.view(client, room).miscounted.remove(&number),
+                Entry::Appended(_) => self.wrong_at(client, &format!("still miscounts {id}")),
+                Entry::Reacted { .. } => {}
+            }
+        }
         let View { texts, gap_at, .. } = self.view(client, room);
         let mut counts = None;
         match entry {
@@ -274,10 +284,14 @@ impl World {
                 && !self.excuse(Excuse::MissedDropped, was_told_of_gap && is_dropped)
                 && !self.is_amended_in_gap(room, number)
             {
-                self.wrong_at(
-                    client,
-                    &format!("counts {own} users of a reaction to {id}, and is told {told}"),
-                );
+                if self.excuse(Excuse::ReactionsFollow, may_have_changed) {
+                    self.view(client, room).miscounted.insert(number);
+                } else {
+                    self.wrong_at(
+                        client,
+                        &format!("counts {own} users of a reaction to {id}, and is told {told}"),
+                    );
+                }
             }
         }
         if !self.follows(client, room) {
