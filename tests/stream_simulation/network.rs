@@ -1,11 +1,12 @@
 //! Streams between nodes, like those in `peer`. A stream carries requests in one direction and their replies back, both
 //! in order.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use rand::RngExt as _;
-use ringpost::link::PeerId;
+use ringpost::error::Outcome;
+use ringpost::link::{Answer, PeerId, Reply, Request};
 use ringpost::router::{PeerLink, ReplyQueue, Router};
 use ringpost::wire::{Replies, Requests, Wire as _};
 
@@ -35,6 +36,8 @@ pub struct Stream {
     requests: Pipe,
     replies: Pipe,
     server: Option<Server>,
+    /// The ids of the messages in each append that has no reply yet, by the number of the request.
+    appends: BTreeMap<u64, Vec<String>>,
 }
 
 /// One direction of a stream.
@@ -136,6 +139,7 @@ impl World {
             requests: Pipe::default(),
             replies: Pipe::default(),
             server: None,
+            appends: BTreeMap::new(),
         });
         if let Some(carrier) = self.process_mut(pid).and_then(|p| p.carrier(link)) {
             carrier.stream = Some(stream);
@@ -244,6 +248,13 @@ impl World {
             self.trace.say(format_args!(
                 "{to:?} gets request {seq} from {from:?}: {request:?}"
             ));
+            if let Request::Append(append) = request {
+                let ids = append
+                    .messages
+                    .iter()
+                    .map(|message| message.id().to_owned());
+                self.streams[id].appends.insert(*seq, ids.collect());
+            }
         }
         router.peer_requests(&caller, batch.items, replies);
     }
@@ -284,11 +295,31 @@ impl World {
                 for reply in batch.items {
                     self.trace
                         .say(format_args!("{from:?} gets a reply from {to:?}: {reply:?}"));
+                    self.note_full(id, &reply);
                     router.link_reply(&link, reply);
                 }
             }
         }
         self.touch(from);
+    }
+
+    /// Notes the messages that an owner refuses for lack of space. Their node gives them up, and if their session has
+    /// ended, no receipt shows that.
+    fn note_full(&mut self, id: usize, reply: &Reply) {
+        let ids = self.streams[id].appends.remove(&reply.seq);
+        let (Some(ids), Answer::Appended { outcomes, .. }) = (ids, &reply.answer) else {
+            return;
+        };
+        for (id, outcome) in ids.iter().zip(outcomes) {
+            if let Outcome::InboxFull
+            | Outcome::OverInboxShare
+            | Outcome::NodeFull
+            | Outcome::OverNodeShare = outcome
+                && let Some(number) = self.ledger.find(id)
+            {
+                self.ledger.messages[number].has_failed = true;
+            }
+        }
     }
 
     /// Gives up a stream that was not answered in time.
