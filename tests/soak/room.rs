@@ -219,7 +219,10 @@ impl Room {
             (13..17, _) => old.map(|(author, target)| Action::Delete { author, target }),
             (17..35, _) => Some(Action::Read(member)),
             (35..45, None) => Some(Action::Open),
-            (35..37, Some(target)) => Some(Action::Cancel { by: member, target }),
+            (35..37, Some(target)) => {
+                let is_visible = target >= self.members[&member].sees_from;
+                is_visible.then_some(Action::Cancel { by: member, target })
+            }
             (roll @ 37..80, Some(target)) => Some(Action::Append {
                 target,
                 done: roll < 41,
