@@ -17,7 +17,7 @@ use tokio::task::JoinError;
 use tokio::time::{Instant, timeout};
 
 use super::http::{ANSWER_BYTES_MAX, Connections, RequestError, read_at_most};
-use super::signed::SigningClient;
+use super::signed::{SigningClient, WebhookId};
 use crate::auth::access::{Answer, AnswerError, Answered, Answers, CheckAnswer, Lease, Question};
 use crate::auth::login::LoginAnswer;
 use crate::config::Config;
@@ -282,13 +282,14 @@ impl Requester {
             // A backend may escape each character, in up to six bytes. Its answer is valid then, and the body too large.
             RequestKind::Check => ANSWER_BYTES_MAX + 6 * self.message_bytes_max,
         };
+        let id = WebhookId::random();
         let answer = if kind == RequestKind::Call {
-            self.single_use.post(question.clone(), deadline).await
+            self.single_use.post(id, question.clone(), deadline).await
         } else {
-            match self.reusing.post(question.clone(), deadline).await {
+            match self.reusing.post(id, question.clone(), deadline).await {
                 // The backend may have closed the idle connection.
                 Err(RequestError::Request { .. } | RequestError::Connect { .. }) => {
-                    self.single_use.post(question.clone(), deadline).await
+                    self.single_use.post(id, question.clone(), deadline).await
                 }
                 answer => answer,
             }

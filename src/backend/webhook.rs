@@ -14,7 +14,7 @@ use tokio::time::timeout_at;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::http::{ANSWER_BYTES_MAX, Connections, RequestError, read_at_most};
-use super::signed::SigningClient;
+use super::signed::{SigningClient, WebhookId};
 use crate::config::{Config, WebhookConfig, WebhookEvent};
 use crate::credentials::Trust;
 use crate::feed::{
@@ -130,7 +130,8 @@ impl Webhooks {
     /// Makes one request, and calls `settle` with the response and a reason for the log.
     async fn post(&self, body: Bytes, settle: impl FnOnce(Response, &str)) {
         let deadline = tokio::time::Instant::now() + self.config.timeout;
-        match self.receiver.post(body, deadline).await {
+        let id = WebhookId::of_events(&body);
+        match self.receiver.post(id, body, deadline).await {
             Ok(answer) => {
                 let retry_after = answer.headers().get(header::RETRY_AFTER);
                 let retry_after = retry_after.and_then(|value| value.to_str().ok());

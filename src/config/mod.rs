@@ -634,7 +634,8 @@ pub struct WebhookConfig {
 
     /// A file with the secret that signs the requests. Default: none
     ///
-    /// Needed with `--webhook-url` and `--access-url`. White space at the end is ignored.
+    /// Needed with `--webhook-url` and `--access-url`. It holds base64, with or without `whsec_` before it, as Standard
+    /// Webhooks says. Make one with `openssl rand -base64 32`.
     #[arg(id = "webhook_secret_file", value_name = "FILE")]
     pub secret_file: Option<PathBuf>,
 

@@ -1,28 +1,43 @@
 //! The secret that signs requests to the backend.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
+
 use super::values::read_file;
 use super::{ConfigError, WebhookConfig};
 
 impl WebhookConfig {
     const SECRET_BYTES_MAX: u64 = 4096;
 
-    /// Reads the secret that signs requests to backends.
+    /// Reads the key that signs requests to backends.
     pub(crate) fn secret(&self) -> Result<Vec<u8>, ConfigError> {
         let path = self.secret_file.clone().unwrap_or_default();
         let reason = match read_file(&path, Self::SECRET_BYTES_MAX) {
             _ if self.secret_file.is_none() => {
                 "it is required with --webhook-url and --access-url".to_owned()
             }
-            Ok(bytes) if bytes.trim_ascii_end().is_empty() => "it is empty".to_owned(),
-            Ok(bytes) => return Ok(bytes.trim_ascii_end().to_vec()),
+            Ok(text) => match decode(&text) {
+                None => "it is not base64".to_owned(),
+                Some(key) if key.is_empty() => "it is empty".to_owned(),
+                Some(key) => return Ok(key),
+            },
             Err(error) => error.to_string(),
         };
         let reason = format!(
-            "{reason}; give a file with a secret that the receiver knows, too, such as 32 random bytes in hex"
+            "{reason}; give a file with a secret that the receiver knows, too, such as the output of `openssl rand -base64 32`"
         );
         let key = "webhook-secret-file";
         Err(ConfigError::new(key, path.display(), reason))
     }
+}
+
+/// Decodes a secret as Standard Webhooks writes it: base64, with or without `whsec_` before it. The decoder's error is
+/// dropped, because it quotes the secret.
+fn decode(file: &[u8]) -> Option<Vec<u8>> {
+    // OpenSSL breaks a long secret into lines.
+    let text: String = str::from_utf8(file).ok()?.trim().lines().collect();
+    let encoded = text.strip_prefix("whsec_").unwrap_or(&text);
+    STANDARD_NO_PAD.decode(encoded.trim_end_matches('=')).ok()
 }
 
 #[cfg(test)]
@@ -50,12 +65,17 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_is_the_content_of_its_file_without_trailing_white_space() {
-        assert_eq!(
-            secret("trimmed", b" two words \r\n").unwrap(),
-            b" two words"
-        );
+    fn the_key_is_the_decoded_content_of_its_file() {
+        for text in ["YSBrZXk=\n", "whsec_YSBrZXk= \r\n", "YSBrZXk", "YSBr\nZXk="] {
+            assert_eq!(secret("decoded", text.as_bytes()).unwrap(), b"a key");
+        }
+    }
+
+    #[test]
+    fn a_bad_secret_is_refused_and_not_shown() {
         for (secret, words) in [
+            (secret("words", b"xx is a word"), "it is not base64"),
+            (secret("prefix", b"whsec_"), "it is empty"),
             (secret("blank", b" \n"), "it is empty"),
             (secret("long", &[b'x'; 4097]), "more than 4096"),
             (secret_of(None), "required"),

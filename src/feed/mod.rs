@@ -8,7 +8,6 @@ mod json;
 mod lost_nodes;
 mod queue;
 pub(crate) mod reader;
-pub(crate) mod signature;
 mod turns;
 
 pub(crate) use self::event::{Event, Payload, body};

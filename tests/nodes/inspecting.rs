@@ -195,7 +195,7 @@ fn the_rooms_of_all_nodes_are_listed_once_with_the_busiest_first() {
 fn the_settings_have_no_secrets_and_the_log_of_all_nodes_changes_at_run_time() {
     let cluster = Cluster::reserve(2);
     let file = cluster.directory.join("signing");
-    std::fs::write(&file, "hunter2-0123456789abcdef").unwrap();
+    std::fs::write(&file, "hunter2+0123456789abcdef").unwrap();
     let (url, file) = (
         "http://127.0.0.1:1/hunter2?key=hunter2",
         file.to_str().unwrap(),

@@ -46,8 +46,7 @@ impl Webhook {
         let listener = TcpListener::bind((cluster.ip, 0)).expect("a port is free");
         let url = format!("http://{}/", listener.local_addr().expect("it is bound"));
         let secret = cluster.directory.join("webhook-secret");
-        fs::write(&secret, "the secret that signs the webhooks of the soak")
-            .expect("the file can be written");
+        fs::write(&secret, "whsec_SecretOfTheTestedBackend").expect("the file can be written");
         let cluster = cluster
             .with(&["--webhook-url", &url])
             .with(&["--webhook-secret-file", &secret.display().to_string()])

@@ -32,7 +32,7 @@ describe("in a cluster", { skip: withoutCluster }, () => {
     await new Promise((resolve) => backend.listen(0, "127.0.0.1", resolve));
     directory = await mkdtemp(join(tmpdir(), "ringpost-client-"));
     const secret = join(directory, "secret");
-    await writeFile(secret, "a secret of the backend");
+    await writeFile(secret, "whsec_SecretOfTheTestedBackend");
     const flags = ["--max-sessions-per-user", "3", "--clients-may-broadcast", "--webhook-secret-file", secret];
     flags.push("--access-url", `http://127.0.0.1:${backend.address().port}/`);
     // Under load a node may be slow. The other nodes must not declare it dead.

@@ -143,7 +143,7 @@ fn the_printed_configuration_is_a_configuration_file() {
 
 #[test]
 fn the_webhook_secret_is_not_printed() {
-    let secret = TomlFile::new("secret", "correct horse battery staple\n");
+    let secret = TomlFile::new("secret", "correct+horse+battery+staple\n");
     let mut command = ringpost(&format!("{CHECK} --webhook-url http://127.0.0.1:1/hook"));
     command.args(["--webhook-events", "connected,inbox_full"]);
     command.arg("--webhook-secret-file").arg(&secret.0);
@@ -283,7 +283,7 @@ fn invalid_webhook_and_certificate_settings_are_refused() {
             "--https-ca = no-such-file|no use unless --webhook-url",
         ),
         (
-            "--webhook-url https://hooks.example/ --webhook-secret-file clippy.toml --https-ca no-such-file",
+            "--webhook-url https://hooks.example/ --webhook-secret-file tests/data/webhook-secret.txt --https-ca no-such-file",
             "--https-ca = no-such-file|cannot be read",
         ),
         (

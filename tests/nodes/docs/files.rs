@@ -27,8 +27,8 @@ fn every_toml_file_is_a_valid_configuration() {
             if block.text.contains("[[room]]") {
                 let backend = "--access-url http://127.0.0.1:9/ --webhook-secret-file";
                 command.args(["--id", "n1", "--insecure-users", "--anonymous"]);
-                // Any file is good as a secret.
-                command.args(backend.split(' ')).arg(&path).arg("--access");
+                command.args(backend.split(' '));
+                command.args(["tests/data/webhook-secret.txt", "--access"]);
             } else {
                 command.arg("--config");
             }

@@ -10,7 +10,7 @@
 //!
 //! `cargo test --doc` compiles the Rust blocks of documents that the library includes. `text` blocks are not run.
 //!
-//! The tests need `RINGPOST_PYTHON`, `node` with `RINGPOST_JS_TOOLS`, `go`, `RINGPOST_CHROMIUM`, the proxies in
+//! The tests need `RINGPOST_PYTHON`, `node` with the packages of `clients/js`, `go`, `RINGPOST_CHROMIUM`, the proxies in
 //! `RINGPOST_PROXIES`, PostgreSQL, and `garage`.
 
 mod browser;

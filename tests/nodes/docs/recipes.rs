@@ -16,7 +16,7 @@ fn files_search_threads_and_push_work_as_the_recipes_say() {
         return;
     };
     let Some(modules) = node_modules() else {
-        return skipped("Node is not installed, or the package ws is not in RINGPOST_JS_TOOLS");
+        return skipped("Node is not installed, or the package ws is not in clients/js");
     };
     if Command::new("garage").arg("--version").output().is_err() {
         return skipped("Garage is not installed");

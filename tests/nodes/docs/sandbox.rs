@@ -159,7 +159,7 @@ impl Sandbox {
         } else if words("node") {
             node_modules()
                 .is_none()
-                .then_some("no node with the packages ws and centrifuge (RINGPOST_JS_TOOLS)")
+                .then_some("no node with the packages ws and centrifuge (of clients/js)")
         } else if words("go") {
             (!has_go()).then_some("no go with gorilla/websocket")
         } else if words("grpcurl") {
@@ -229,9 +229,7 @@ fn python() -> Option<PathBuf> {
 
 /// Returns the directory with `ws` and `centrifuge` if `node` is installed.
 pub fn node_modules() -> Option<PathBuf> {
-    let beside = super::markdown::root().join("target/js-tools");
-    let tools = std::env::var("RINGPOST_JS_TOOLS").map_or(beside, PathBuf::from);
-    let modules = tools.join("node_modules");
+    let modules = super::markdown::root().join("clients/js/node_modules");
     (modules.join("centrifuge").is_dir() && succeeds("node", &["--version"])).then_some(modules)
 }
 

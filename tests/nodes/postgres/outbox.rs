@@ -156,7 +156,7 @@ settings.configure(DATABASES={'default': {'ENGINE': 'django.db.backends.postgres
 #[test]
 fn the_example_for_node_sends_its_message() {
     let Some(modules) = node_modules().filter(|folder| folder.join("pg").is_dir()) else {
-        return skipped("Node is not installed, or the package pg is not in RINGPOST_JS_TOOLS");
+        return skipped("Node is not installed, or the package pg is not in clients/js");
     };
     let mut program = Command::new("node");
     program

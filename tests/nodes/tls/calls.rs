@@ -16,7 +16,7 @@ fn calling(cluster: Cluster, flag: &str, url: &str, trusted: &Authority) -> (Clu
     let file = |name: &str| cluster.directory.join(name);
     let (ca, secret) = (file("ca.pem"), file("secret"));
     write(&ca, &trusted.pem());
-    write(&secret, "a secret of the backend");
+    write(&secret, "whsec_SecretOfTheTestedBackend");
     let [ca_flag, secret] = [&ca, &secret].map(|path| path.display().to_string());
     let cluster = cluster.with(&[flag, url, "--https-ca", &ca_flag]);
     (cluster.with(&["--webhook-secret-file", &secret]), ca)

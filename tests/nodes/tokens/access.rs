@@ -279,7 +279,7 @@ fn serve(mut stream: &TcpStream, asked: &Asked, answer: &dyn Fn(&Value) -> Strin
         if let Some(value) = line.strip_prefix("content-length: ") {
             length = value.parse().expect("a number");
         }
-        is_signed |= line.starts_with("ringpost-signature: t=");
+        is_signed |= line.starts_with("webhook-signature: v1,");
     }
     assert!(is_signed);
     let mut body = vec![0; length];
@@ -324,7 +324,7 @@ fn start_with_backend(
     args: &[&str],
 ) -> Cluster {
     let secret = reserved.directory.join("secret");
-    std::fs::write(&secret, "a secret of the backend").expect("the file can be written");
+    std::fs::write(&secret, "whsec_SecretOfTheTestedBackend").expect("the file can be written");
     let secret = secret.to_str().expect("the path is UTF-8");
     let ask_at = format!("http://{backend}/access");
     reserved

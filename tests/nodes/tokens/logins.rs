@@ -75,7 +75,7 @@ pub fn logging_in(
     let (address, asked) = backend(answer);
     let cluster = taking_tokens(Cluster::reserve(nodes)).with_rules(RULES);
     let secret = cluster.directory.join("secret");
-    std::fs::write(&secret, "a secret of the backend").expect("the file can be written");
+    std::fs::write(&secret, "whsec_SecretOfTheTestedBackend").expect("the file can be written");
     let cluster = cluster
         .with(&["--webhook-secret-file", secret.to_str().expect("UTF-8")])
         .with(&["--access-url", &format!("http://{address}/access")])

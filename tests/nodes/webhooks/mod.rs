@@ -12,7 +12,7 @@ use std::time::Duration;
 use crate::support::{Client, Cluster, Node, wait_until};
 use receiver::{Receiver, Request};
 
-const SECRET: &str = "correct horse battery staple";
+const SECRET: &str = "SecretOfTheTestedBackend";
 /// Deadline for events. A sender may wait almost this long between two attempts.
 const DELIVERY: Duration = Duration::from_secs(45);
 
@@ -77,10 +77,10 @@ fn a_changed_secret_signs_the_next_requests() {
     let (cluster, receiver) = cluster_and_receiver(1, &[], |_| 204);
     let node = &cluster.nodes[0];
     let new = cluster.directory.join("new-secret");
-    fs::write(&new, "another secret").expect("the directory can be written to");
+    fs::write(&new, "whsec_AnotherOneOfThem").expect("the directory can be written to");
     fs::rename(new, cluster.directory.join("secret")).expect("the file exists");
     node.log_with("changed files are in use");
     come_and_go(node, "alice");
     wait_until(DELIVERY, "a request", || !receiver.requests().is_empty());
-    receiver.requests()[0].verified("another secret");
+    receiver.requests()[0].verified("AnotherOneOfThem");
 }

@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use ring::hmac;
 use serde_json::Value;
 
@@ -51,19 +53,12 @@ impl Request {
     /// Verifies the signature as the documentation describes. Returns the time in the signature.
     #[track_caller]
     pub fn verified(&self, secret: &str) -> u64 {
-        let value = self.header("ringpost-signature");
-        let (time, signature) = value.split_once(',').expect("two parts");
-        let time = time.strip_prefix("t=").expect("a time");
-        let signature = signature.strip_prefix("v1=").expect("a signature");
-        let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
-        let signed = format!("{time}.{}", self.body);
-        let hex = |at| u8::from_str_radix(signature.get(at..at + 2)?, 16).ok();
-        let bytes: Option<Vec<u8>> = (0..signature.len()).step_by(2).map(hex).collect();
-        let genuine = hmac::verify(
-            &key,
-            signed.as_bytes(),
-            &bytes.expect("pairs of hex digits"),
-        );
+        let time = self.header("webhook-timestamp");
+        let signature = self.header("webhook-signature").strip_prefix("v1,");
+        let decode = |text| STANDARD.decode(text).expect("base64");
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &decode(secret));
+        let signed = format!("{}.{time}.{}", self.header("webhook-id"), self.body);
+        let genuine = hmac::verify(&key, signed.as_bytes(), &decode(signature.expect("v1")));
         assert!(genuine.is_ok(), "{self:?}");
         time.parse().expect("seconds")
     }
