@@ -20,7 +20,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
 FROM ${RUNTIME_IMAGE}
 LABEL org.opencontainers.image.title="Ringpost" \
       org.opencontainers.image.description="A consistent-hash-ring WebSocket cluster with no broker" \
-      org.opencontainers.image.version="0.2.0" \
+      org.opencontainers.image.version="0.3.0" \
       org.opencontainers.image.licenses="MIT OR Apache-2.0"
 COPY --from=build /out/ringpost /usr/local/bin/ringpost
 # For a volume with RINGPOST_DATA_DIR. Docker gives an empty volume the owner of this directory.

@@ -3,7 +3,7 @@
 name: ringpost
 
 x-node: &node
-  image: ringpost:0.2.0
+  image: ringpost:0.3.0
   # n1 builds the image. An image of this name in a registry would be somebody else's.
   pull_policy: never
   restart: unless-stopped
@@ -46,7 +46,7 @@ x-settings: &settings
 
 # Runs only when it is named: docker compose -f deploy/compose.yaml run --rm backup
 x-job: &job
-  image: ringpost:0.2.0
+  image: ringpost:0.3.0
   pull_policy: never
   profiles: [jobs]
   read_only: true
