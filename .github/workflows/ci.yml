@@ -44,10 +44,10 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      # The oldest Node that the client supports. Debian's is older.
+      # The oldest Node that the AI SDK supports. Debian's is older.
       - uses: actions/setup-node@v6
         with:
-          node-version: 20
+          node-version: 22
           package-manager-cache: false
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         if: env.RUNS_ALL == 'true'

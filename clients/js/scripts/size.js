@@ -1,29 +1,14 @@
 // Measures each entry point as a page loads it: bundled, minified and compressed. Fails above its limit.
-//
-// Needs the package esbuild, from RINGPOST_JS_TOOLS (a directory with node_modules) or an installed one. Without
-// esbuild this check is skipped, or fails with RINGPOST_INSIST=1.
 
-import { createRequire } from "node:module";
 import { fileURLToPath } from "node:url";
-import { join } from "node:path";
 import { brotliCompressSync, gzipSync } from "node:zlib";
+import esbuild from "esbuild";
 
 /**
  * Limits in bytes, a little above what each entry point has. Raise one only for a feature that needs it. The live lists and
  * the storage are entry points of their own, so only a page that imports them pays for them.
  */
 const BYTES_MAX = { "index.js": 11.25 * 1024, "live/index.js": 7.5 * 1024, "storage.js": 1.25 * 1024 };
-
-const tools = process.env.RINGPOST_JS_TOOLS;
-const require = createRequire(tools ? join(tools, "index.js") : import.meta.url);
-
-let esbuild;
-try {
-  esbuild = require("esbuild");
-} catch {
-  console.log("skipped: the package esbuild is not installed; set RINGPOST_JS_TOOLS");
-  process.exit(process.env.RINGPOST_INSIST === "1" ? 1 : 0);
-}
 
 for (const [entry, bytesMax] of Object.entries(BYTES_MAX)) {
   const { outputFiles } = await esbuild.build({

@@ -3,9 +3,8 @@
 
 import { readFile } from "node:fs/promises";
 import { createServer, request } from "node:http";
-import { join } from "node:path";
 
-const LIBRARY = join(process.env.RINGPOST_JS_TOOLS ?? "", "node_modules/centrifuge/dist/centrifuge.js");
+const LIBRARY = new URL("../../../clients/js/node_modules/centrifuge/dist/centrifuge.js", import.meta.url);
 
 export class Gateway {
   /** Number of requests by path, and of refused WebSockets. @type {Record<string, number>} */
