@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::support::node::BINARY;
+use crate::support::node::program;
 use crate::support::{Client, Cluster, Node, PATIENCE};
 use crate::{SAME_COST_MAX, Scale, backend, cpu_time_of, median};
 
@@ -26,8 +26,8 @@ struct Cost {
 
 pub fn measure(scale: Scale) -> bool {
     let (rounds, calls) = scale.pick((5, 300), (1, 3));
-    let baseline = std::env::var("RINGPOST_BASELINE").unwrap_or_else(|_| BINARY.to_owned());
-    let round = |_| [BINARY, &baseline].map(|program| cost_with(program, calls));
+    let baseline = std::env::var("RINGPOST_BASELINE").unwrap_or_else(|_| program());
+    let round = |_| [&program(), &baseline].map(|program| cost_with(program, calls));
     let costs: Vec<_> = (0..rounds).map(round).collect();
 
     let [bytes, baseline_bytes] = [(0, "this build"), (1, &baseline)].map(|(index, name)| {

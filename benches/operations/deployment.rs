@@ -60,7 +60,6 @@ impl Deployment {
             let limit = CpuLimit::new(&node.id, &cluster.directory);
             let defaults = WITH_DEFAULTS.split(' ').map(str::to_owned);
             node.runner = defaults.chain(limit.runner()).collect();
-            node.program.clone_from(&settings.program);
             deployment.limits.push(limit);
         }
         // A node chooses its number of threads by the limit that it has at its start.

@@ -71,7 +71,6 @@ const MIB: f64 = 1024.0 * 1024.0;
 struct Settings {
     /// The run only shows that the benchmark works.
     is_test: bool,
-    program: String,
     stored_mib: usize,
     /// The normal load, as a part of the capacity.
     load: f64,
@@ -85,7 +84,6 @@ impl Settings {
         let out = Path::new(env!("CARGO_TARGET_TMPDIR")).join("operations");
         Self {
             is_test,
-            program: variable("RINGPOST_BIN", support::node::BINARY.to_owned()),
             stored_mib: variable("RINGPOST_OPERATIONS_MIB", stored_mib),
             load: variable("RINGPOST_OPERATIONS_LOAD", 50.0) / 100.0,
             overload: Duration::from_secs(variable("RINGPOST_OPERATIONS_SECONDS", seconds)),

@@ -18,6 +18,12 @@ use super::{http, process};
 /// The program under test.
 pub const BINARY: &str = env!("CARGO_BIN_EXE_ringpost");
 
+/// Returns the program that nodes run: [`BINARY`], or the one in `RINGPOST_BIN`. So a benchmark that is quick to build can
+/// measure the program that we ship.
+pub fn program() -> String {
+    std::env::var("RINGPOST_BIN").unwrap_or_else(|_| BINARY.to_owned())
+}
+
 /// A signal to a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Signal {
@@ -52,7 +58,7 @@ pub struct Node {
     pub args: Vec<String>,
     /// A program with arguments that runs the node, for example `ip netns exec …`.
     pub runner: Vec<String>,
-    /// [`BINARY`], unless another build is to run.
+    /// [`program`], unless another build is to run.
     pub program: String,
     pub log: PathBuf,
     child: Option<Child>,
@@ -70,7 +76,7 @@ impl Node {
             seeds: String::new(),
             args: Vec::new(),
             runner: Vec::new(),
-            program: BINARY.to_owned(),
+            program: program(),
             log: directory.join(format!("{id}.log")),
             child: None,
         }
