@@ -21,6 +21,7 @@ pub mod postgres;
 pub mod process;
 pub mod python;
 pub mod raw_ws;
+pub mod schema;
 pub mod stored;
 pub mod view;
 pub mod wait;

@@ -6,6 +6,7 @@ use std::{env, fs};
 use serde_json::{Value, json};
 
 use super::{call, message};
+use crate::support::schema::validator;
 use crate::support::{Cluster, Response};
 
 /// HEAD is left out, because its responses have a length but no body.
@@ -35,27 +36,8 @@ fn documented() -> BTreeMap<String, BTreeSet<String>> {
 
 /// Validates a value against a schema of the description `root`.
 fn fits(root: &Value, schema: &Value, value: &Value) -> Result<(), String> {
-    // References lead into `components`.
-    let mut schema = json!({"allOf": [schema], "components": root["components"]});
-    forbid_other_fields(&mut schema);
-    let validator = jsonschema::draft202012::new(&schema).expect("a valid schema");
+    let validator = validator(root, schema);
     (validator.validate(value)).map_err(|error| format!("{}: {error}", error.instance_path()))
-}
-
-/// Closes each object in a schema. The description leaves them open for later versions, but must list every field of this one.
-fn forbid_other_fields(schema: &mut Value) {
-    match schema {
-        Value::Object(keywords) => {
-            keywords.values_mut().for_each(forbid_other_fields);
-            if keywords.get("type").is_some_and(|kind| kind == "object") {
-                keywords
-                    .entry("additionalProperties")
-                    .or_insert(false.into());
-            }
-        }
-        Value::Array(schemas) => schemas.iter_mut().for_each(forbid_other_fields),
-        _ => {}
-    }
 }
 
 /// Asserts that the description has this status for the call, and a schema that fits the body.

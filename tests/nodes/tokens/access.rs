@@ -12,6 +12,7 @@ use super::issuer::{Issuer, KeyFile, now};
 use super::{cluster, url, user_of, with_header};
 use crate::docs::markdown;
 use crate::support::client::Client;
+use crate::support::schema::assert_post_is_described;
 use crate::support::wait::{PATIENCE, promised, wait_until};
 use crate::support::{Cluster, Signal};
 
@@ -285,6 +286,7 @@ fn serve(mut stream: &TcpStream, asked: &Asked, answer: &dyn Fn(&Value) -> Strin
     let mut body = vec![0; length];
     reader.read_exact(&mut body).ok()?;
     let question = serde_json::from_slice(&body).expect("the body is JSON");
+    assert_post_is_described(&question);
     let answer = answer(&question);
     asked.lock().expect("no thread has panicked").push(question);
     if !answer.is_empty() {

@@ -13,6 +13,7 @@ use ring::hmac;
 use serde_json::Value;
 
 use super::{DELIVERY, SECRET};
+use crate::support::schema::assert_post_is_described;
 use crate::support::wait_until;
 
 /// Stands for no answer at all.
@@ -45,6 +46,7 @@ impl Request {
     #[track_caller]
     pub fn events(&self) -> Vec<Value> {
         let body: Value = serde_json::from_str(&self.body).expect("the body is JSON");
+        assert_post_is_described(&body);
         let events = body["events"].as_array().expect("a list of events");
         assert!(!events.is_empty(), "an empty request");
         events.clone()

@@ -1,0 +1,45 @@
+//! Checks JSON against the descriptions in `api/`, from which the libraries for backends get their types.
+
+use std::sync::LazyLock;
+
+use jsonschema::Validator;
+use serde_json::{Value, json};
+
+/// Returns the validator for a schema of the OpenAPI document `root`.
+pub fn validator(root: &Value, schema: &Value) -> Validator {
+    // References lead into `components`.
+    let mut schema = json!({"allOf": [schema], "components": root["components"]});
+    forbid_other_fields(&mut schema);
+    jsonschema::draft202012::new(&schema).expect("a valid schema")
+}
+
+/// Closes each object in a schema. The description leaves them open for later versions, but must list every field of this one.
+fn forbid_other_fields(schema: &mut Value) {
+    match schema {
+        Value::Object(keywords) => {
+            keywords.values_mut().for_each(forbid_other_fields);
+            if keywords.get("type").is_some_and(|kind| kind == "object") {
+                keywords
+                    .entry("additionalProperties")
+                    .or_insert(false.into());
+            }
+        }
+        Value::Array(schemas) => schemas.iter_mut().for_each(forbid_other_fields),
+        _ => {}
+    }
+}
+
+/// Asserts that `api/webhooks.json` describes the events or the question that a node has posted.
+#[track_caller]
+pub fn assert_post_is_described(body: &Value) {
+    static POSTS: LazyLock<Validator> = LazyLock::new(|| {
+        let root = serde_json::from_str(include_str!("../../api/webhooks.json"));
+        let kinds = ["Events", "Question"]
+            .map(|name| json!({"$ref": format!("#/components/schemas/{name}")}));
+        validator(&root.expect("valid JSON"), &json!({"anyOf": kinds}))
+    });
+    assert!(
+        POSTS.is_valid(body),
+        "api/webhooks.json does not describe {body}"
+    );
+}
