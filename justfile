@@ -20,9 +20,17 @@ tools:
 fmt:
     .ci/run fmt
 
-# Checks the workflows and the versions, and packs the chart and the npm package. Publishes nothing.
+# Checks the workflows and the versions, and packs the chart and the libraries. Publishes nothing.
 release:
     .ci/run tools release
+
+# Packs the program as an archive, a wheel and npm packages, and runs it from each.
+packaging:
+    CI_PART=quick .ci/run tools optimised packaging
+
+# Checks that the protobuf schemas and the SQL migrations still have all that was released.
+schemas:
+    .ci/run schemas
 
 # Runs clippy; warnings are errors.
 clippy:

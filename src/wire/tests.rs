@@ -197,6 +197,11 @@ fn the_encoding_of_all_messages_is_unchanged() {
 }
 
 #[test]
+fn the_nodes_of_version_0_3_0_are_accepted_as_peers() {
+    assert_eq!(super::PROTOCOL_VERSION, 36);
+}
+
+#[test]
 fn unknown_fields_are_skipped_and_an_unknown_request_is_refused_alone() {
     // Field 15 with one byte.
     let unknown = [&encoded(&delivery())[..], b"\x7a\x01x"].concat();

@@ -13,6 +13,7 @@ mod demo;
 mod deploy;
 mod disk;
 mod docs;
+mod formats;
 mod generated;
 mod handlers;
 mod inbox;
