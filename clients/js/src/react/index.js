@@ -1,0 +1,55 @@
+// The live lists as React hooks. docs/react.md describes them.
+
+"use client";
+
+import { createElement, useEffect, useMemo } from "react";
+
+import { SessionContext, useLatest, useOpenRoom, useRoom, useSession, useStore } from "./hooks.js";
+import { createSession } from "./session.js";
+
+/** @import * as Api from "../../react.d.ts" */
+
+/** @type {typeof Api.RingpostProvider} */
+export function RingpostProvider(props) {
+  // With the key, the former user's client also never sees the next user's token function.
+  return createElement(ProviderOfUser, { ...props, key: props.user });
+}
+
+/** @param {Api.RingpostProviderProps} props */
+function ProviderOfUser({ children, ...options }) {
+  const latest = useLatest(options);
+  const { url, token, tokenless } = options;
+  const identity = JSON.stringify([url, typeof token === "function" || token, tokenless]);
+  const session = useMemo(() => createSession(() => settingsOf(latest)), [identity]);
+  // The client stays while no hook is mounted, as between two routes.
+  useEffect(() => session.state.subscribe(() => {}), [session]);
+  return createElement(SessionContext.Provider, { value: session }, children);
+}
+
+/** @param {{current: Api.RingpostProviderProps}} latest @returns {Api.RingpostProviderProps} */
+function settingsOf(latest) {
+  const { user, token, tokenless } = latest.current;
+  /** @type {typeof token} */
+  const latestToken = (why) => (typeof latest.current.token === "function" ? latest.current.token(why) : "");
+  return {
+    catchUp: false,
+    ...latest.current,
+    user: token || tokenless ? undefined : user,
+    token: typeof token === "function" ? latestToken : token,
+  };
+}
+
+/** @type {typeof Api.useClient} */
+export function useClient() {
+  return useStore(useSession().state).client;
+}
+
+/** @type {typeof Api.useConversations} */
+export function useConversations() {
+  return useStore(useSession().list);
+}
+
+/** @type {typeof Api.useConversation} */
+export function useConversation(room, options) {
+  return useOpenRoom(useRoom(room, options));
+}

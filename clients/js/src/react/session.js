@@ -1,0 +1,132 @@
+// A client and its chats as stores that do nothing until they have a subscriber.
+//
+// React may render a component and never mount it: on a server, under Suspense, in StrictMode. So a render may create
+// these stores, and only an effect opens them.
+
+import { connect } from "../index.js";
+import { conversations } from "../live/index.js";
+
+/** @import { Client, Options } from "../../index.d.ts" */
+/** @import { Chat, ChatOptions, ChatSnapshot, ListSnapshot, Store } from "../../live.d.ts" */
+/** @import { Storage } from "../../storage.d.ts" */
+/** @typedef {ReturnType<typeof createSession>} Session */
+/** @typedef {ReturnType<typeof createRoom>} Room */
+
+/** @type {ListSnapshot} */
+const LOADING_LIST = { status: "loading", unread: 0, rooms: [], unavailable: [] };
+/** @type {ChatSnapshot} */
+const LOADING_CHAT = {
+  status: "loading",
+  messages: [],
+  hasOlder: false,
+  isLoadingOlder: false,
+  hasNewer: false,
+  isLoadingNewer: false,
+  members: [],
+  memberCount: 0,
+  online: [],
+  typing: [],
+};
+
+/** Something that is open while it has a holder. @template T */
+class Shared {
+  /** @type {T | undefined} */
+  value;
+  #holders = 0;
+  #open;
+  #close;
+
+  /** @param {() => T} open @param {(value: T) => void} close */
+  constructor(open, close) {
+    this.#open = open;
+    this.#close = close;
+  }
+
+  hold() {
+    this.value ??= this.#open();
+    this.#holders += 1;
+    return this.value;
+  }
+
+  release() {
+    // StrictMode ends each effect and runs it again at once. That should not cost a second connection.
+    queueMicrotask(() => {
+      this.#holders -= 1;
+      if (this.#holders || !this.value) return;
+      this.#close(this.value);
+      this.value = undefined;
+    });
+  }
+
+  /** Returns a store whose subscribers are holders. @template S @param {(value: T) => Store<S>} pick @param {S} idle */
+  store(pick, idle) {
+    return {
+      idle: () => idle,
+      snapshot: () => (this.value ? pick(this.value).snapshot() : idle),
+      subscribe: (/** @type {() => void} */ listener) => {
+        const unsubscribe = pick(this.hold()).subscribe(listener);
+        return () => {
+          unsubscribe();
+          this.release();
+        };
+      },
+    };
+  }
+}
+
+/** Returns a store that changes with the client's state. @param {Client} client @returns {Store<{client?: Client}>} */
+function stateOf(client) {
+  let snapshot = { client };
+  client.on("state", () => (snapshot = { client }));
+  return { snapshot: () => snapshot, subscribe: (listener) => client.on("state", () => listener(snapshot)) };
+}
+
+/** @param {() => Options & {storage?: () => Storage}} settings */
+export function createSession(settings) {
+  const shared = new Shared(
+    () => {
+      const { storage, ...options } = settings();
+      const client = connect(options);
+      return { client, state: stateOf(client), list: conversations(client, { storage: storage?.() }) };
+    },
+    ({ client, list }) => {
+      list.close();
+      client.close();
+    },
+  );
+  return { shared, state: shared.store(({ state }) => state, {}), list: shared.store(({ list }) => list, LOADING_LIST) };
+}
+
+/** @param {Session} session @param {string} name @param {ChatOptions} options */
+export function createRoom(session, name, options) {
+  const shared = new Shared(
+    () => session.shared.hold().list.open(name, options),
+    (chat) => {
+      chat.close();
+      session.shared.release();
+    },
+  );
+  /** @template {keyof Chat} Name @param {Name} method @returns {Chat[Name]} */
+  const action = (method) => (/** @type {any[]} */ ...args) => {
+    // A child's effect runs before its parent has subscribed, so the chat may not be open yet.
+    const chat = shared.hold();
+    shared.release();
+    return Reflect.apply(chat[method], chat, args);
+  };
+  return {
+    name,
+    client: () => session.shared.value?.client,
+    ...shared.store((chat) => chat, LOADING_CHAT),
+    actions: {
+      send: action("send"),
+      retry: action("retry"),
+      discard: action("discard"),
+      react: action("react"),
+      setTyping: action("setTyping"),
+      loadOlder: action("loadOlder"),
+      loadNewer: action("loadNewer"),
+      jumpTo: action("jumpTo"),
+      markRead: action("markRead"),
+    },
+  };
+}
