@@ -1,0 +1,43 @@
+// The public types of `ringpost/ai`, the page's half of an assistant. The type check compares the sources with them.
+
+import type { UseChatHelpers } from "@ai-sdk/react";
+import type { ChatTransport, HttpChatTransportInitOptions, UIMessage } from "ai";
+import type { OpenConversation } from "./react.js";
+
+export { originOf, textOf, type Origin } from "./ai-backend.js";
+
+/** `api` (default `/api/chat`), `headers`, `body`, `credentials` and `fetch` are the AI SDK's, and may be inline. */
+export interface RoomTransportOptions
+  extends Pick<HttpChatTransportInitOptions<UIMessage>, "api" | "headers" | "body" | "credentials" | "fetch"> {
+  /** The sender whose messages have the role `assistant`, as in `respond`. Default: `assistant`. */
+  assistant?: string;
+  /** Number of stored messages at the start, and for each `loadOlder`. Default: 50. */
+  pageSize?: number;
+}
+
+/** Posts each turn to your backend, and reads the answer from the room. It serves one `useChat`. */
+export interface RoomTransport extends ChatTransport<UIMessage> {
+  readonly room: string;
+}
+
+/** Returns the transport for `useChat({ id: room, transport })`. It needs a `RingpostProvider`, and `useRoomSync`. */
+export declare function useRoomTransport(room: string, options?: RoomTransportOptions): RoomTransport;
+
+export interface RoomSyncOptions {
+  /** Mark the room as read while the page is visible, so that a user who watches gets no push. Default: true. */
+  markRead?: boolean;
+}
+
+/**
+ * Keeps the messages of `useChat` equal to the room: its history, an answer under way, and what other devices and
+ * people write. It also makes `chat.stop()` stop the model, which leaving the page does not. Call it in the component
+ * that calls `useChat`.
+ *
+ * Returns the conversation, for `status`, `loadOlder`, `members` and the like. Its `send("text")` writes to the room
+ * without asking the model.
+ */
+export declare function useRoomSync<Message extends UIMessage>(
+  chat: UseChatHelpers<Message>,
+  transport: RoomTransport,
+  options?: RoomSyncOptions,
+): OpenConversation;

@@ -1,0 +1,55 @@
+// The page's half of an assistant: hooks for the AI SDK's `useChat`. docs/assistant-reference.md describes them.
+
+"use client";
+
+import { useEffect, useMemo } from "react";
+
+import { useLatest, useOpenRoom, useRoom } from "../react/hooks.js";
+import { Sync } from "./sync.js";
+import { Transport } from "./transport.js";
+import { ASSISTANT } from "./turns.js";
+
+export { textOf } from "./chunks.js";
+export { originOf } from "./turns.js";
+
+/** @import * as Api from "../../ai.d.ts" */
+
+/** @type {typeof Api.useRoomTransport} */
+export function useRoomTransport(name, { assistant = ASSISTANT, pageSize, ...settings } = {}) {
+  const room = useRoom(name, { pageSize });
+  const latest = useLatest(settings);
+  return useMemo(() => new Transport(room, assistant, () => latest.current), [room, assistant]);
+}
+
+/** @type {typeof Api.useRoomSync} */
+export function useRoomSync(chat, transport, { markRead = true } = {}) {
+  // Otherwise `useChat` would keep the messages of one room when the page goes to the next.
+  if (!(transport instanceof Transport) || chat.id !== transport.room) {
+    throw new Error("useRoomSync needs useChat({ id: room, transport }), with the transport of useRoomTransport(room)");
+  }
+  const conversation = useOpenRoom(transport.store);
+  const { status, messages } = conversation;
+  const latest = useLatest(chat);
+  const sync = useMemo(() => new Sync(transport), [transport]);
+
+  useEffect(() => {
+    // Between the commit of another room and this effect's cleanup, `latest` is already that room's chat.
+    return transport.attach(() => latest.current.id === transport.room && sync.update(latest.current));
+  }, [sync, chat.setMessages]);
+
+  useEffect(() => {
+    sync.update(chat);
+    return () => sync.cancel();
+  }, [sync, status, messages, chat.status, chat.messages]);
+
+  useEffect(() => {
+    // An answer becomes unread only at its end, so a request for each append would be wasted.
+    if (!markRead || status !== "live" || messages.at(-1)?.state === "open") return;
+    const mark = () => globalThis.document?.hidden || conversation.markRead();
+    mark();
+    globalThis.document?.addEventListener("visibilitychange", mark);
+    return () => globalThis.document?.removeEventListener("visibilitychange", mark);
+  }, [markRead, status, messages, conversation.conversation]);
+
+  return conversation;
+}
