@@ -218,7 +218,7 @@ impl Entry {
     }
 
     /// Returns the size of the body after all changes, in bytes.
-    fn body_len(&self) -> usize {
+    pub(super) fn body_len(&self) -> usize {
         let revision = self
             .revision()
             .filter(|revision| !revision.steps.is_empty());

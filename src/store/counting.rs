@@ -48,6 +48,14 @@ impl Arrival<'_> {
         self.entry.is_deleted_as_of(through)
     }
 
+    /// Returns true for an answer that has ended before its first word or part.
+    pub(super) fn is_empty_answer(&self) -> bool {
+        // The length comes first, because a long body is costly to put together.
+        self.is_ending()
+            && self.entry.body_len() == 2
+            && matches!(self.entry.as_of(Offset::MAX).body(), r#""""# | "[]")
+    }
+
     /// Returns true if this is news for a member who has not read up to here.
     pub(super) fn is_for(&self, user: &UserId, member: &MembershipRecord) -> bool {
         let entry = self.entry;

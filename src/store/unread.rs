@@ -117,7 +117,8 @@ impl Reader<'_> {
     }
 }
 
-/// Some arrivals of a stream whose messages are not deleted.
+/// Some arrivals of a stream that have something to show. A notice with a deleted message or an empty answer would hide
+/// the messages before it.
 #[derive(Debug)]
 struct Arrivals<'a> {
     stream: &'a Stream,
@@ -134,7 +135,7 @@ impl<'a> Arrivals<'a> {
     fn between(stream: &'a Stream, after: Offset, through: Offset) -> Self {
         let all = (stream.arrivals(after)).take_while(|arrival| arrival.offset <= through);
         let list: Vec<_> = all
-            .filter(|arrival| !arrival.is_deleted(Offset::MAX))
+            .filter(|arrival| !arrival.is_deleted(Offset::MAX) && !arrival.is_empty_answer())
             .collect();
         let mut firsts: Vec<_> = list.iter().map(|arrival| arrival.entry.offset).collect();
         for index in (1..firsts.len()).rev() {

@@ -381,6 +381,27 @@ fn the_latest_page_needs_no_archive_after_the_drop_of_an_edited_message() {
 }
 
 #[test]
+fn an_answer_that_ends_empty_does_not_take_the_notice_of_the_message_before_it() {
+    for (body, told) in [
+        (r#""""#, "bob fire 2"),
+        ("[]", "bob fire 2"),
+        (r#""a""#, "bob m 2"),
+    ] {
+        let mut node = Node::new(&[WebhookEvent::Unread]);
+        node.add_members(["ann", "bob"].map(user));
+        node.send(&room(), "fire");
+        let open = Meta {
+            state: Some(MessageState::Open),
+            ..Meta::default()
+        };
+        node.append(&room(), Message::joined("ann", "m", open, body, 0, false));
+        node.change(ChangeKind::Cancel, "m", "null");
+        node.pass(30);
+        assert_eq!(node.told(&room()), [told]);
+    }
+}
+
+#[test]
 fn a_later_mention_and_other_alerts_cause_a_notice_for_a_message_that_had_none() {
     let change = |from, id, kind, mentions, body| {
         let meta = Meta {
