@@ -227,7 +227,7 @@ fn content<'a>(kind: &str, fields: &Fields<'a>) -> Result<(SendKind, Cow<'a, str
             let (target, done) = (target()?, fields.flag("done")?.unwrap_or(false));
             let (parts, text) = (fields.get("parts")?, fields.get("text")?);
             if parts.or(text).is_none() && !done {
-                return Err(bad("`text` is missing"));
+                return Err(bad("an append needs `text`, `parts` or `done`"));
             }
             // Otherwise an object in `text` would pass for a body with parts.
             if text.is_some_and(|text| !text.starts_with('"')) {
