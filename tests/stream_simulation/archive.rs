@@ -7,19 +7,14 @@ use ringpost::error::Outcome;
 use ringpost::id::StreamKey;
 use ringpost::router::ArchiveRequest;
 use ringpost::store::{
-    ArchivePage, Consumer, Coverage, MessageRecord, PageQuery, SentMarks, Served, Version,
+    ArchivePage, Consumer, Coverage, MessageName, MessageRecord, PageQuery, SentMarks, Served,
+    Version,
 };
 
 use super::world::{Pid, World};
 
-/// Reads all pages of this size. Returns the ids of their messages, the newest first, as `rows` are.
-fn read_pages(
-    stream: &StreamKey,
-    (served, sent): (&Served<'_>, &SentMarks),
-    rows: &[MessageRecord],
-    count: usize,
-) -> Vec<String> {
-    let mut query = PageQuery {
+fn latest(stream: &StreamKey, count: usize) -> PageQuery {
+    PageQuery {
         stream: stream.clone(),
         around: None,
         before: None,
@@ -28,7 +23,63 @@ fn read_pages(
         bytes_max: usize::MAX,
         visible_from: Version::default(),
         dedupe_ms: 600_000,
+    }
+}
+
+/// Reads the page of five messages around one, as a node does. Returns their ids, the newest first, as `rows` are.
+fn read_around(
+    stream: &StreamKey,
+    (served, sent): (&Served<'_>, &SentMarks),
+    rows: &[MessageRecord],
+    target: &MessageRecord,
+) -> Vec<String> {
+    let query = PageQuery {
+        around: Some(MessageName::new(target.message.from(), target.message.id())),
+        ..latest(stream, 5)
     };
+    let mut page = ArchivePage::new(query, served);
+    if page.read_stream(served) != Coverage::Whole {
+        if page.sought_target().is_some() {
+            page.set_target(target);
+        }
+        page.read_stream(served);
+        let (mut later, earlier): (Vec<_>, Vec<_>) =
+            (rows.iter().cloned()).partition(|row| Some(row.sort_key()) > page.rows_after());
+        later.reverse();
+        page.read_later_rows(served, sent, &later, false);
+        page.read_rows(served, sent, &earlier, false);
+    }
+    let records = page.messages().0.into_iter().rev();
+    records
+        .map(|record| record.message.id().to_owned())
+        .collect()
+}
+
+/// Compares the pages around some messages with the whole history. Describes the first one that differs.
+fn wrong_page_around(
+    stream: &StreamKey,
+    owner: (&Served<'_>, &SentMarks),
+    rows: &[MessageRecord],
+) -> Option<String> {
+    let all = read_pages(stream, owner, rows, 100_000);
+    rows.iter().step_by(rows.len() / 8 + 1).find_map(|target| {
+        let id = target.message.id();
+        let first = all.iter().position(|other| other == id)?.saturating_sub(2);
+        let right = &all[first..all.len().min(first + 5)];
+        let found = read_around(stream, owner, rows, target);
+        (found != right)
+            .then(|| format!("the page of {stream:?} around {id} is {found:?}, not {right:?}"))
+    })
+}
+
+/// Reads all pages of this size. Returns the ids of their messages, the newest first, as `rows` are.
+fn read_pages(
+    stream: &StreamKey,
+    (served, sent): (&Served<'_>, &SentMarks),
+    rows: &[MessageRecord],
+    count: usize,
+) -> Vec<String> {
+    let mut query = latest(stream, count);
     let mut ids = Vec::new();
     loop {
         let mut page = ArchivePage::new(query.clone(), served);
@@ -89,7 +140,7 @@ impl World {
         }
     }
 
-    /// Checks that small pages have the same messages as one large page, each once.
+    /// Checks that small pages, and those around a message, have the same messages as one large page, each once.
     pub fn check_archive_pages(&mut self) {
         for (stream, told) in &self.backends[Consumer::Archive as usize].streams {
             let mut rows: Vec<_> = told.messages.values().cloned().collect();
@@ -99,6 +150,12 @@ impl World {
                 .iter()
                 .filter_map(|machine| machine.process.as_ref())
             {
+                let around = process.router.read_served(stream, |served, sent| {
+                    wrong_page_around(stream, (served, sent), &rows)
+                });
+                if let Ok(Some(wrong)) = around {
+                    return self.ledger.fail(wrong);
+                }
                 let read = process.router.read_served(stream, |served, sent| {
                     [3, 100_000].map(|count| read_pages(stream, (served, sent), &rows, count))
                 });
