@@ -1,0 +1,112 @@
+// The library for backends. This file maps each call to its request.
+
+import { RingpostError } from "../errors.js";
+import { Nodes, connectionError } from "./nodes.js";
+import { pipe } from "./pipe.js";
+import { send } from "./send.js";
+
+export { RingpostError };
+export { signToken, verifyEvents, verifyQuestion } from "./signatures.js";
+
+/** @import * as Api from "../../backend.d.ts" */
+/** @import { Call } from "./nodes.js" */
+/** @import { paths } from "./generated/openapi.js" */
+
+/** @type {typeof Api.createBackend} */
+export function createBackend(options) {
+  const nodes = new Nodes(options);
+  /** @type {(messages: any, options?: Api.SendOptions) => Promise<any>} */
+  const sendAny = (messages, options) => send(nodes, messages, options);
+  const call = operation.bind(undefined, nodes);
+  const [json, isKeyed] = [JSON.stringify, true];
+  return {
+    send: sendAny,
+    pipe: (source, options) => pipe(sendAny, source, options),
+
+    getUser: call("GET", "/v1/users/{user}"),
+    getUserRooms: call("GET", "/v1/users/{user}/rooms"),
+    getMessages: call("GET", "/v1/users/{user}/messages"),
+    disconnect: call("DELETE", "/v1/users/{user}/sessions"),
+    clearInbox: call("DELETE", "/v1/users/{user}/messages", { isKeyed }),
+    removeSent: call("DELETE", "/v1/users/{user}/sent", { isKeyed }),
+    eraseUser: call("DELETE", "/v1/users/{user}", { isKeyed }),
+
+    listRooms: call("GET", "/v1/rooms"),
+    getRoom: call("GET", "/v1/rooms/{room}"),
+    getRoomMessages: call("GET", "/v1/rooms/{room}/messages"),
+    getRoomData: call("GET", "/v1/rooms/{room}/data"),
+    patchRoomData: call("PATCH", "/v1/rooms/{room}/data", { write: json, isKeyed }),
+    clearRoom: call("DELETE", "/v1/rooms/{room}/messages", { isKeyed }),
+    eraseRoom: call("DELETE", "/v1/rooms/{room}", { isKeyed }),
+
+    getMembers: call("GET", "/v1/rooms/{room}/members"),
+    addMember: call("PUT", "/v1/rooms/{room}/members/{user}", { write: json }),
+    removeMember: call("DELETE", "/v1/rooms/{room}/members/{user}"),
+    updateMembers: call("PATCH", "/v1/rooms/{room}/members", { write: json }),
+    patchPrefs: call("PATCH", "/v1/rooms/{room}/members/{user}/prefs", { write: json, isKeyed }),
+
+    cluster: call("GET", "/v1/cluster"),
+    removeNode: call("DELETE", "/v1/cluster/members/{member}"),
+    compact: call("POST", "/v1/compact"),
+    backup: call("GET", "/v1/backup", { read: bytes }),
+    restore: call("POST", "/v1/restore", { write: (step) => step, type: "application/x-protobuf", read: bytes }),
+    tail: call("GET", "/v1/tail", { read: events }),
+    getStats: call("GET", "/v1/stats"),
+    getConfig: call("GET", "/v1/config"),
+    setLogFilter: call("PUT", "/v1/log-filter", { write: json }),
+    healthz: call("GET", "/healthz", { read: text }),
+    readyz: call("GET", "/readyz", { read: text }),
+    metrics: call("GET", "/metrics", { read: text }),
+  };
+}
+
+/**
+ * Returns a function that takes the names in the path, then the body if `write` encodes one, then the options.
+ * @param {Nodes} nodes @param {string} method @param {keyof paths} template
+ * @param {{write?: (body: any) => BodyInit, type?: string, read?: Call["read"], isKeyed?: boolean}} [form]
+ * @returns {(...values: any[]) => Promise<any>}
+ */
+function operation(nodes, method, template, { write, type, read, isKeyed } = {}) {
+  return async (...values) => {
+    let path = template.replace(/{(\w+)}/g, (_, what) => segment(what, values.shift()));
+    const body = write?.(values.shift());
+    // Unknown options go into the query, so the node refuses them. To ignore one could widen a removal.
+    const { signal, timeoutMs, idempotencyKey, ...query } = values.shift() ?? {};
+    const given = Object.entries(query).filter(([, value]) => value !== undefined);
+    if (given.length > 0) path += `?${new URLSearchParams(given)}`;
+    const headers = { "content-type": type, "idempotency-key": isKeyed && (idempotencyKey || crypto.randomUUID()) };
+    // A slow node goes on with a change that its caller has given up, and could undo the caller's next one.
+    const isPatient = method !== "GET";
+    return nodes.repeat({ signal, timeoutMs }, (ask) => ask({ method, path, headers, body, read, isPatient }));
+  };
+}
+
+/**
+ * Encodes a name for a path. `fetch` resolves `.` and `..` however they are escaped, which would make another call: to
+ * clear the inbox of `.` would erase the user `messages`.
+ * @param {string} what @param {unknown} name
+ */
+function segment(what, name) {
+  if (typeof name !== "string" || /^\.{0,2}$|\p{Surrogate}/u.test(name)) {
+    throw new RingpostError("bad_request", `${JSON.stringify(name)} cannot name a ${what} in a URL`);
+  }
+  return encodeURIComponent(name);
+}
+
+const text = (/** @type {Response} */ response) => response.text();
+const bytes = async (/** @type {Response} */ response) => new Uint8Array(await response.arrayBuffer());
+
+/** Yields server-sent events, of which a node writes each in one line. @type {NonNullable<Call["read"]>} */
+const events = async function* (response, signal) {
+  let rest = "";
+  try {
+    for await (const chunk of /** @type {any} */ (response.body).pipeThrough(new TextDecoderStream())) {
+      const lines = (rest + chunk).split("\n");
+      rest = lines.pop() ?? "";
+      for (const line of lines) if (line.startsWith("data:")) yield JSON.parse(line.slice("data:".length));
+    }
+  } catch (error) {
+    signal.throwIfAborted();
+    throw connectionError(response.url, error);
+  }
+};

@@ -1,0 +1,119 @@
+// Sends messages, and repeats those that have failed without changing their order.
+
+import { RingpostError, refusal } from "../errors.js";
+import { isTransient } from "./nodes.js";
+
+/** @import { FailedReceipt, Message, Receipt, SendOptions } from "../../backend.d.ts" */
+/** @import { Nodes } from "./nodes.js" */
+
+const MESSAGES_MAX = 1000;
+
+/** A message to one recipient, and what has become of it. */
+class Outgoing {
+  /** @type {Receipt | RingpostError | undefined} */
+  outcome;
+  /** Whether all failed attempts certainly had no effect. */
+  #definite = true;
+  #isStored;
+
+  /** @param {Message} message */
+  constructor(message) {
+    this.id = message.id;
+    this.json = JSON.stringify(message);
+    /** The messages of one lane keep their order. */
+    this.lane = JSON.stringify([message.from, message.to]);
+    this.#isStored = message.qos !== 0;
+  }
+
+  /** Whether it is to be sent, or sent again. Nodes do not recognise the repeat of a message with qos 0. */
+  get isDue() {
+    const { outcome } = this;
+    return !outcome || (outcome instanceof RingpostError && isTransient(outcome) && (this.#isStored || this.#definite));
+  }
+
+  /** @param {RingpostError} error may be shared with other messages, so it is copied */
+  fail(error) {
+    this.#definite &&= error.definite;
+    this.outcome = new RingpostError(error.code, error.message, { ...error, definite: this.#definite });
+  }
+
+  /** @returns {Receipt | FailedReceipt} */
+  get receipt() {
+    const outcome = this.outcome ?? refusal({ code: "unreachable", message: "not sent after a failure", retry: true });
+    if (!(outcome instanceof RingpostError)) return outcome;
+    const { code, message, retry, retryAfterMs, state, definite } = outcome;
+    const error = { code: definite ? code : "unknown", message, retry, retry_after_ms: retryAfterMs, state };
+    return /** @type {FailedReceipt} */ ({ type: "receipt", id: this.id, status: "failed", error });
+  }
+}
+
+/**
+ * Sends one message or a list. See `Backend.send`.
+ * @param {Nodes} nodes @param {Message | readonly Message[]} messages @param {SendOptions} [options]
+ * @returns {Promise<any>}
+ */
+export async function send(nodes, messages, options = {}) {
+  const list = [messages].flat();
+  const all = list.flatMap((message) => {
+    const id = message.id ?? crypto.randomUUID();
+    return (recipientsOf(message) ?? [message.to]).map((to) => new Outgoing({ ...message, id, to }));
+  });
+  if (all.length > MESSAGES_MAX) throw new RingpostError("too_large", `a list has at most ${MESSAGES_MAX} messages`);
+  try {
+    for (const round of rounds(all)) await nodes.repeat(options, (ask) => attempt(ask, round, options));
+  } catch (error) {
+    // Once a message is accepted, the caller needs the receipts to know which.
+    const hasSent = all.some(({ receipt }) => receipt.status !== "failed");
+    if (!hasSent || options.signal?.aborted) throw error;
+  }
+  if (Array.isArray(messages) || recipientsOf(list[0])) return all.map(({ receipt }) => receipt);
+  if (all[0].outcome instanceof RingpostError) throw all[0].outcome;
+  return all[0].outcome;
+}
+
+/** Returns the single recipients of a message to `users`. Unknown fields stay, for the node to refuse. */
+function recipientsOf(/** @type {{to: any}} */ { to }) {
+  const { users, ...rest } = to ?? {};
+  return Array.isArray(users) && !("user" in rest) ? users.map((user) => ({ ...rest, user })) : undefined;
+}
+
+/**
+ * Divides messages into requests with at most one of each lane. Of two in one request, a node might refuse the first
+ * and accept the second, and no repeat could put them in order again.
+ * @param {Outgoing[]} all
+ */
+function rounds(all) {
+  /** @type {Outgoing[][]} */
+  const rounds = [];
+  const counts = new Map();
+  for (const message of all) {
+    const count = counts.get(message.lane) ?? 0;
+    counts.set(message.lane, count + 1);
+    (rounds[count] ??= []).push(message);
+  }
+  return rounds;
+}
+
+/**
+ * Sends the messages that are due. Throws if the request fails, or if some need another attempt.
+ * @param {(call: import("./nodes.js").Call) => Promise<any>} ask @param {Outgoing[]} round @param {SendOptions} options
+ */
+async function attempt(ask, round, { traceparent }) {
+  const due = round.filter(({ isDue }) => isDue);
+  if (due.length === 0) return;
+  const body = `[${due.map(({ json }) => json).join(",")}]`;
+  const receipts = await ask({ method: "POST", path: "/v1/send", headers: { traceparent }, body }).catch((error) => {
+    for (const message of due) message.fail(error);
+    throw error;
+  });
+  for (const [index, message] of due.entries()) {
+    const receipt = receipts?.[index];
+    if (receipt?.status && receipt.status !== "failed") message.outcome = receipt;
+    else message.fail(refusal(receipt?.error ?? { message: "the answer has no receipt" }));
+  }
+  const errors = due.flatMap(({ isDue, outcome }) => (isDue && outcome instanceof RingpostError ? [outcome] : []));
+  if (errors.length === 0) return;
+  const retryAfterMs = Math.max(...errors.map((error) => error.retryAfterMs ?? 0)) || undefined;
+  const definite = errors.every((error) => error.definite);
+  throw new RingpostError(errors[0].code, errors[0].message, { retry: true, retryAfterMs, definite });
+}

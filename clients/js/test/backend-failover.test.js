@@ -1,0 +1,77 @@
+// ringpost/backend while nodes die or stand still.
+
+import assert from "node:assert/strict";
+import { describe, it } from "node:test";
+
+import { backendOf, bodiesIn } from "./support/backend.js";
+import { numbers } from "./support/clients.js";
+import { Cluster } from "./support/cluster.js";
+import { withoutCluster } from "./support/platform.js";
+import { until } from "./support/wait.js";
+
+async function start(test, count = 3) {
+  const cluster = await Cluster.start(count);
+  test.after(() => cluster.stop());
+  return cluster;
+}
+
+describe("a backend with several nodes", { skip: withoutCluster }, () => {
+  for (const [signal, whom] of [["SIGKILL", "its node"], ["SIGKILL", "another node"], ["SIGSTOP", "its node"]]) {
+    it(`loses, repeats and reorders nothing when the room's owner, ${whom}, gets ${signal}`, async (test) => {
+      const cluster = await start(test);
+      const to = { room: "r" };
+      await backendOf(cluster.nodes).addMember("r", "ann");
+      const owner = cluster.node((await backendOf(cluster.nodes).getRoom("r", { details: true })).owner);
+      const others = cluster.nodes.filter((node) => node !== owner);
+      const backend = backendOf(whom === "its node" ? [owner, ...others] : [...others, owner], {
+        intercept({ json }, pass) {
+          if (json?.[0].body === 30) setImmediate(() => owner.process.kill(signal));
+          return pass();
+        },
+      });
+
+      let [text, receipts] = ["", undefined];
+      async function* model() {
+        const list = numbers(60).map((body) => ({ from: "shop", to, body }));
+        backend.send(list).then((all) => (receipts = all), (error) => (receipts = [error]));
+        for (let number = 0; !receipts; number += 1) {
+          text += `${number} `;
+          yield new Promise((resolve) => setTimeout(resolve, 5, `${number} `));
+        }
+      }
+      assert.equal((await backend.pipe(model, { from: "bot", to, joinMs: 0 })).ended, "done");
+      assert.deepEqual(receipts.filter(({ status }) => status !== "accepted"), []);
+      assert.ok(owner.process.killed);
+
+      if (signal === "SIGSTOP") owner.process.kill("SIGCONT");
+      await cluster.settled();
+      assert.deepEqual(await bodiesIn(backend, "r"), [text, ...numbers(60)]);
+    });
+  }
+
+  it("does not have a change undone by the node that stood still", async (test) => {
+    const cluster = await start(test);
+    const [frozen] = cluster.nodes;
+    const backend = backendOf(cluster.nodes, { attemptTimeoutMs: 3000 });
+    await backend.addMember("r", "ann");
+    frozen.process.kill("SIGSTOP");
+    await backend.addMember("r", "bob");
+    await backend.removeMember("r", "bob");
+    frozen.process.kill("SIGCONT");
+    await backendOf([frozen]).addMember("r", "cy");
+    assert.deepEqual((await backend.getMembers("r")).members.map(({ user }) => user), ["ann", "cy"]);
+  });
+
+  it("aborts the model and gives up when no node is left", async (test) => {
+    const { nodes } = await start(test, 1);
+    const backend = backendOf(nodes, { timeoutMs: 3000 });
+    let signal;
+    const model = (given) => new Promise(() => (signal = given));
+    const failing = assert.rejects(backend.pipe(model, { from: "bot", to: { room: "r" } }), { retry: true });
+    await until("the model runs", () => signal);
+    await nodes[0].kill();
+    await failing;
+    assert.ok(signal.aborted);
+    await assert.rejects(backend.send([{ from: "a", to: { room: "r" }, body: 1 }]), { retry: true });
+  });
+});

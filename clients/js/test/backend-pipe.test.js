@@ -1,0 +1,184 @@
+// `pipe` of ringpost/backend, at a real node with small limits.
+
+import assert from "node:assert/strict";
+import { after, before, describe, it } from "node:test";
+import { setImmediate } from "node:timers/promises";
+
+import { backendOf, loseAnswer, messagesIn } from "./support/backend.js";
+import { numbers } from "./support/clients.js";
+import { Cluster } from "./support/cluster.js";
+import { withoutCluster } from "./support/platform.js";
+import { until, within } from "./support/wait.js";
+
+const OPEN_BYTES_MAX = 200_000;
+
+/** Returns a stream that has these deltas, and is then silent. */
+function silentAfter(...deltas) {
+  const model = { isCancelled: false };
+  model.stream = new ReadableStream({
+    start: (controller) => void (model.controller = controller),
+    cancel: () => void (model.isCancelled = true),
+  });
+  for (const delta of deltas) model.controller.enqueue(delta);
+  return model;
+}
+
+describe("a pipe", { skip: withoutCluster }, () => {
+  let cluster, plain;
+  before(async () => {
+    cluster = await Cluster.start(1, ["--max-message-bytes", "4096", "--max-open-message-bytes", `${OPEN_BYTES_MAX}`]);
+    plain = backendOf(cluster.nodes);
+  });
+  after(() => cluster?.stop());
+
+  /** Starts a pipe into a new room. */
+  function start(source, { intercept, ...options } = {}) {
+    const [backend, to] = [backendOf(cluster.nodes, { intercept }), { room: crypto.randomUUID() }];
+    const piped = backend.pipe(source, { from: "bot", to, id: "a", ...options });
+    const stored = async () => (await messagesIn(plain, to.room)).map(({ body, state }) => ({ body, state }))[0];
+    return {
+      to,
+      stored,
+      requests: backend.requests,
+      ended: within("the pipe ends", piped, 60_000).then(({ ended }) => ended),
+      shows: (text) => until(`the body is ${text}`, async () => (await stored())?.body === text),
+    };
+  }
+
+  it("sends at most one append in 40 ms", async () => {
+    let text = "";
+    const answer = start(async function* () {
+      while (answer.requests.length < 20) {
+        text += "x";
+        yield new Promise((resolve) => setTimeout(resolve, 1, "x"));
+      }
+    });
+    assert.equal(await answer.ended, "done");
+    assert.deepEqual(await answer.stored(), { body: text, state: undefined });
+    assert.ok(answer.requests[19].at - answer.requests[0].at > 18 * 35);
+  });
+
+  it("keeps any mix of texts and parts whole, through small messages and lost answers", async (test) => {
+    let seed = Number(process.env.RINGPOST_SEED ?? 1 + Math.floor(Math.random() * 1e9));
+    test.diagnostic(`RINGPOST_SEED=${seed}`);
+    const random = (count) => (seed = (seed * 48271) % 2147483647) % count;
+    const letters = ["a", "😀", "€", '"', "\u0001"];
+    const parts = numbers(40).map((number) => {
+      const text = numbers([0, 5, 300, 2000][random(4)]).map(() => letters[random(5)]).join("");
+      return random(3) ? { number, text } : { number };
+    });
+    async function* model() {
+      for (const { number, text } of parts) {
+        let at = random(2) * random(4000);
+        yield { number, text: text?.slice(0, at) };
+        while (at < text?.length) yield setImmediate(text.slice(at, (at += random(40))));
+      }
+    }
+    const intercept = ({ number }, pass) => (number % 4 === 0 ? loseAnswer(pass) : pass());
+    const answer = start(model, { body: [], joinMs: 0, intercept });
+    assert.equal(await answer.ended, "done");
+    assert.deepEqual((await answer.stored()).body, parts);
+  });
+
+  it("cuts a long text only between characters", async () => {
+    const text = `a${"😀".repeat(10_000)}`;
+    const answer = start(ReadableStream.from([text]));
+    assert.equal(await answer.ended, "done");
+    assert.equal((await answer.stored()).body, text);
+    assert.ok(answer.requests.slice(1).every(({ json }) => json[0].text.isWellFormed()));
+  });
+
+  it("begins a part for text behind a part without one, and replaces lone surrogates", async () => {
+    const answer = start(ReadableStream.from(["a\ud83d", { tool: "\ude00" }, "", "b", "\ud83d"]), { body: [] });
+    await answer.ended;
+    const expected = [{ type: "text", text: "a\ufffd" }, { tool: "\ufffd" }, { type: "text", text: "b\ufffd" }];
+    assert.deepEqual((await answer.stored()).body, expected);
+  });
+
+  it("keeps its message open while the model is silent for longer than the timeout", async () => {
+    const model = silentAfter("a");
+    const answer = start(model.stream, { timeout_s: 4, keepAliveMs: 600_000 });
+    await answer.shows("a");
+    await plain.send({ from: "bot", to: { room: "idle" }, body: "", open: true, timeout_s: 5 });
+    await until("a later one times out", async () => (await messagesIn(plain, "idle"))[0].state === "timed_out");
+    model.controller.close();
+    assert.equal(await answer.ended, "done");
+  });
+
+  for (const [change, ended] of [
+    [{ type: "cancel", from: "ann", author: "bot" }, "cancelled"],
+    [{ type: "delete", from: "bot" }, "closed"],
+  ]) {
+    it(`aborts a silent model after a ${change.type}`, async () => {
+      const model = silentAfter("a");
+      const answer = start((signal) => Object.assign(model, { signal }).stream, { timeout_s: 3600 });
+      await answer.shows("a");
+      await plain.send({ ...change, to: answer.to, target: "a" });
+      assert.equal(await answer.ended, ended);
+      assert.ok(model.signal.aborted && model.isCancelled);
+    });
+  }
+
+  it("tells a timeout from Stop, and does not wait for a generator that hangs", async () => {
+    const timedOut = () => until("the timeout", async () => (await answer.stored()).state === "timed_out");
+    const intercept = ({ number }, pass) => (number === 1 ? timedOut().then(() => pass()) : pass());
+    const answer = start(async function* () { await new Promise(() => {}); }, { timeout_s: 1, intercept });
+    assert.equal(await answer.ended, "timed_out");
+  });
+
+  it("keeps the text, cancels the message and rejects when the source throws", async () => {
+    const answer = start(async function* () {
+      yield* ["a", "b"];
+      await plain.getRoomData("nobody's");
+    });
+    await assert.rejects(answer.ended, { code: "not_found" });
+    assert.deepEqual(await answer.stored(), { body: "ab", state: "cancelled" });
+  });
+
+  it("cancels the message and the source when its caller aborts", async () => {
+    const [model, end] = [silentAfter("a"), new AbortController()];
+    const answer = start(model.stream, { signal: end.signal, keepAliveMs: 600_000, timeout_s: 3600 });
+    await answer.shows("a");
+    end.abort();
+    await assert.rejects(answer.ended, { name: "AbortError" });
+    assert.deepEqual([(await answer.stored()).state, model.isCancelled], ["cancelled", true]);
+  });
+
+  it("reads a flood only as fast as it sends, and ends when the message is full", async () => {
+    let [count, isClosed] = [0, false];
+    const answer = start(async function* () {
+      try {
+        for (; count < 10_000; count += 1) yield "😀".repeat(500);
+      } finally {
+        isClosed = true;
+      }
+    });
+    assert.equal(await answer.ended, "too_large");
+    const { body, state } = await answer.stored();
+    assert.deepEqual([Buffer.byteLength(body), state, isClosed], [OPEN_BYTES_MAX, "cancelled", true]);
+    assert.ok(count < 400, `${count} deltas were read`);
+  });
+
+  it("ends before a part that no message can hold", async () => {
+    const answer = start(ReadableStream.from([{ first: 1 }, { blob: "x".repeat(5000) }, "more"]), { body: [] });
+    assert.equal(await answer.ended, "too_large");
+    assert.deepEqual(await answer.stored(), { body: [{ first: 1 }], state: "cancelled" });
+  });
+
+  it("cancels a source that it cannot send", async () => {
+    for (const [delta, options] of [["a", { from: "" }], [{}, {}], [new Uint8Array(1), { body: [] }]]) {
+      const model = silentAfter(delta);
+      await assert.rejects(start(model.stream, options).ended, { code: "bad_request" });
+      assert.ok(model.isCancelled);
+    }
+  });
+
+  it("goes on in an open message with its id, and starts no model for one that has ended", async () => {
+    const message = { from: "bot", to: { user: "ann" }, id: "i".repeat(64), body: "a" };
+    await plain.send({ ...message, open: true });
+    assert.deepEqual(await plain.pipe(ReadableStream.from(["b"]), message), { id: message.id, ended: "done" });
+    let isStarted = false;
+    assert.equal((await plain.pipe(() => (isStarted = true), message)).ended, "closed");
+    assert.deepEqual([isStarted, (await plain.getMessages("ann")).messages[0].body], [false, "ab"]);
+  });
+});

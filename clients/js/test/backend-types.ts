@@ -1,0 +1,28 @@
+// Compiled, not run: what the types of ringpost/backend accept and refuse.
+
+import { type Answer, type Backend, verifyEvents, verifyQuestion } from "../backend.js";
+
+export async function calls(backend: Backend) {
+  (await backend.send({ from: "a", to: { room: "r" }, body: 1 })).status satisfies "accepted" | "sent";
+  const [receipt] = await backend.send({ from: "a", to: { users: ["b"] }, body: 1 });
+  if (receipt.status === "failed") receipt.error.retry satisfies boolean;
+  (await backend.getRoomMessages("r", { limit: 1, timeoutMs: 1 })).messages[0].from satisfies string;
+  await backend.pipe(async () => new ReadableStream<string>(), { from: "a", to: { room: "r" } });
+  // @ts-expect-error: no such parameter
+  await backend.getUser("a", { limit: 1 });
+  // @ts-expect-error: no such right
+  await backend.addMember("r", "a", { rights: "w" });
+  // @ts-expect-error: a message needs a sender
+  await backend.send({ to: "everyone" });
+}
+
+export async function posts(request: Request): Promise<Answer<"call">> {
+  const [event] = await verifyEvents(request, "secret");
+  if (event.type === "unread") event.mentioned satisfies boolean;
+  // @ts-expect-error: not all events have a user
+  event.user;
+  const question = await verifyQuestion(request, ["new", "old"]);
+  if (question.action === "call") return { result: question.method };
+  // @ts-expect-error: the answer to another action
+  return { allow: true };
+}
