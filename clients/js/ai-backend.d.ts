@@ -25,12 +25,12 @@ export declare function originOf(message: UIMessage): Origin | undefined;
 export declare function textOf(body: unknown): string;
 
 /**
- * Returns the text of a message in a room, such as that of the webhook `unread`. If the body is `truncated`, it reads
- * the whole message, and rejects if that fails. The text is empty if the message is gone by then.
+ * Returns the text of a message in a room, or that of an event of the webhook `unread`. If the body is `truncated`,
+ * it reads the whole message, and rejects if that fails. The text is empty if the message is gone by then.
  */
 export declare function loadText(
   backend: Backend,
-  message: { from: string; id: string; to: unknown; body?: unknown; truncated?: boolean },
+  message: { from: string; id: string; message_id?: string; stream: string; body?: unknown; truncated?: boolean },
 ): Promise<string>;
 
 export interface HistoryOptions {

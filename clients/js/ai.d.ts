@@ -34,7 +34,7 @@ export interface RoomSyncOptions {
  * that calls `useChat`.
  *
  * Returns the conversation, for `status`, `loadOlder`, `members` and the like. Its `send("text")` writes to the room
- * without asking the model.
+ * without asking the model. It does not change while an answer only grows, so that the `throttle` of `useChat` holds.
  */
 export declare function useRoomSync<Message extends UIMessage>(
   chat: UseChatHelpers<Message>,

@@ -1,4 +1,5 @@
-// Stores the AI SDK's chunks as the parts of a message, and reads them back. docs/assistant-reference.md has the format.
+// Stores the AI SDK's chunks as the parts of a message, and reads them back.
+// docs/assistant-reference.md has the format.
 
 /** @import { UIMessageChunk } from "ai" */
 /** @import { Part } from "../../index.d.ts" */
@@ -82,7 +83,7 @@ export class ChunkReader {
   }
 }
 
-/** Returns a copy, because the AI SDK keeps some chunks and modifies them. @param {Part} part @returns {UIMessageChunk} */
+/** Returns a copy, because the AI SDK modifies some chunks. @param {Part} part @returns {UIMessageChunk} */
 function chunkOf(part) {
   const field = DELTA_FIELDS.get(part.type);
   const { text, ...rest } = part;

@@ -58,7 +58,7 @@ export async function loadMessages(backend, room, { assistant = ASSISTANT, messa
 }
 
 /** @type {typeof Api.loadText} */
-export async function loadText(backend, message) {
-  const room = /** @type {any} */ (message.to)?.room;
-  return textOf((message.truncated && room ? await loadOne(backend, room, message) : message)?.body);
+export async function loadText(backend, { stream, from, id, message_id = id, body, truncated }) {
+  if (!truncated || !stream.startsWith("room:")) return textOf(body);
+  return textOf((await loadOne(backend, stream.slice("room:".length), { from, id: message_id }))?.body);
 }

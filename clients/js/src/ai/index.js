@@ -5,6 +5,7 @@
 import { useEffect, useMemo } from "react";
 
 import { useLatest, useOpenRoom, useRoom } from "../react/hooks.js";
+import { withoutGrowth } from "./growth.js";
 import { Sync } from "./sync.js";
 import { Transport } from "./transport.js";
 import { ASSISTANT } from "./turns.js";
@@ -27,7 +28,7 @@ export function useRoomSync(chat, transport, { markRead = true } = {}) {
   if (!(transport instanceof Transport) || chat.id !== transport.room) {
     throw new Error("useRoomSync needs useChat({ id: room, transport }), with the transport of useRoomTransport(room)");
   }
-  const conversation = useOpenRoom(transport.store);
+  const conversation = useOpenRoom(useMemo(() => withoutGrowth(transport.store), [transport]));
   const { status, messages } = conversation;
   const latest = useLatest(chat);
   const sync = useMemo(() => new Sync(transport), [transport]);
@@ -43,7 +44,7 @@ export function useRoomSync(chat, transport, { markRead = true } = {}) {
   }, [sync, status, messages, chat.status, chat.messages]);
 
   useEffect(() => {
-    // An answer becomes unread only at its end, so a request for each append would be wasted.
+    // An answer becomes unread only at its end.
     if (!markRead || status !== "live" || messages.at(-1)?.state === "open") return;
     const mark = () => globalThis.document?.hidden || conversation.markRead();
     mark();

@@ -7,7 +7,7 @@ import { originOf } from "./turns.js";
 /** @import { ChatTransport, UIMessage } from "ai" */
 /** @typedef {Parameters<ChatTransport<UIMessage>["sendMessages"]>[0]} SendOptions */
 
-/** The AI SDK's own request, with its options and errors, but for a response of JSON. @extends {HttpChatTransport<any>} */
+/** The AI SDK's request, with its options and errors, for a response of JSON. @extends {HttpChatTransport<any>} */
 class Post extends HttpChatTransport {
   /** @param {ReadableStream} body */
   processResponseStream(body) {

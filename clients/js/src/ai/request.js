@@ -23,7 +23,8 @@ export function parse(body) {
   const goesOn = message?.role === "assistant" && trigger === "submit-message";
   const continues = goesOn ? originOf(message)?.id : undefined;
   const names = [id, requestId, message?.id, ...(goesOn ? [continues] : [])];
-  if (!names.every((name) => typeof name === "string" && name && name.length <= 1024) || !Array.isArray(message.parts)) {
+  const hasNames = names.every((name) => typeof name === "string" && name && name.length <= 1024);
+  if (!hasNames || !Array.isArray(message.parts)) {
     throw new Refusal(400, "This is no request of useRoomTransport.");
   }
   return { id, requestId, trigger, message, continues };

@@ -36,7 +36,7 @@ export function decisionOf({ state, toolCallId, approval }, ofPage) {
   }
 }
 
-/** Returns the page's copy of a call. Some models use an id again in each step. @param {Part} call @param {Part[]} parts */
+/** Returns the page's copy of a call. Some models reuse ids in each step. @param {Part} call @param {Part[]} parts */
 export const copyOf = (call, parts) => parts.filter((part) => part?.toolCallId === call.toolCallId).at(-1);
 
 /**

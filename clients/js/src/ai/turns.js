@@ -19,7 +19,9 @@ import { settled } from "./tools.js";
  */
 /**
  * The stored messages that make one UIMessage: one, or an answer with its continuations.
- * @typedef {{key: string, id: string, role: "user" | "assistant", stored: Stored[], last: Stored, header?: Header}} Turn
+ * @typedef {{
+ *   key: string, id: string, role: "user" | "assistant", stored: Stored[], last: Stored, header?: Header,
+ * }} Turn
  */
 
 export const ASSISTANT = "assistant";
@@ -59,7 +61,7 @@ export function turnsOf(messages, { assistant, user }) {
   return [...turns.values()];
 }
 
-/** Returns the parts of a body that a person may write: text, files, data. @param {any} body @returns {UIMessage["parts"]} */
+/** Returns the parts that a person may write: text, files, data. @param {any} body @returns {UIMessage["parts"]} */
 export function partsOf(body) {
   const parts = typeof body === "string" ? [{ type: "text", text: body }] : body?.parts;
   return (Array.isArray(parts) ? parts : []).flatMap(/** @returns {any[]} */ (part) => {

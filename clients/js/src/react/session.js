@@ -94,7 +94,8 @@ export function createSession(settings) {
       client.close();
     },
   );
-  return { shared, state: shared.store(({ state }) => state, {}), list: shared.store(({ list }) => list, LOADING_LIST) };
+  const state = shared.store(({ state }) => state, {});
+  return { shared, state, list: shared.store(({ list }) => list, LOADING_LIST) };
 }
 
 /** @param {Session} session @param {string} name @param {ChatOptions} options */
