@@ -1,0 +1,269 @@
+// `useChat` over a room of real nodes: history, other devices, Stop, and breaks.
+
+import assert from "node:assert/strict";
+import { after, before, describe, test } from "node:test";
+
+import { assistant } from "./support/assistant.js";
+import { Cluster } from "./support/cluster.js";
+import { WebSocket, withoutCluster } from "./support/platform.js";
+import { until } from "./support/wait.js";
+import { loadMessages, loadText, originOf, textOf } from "ringpost/ai/backend";
+
+const lastState = (page) => originOf(page.chat.messages.at(-1)).state;
+
+describe("an assistant", { skip: withoutCluster }, () => {
+  let cluster;
+  before(async () => (cluster = await Cluster.start(3)));
+  after(() => cluster?.stop());
+
+  test("an answer grows on each device, and the next prompt has it", async (t) => {
+    const app = await assistant(t, cluster);
+    const finished = [];
+    const laptop = await app.open({ onFinish: ({ message, isAbort }) => finished.push([textOf(message), isAbort]) });
+    const phone = await app.open();
+    const call = (await laptop.ask("Hi")).say("Hel");
+    for (const page of [laptop, phone]) await page.shows("streaming", "Hi", "Hel");
+    call.say("lo").end();
+    for (const page of [laptop, phone]) await page.has([undefined], () => [lastState(page)]);
+    assert.deepEqual(laptop.chat.messages, phone.chat.messages);
+    assert.deepEqual(finished, [["Hello", false]]);
+    const [question] = laptop.chat.messages;
+    const next = await phone.ask("More");
+    assert.deepEqual(next.lines, ["user: Hi", "assistant: Hello", "user: More"]);
+    next.say("No").end();
+    await laptop.shows("ready", "Hi", "Hello", "More", "No");
+    assert.equal(laptop.chat.messages[0], question, "an unchanged message stays the same object");
+    await until("the answer is read", async () => (await app.backend.getUserRooms("alice")).unread === 0);
+  });
+
+  test("the first question may make the user a member, also in a throttled chat", async (t) => {
+    const app = await assistant(t, cluster);
+    const [page, { post }] = [await app.open({ user: "newcomer", throttle: 50 }), app];
+    await page.has("absent", () => page.conversation.status);
+    app.post = (user, body) => app.backend.addMember(body.id, user).then(() => post(user, body));
+    const call = (await page.ask("Hi")).say("a");
+    await page.shows("streaming", "Hi", "a");
+    call.say("b").end();
+    await page.shows("ready", "Hi", "ab");
+  });
+
+  test("an answer that grows renders no more often than the throttle allows", async (t) => {
+    const app = await assistant(t, cluster);
+    const [page, throttled] = [await app.open(), await app.open({ throttle: 2000 })];
+    const call = (await page.ask("Hi")).say("a");
+    await throttled.shows("streaming", "Hi", "a");
+    const [renders, began] = [throttled.renders, performance.now()];
+    for (let length = 2; length < 30; length += 1) {
+      call.say("a");
+      await page.shows("streaming", "Hi", "a".repeat(length));
+    }
+    // StrictMode renders twice. Presence and read positions cause a few more.
+    const count = (throttled.renders - renders) / 2;
+    assert.ok(count < 10 + (performance.now() - began) / 2000, `${count} renders`);
+    call.end();
+  });
+
+  test("leaving for another room or route, resuming twice, and a reload do not stop the model", async (t) => {
+    const app = await assistant(t, cluster);
+    const page = await app.open({ resume: true });
+    const call = (await page.ask("Hi")).say("a");
+    await page.shows("streaming", "Hi", "a");
+    page.goTo("elsewhere");
+    await page.shows("ready");
+    page.goTo(app.room);
+    await page.shows("streaming", "Hi", "a");
+    page.chat.resumeStream();
+    call.say("b");
+    await page.shows("streaming", "Hi", "ab");
+    page.goTo(undefined);
+    const second = await app.open();
+    await second.shows("streaming", "Hi", "ab");
+    second.unmount();
+    const third = await app.open();
+    call.say("c").end();
+    await third.shows("ready", "Hi", "abc");
+  });
+
+  for (const device of ["the same", "another"]) {
+    test(`Stop on ${device} device aborts the model, and keeps the text`, async (t) => {
+      const app = await assistant(t, cluster);
+      const pages = [await app.open(), await app.open()];
+      const call = (await pages[0].ask("Hi")).say("Hel");
+      for (const page of pages) await page.shows("streaming", "Hi", "Hel");
+      await pages[device === "another" ? 1 : 0].chat.stop();
+      await until("the model is aborted", () => call.signal.aborted);
+      for (const page of pages) {
+        await page.shows("ready", "Hi", "Hel");
+        await page.has("cancelled", () => lastState(page));
+      }
+      assert.deepEqual(app.errors, []);
+    });
+  }
+
+  test("Stop before the backend has responded stops the answer, too", async (t) => {
+    const app = await assistant(t, cluster);
+    const [page, gate, { post }] = [await app.open(), Promise.withResolvers(), app];
+    app.post = (...args) => gate.promise.then(() => post(...args));
+    page.chat.sendMessage({ text: "Hi" });
+    await page.shows("submitted", "Hi");
+    await page.chat.stop();
+    await page.shows("ready", "Hi");
+    gate.resolve();
+    await until("it is cancelled", async () => (await app.stored())[1]?.state === "cancelled");
+  });
+
+  test("a reader who may not stop an answer sees it go on", async (t) => {
+    const app = await assistant(t, cluster);
+    await app.backend.addMember(app.room, "sam", { rights: "r" });
+    const [alice, sam] = [await app.open(), await app.open({ user: "sam" })];
+    const call = (await alice.ask("Hi")).say("a");
+    await sam.shows("streaming", "Hi", "a");
+    await sam.chat.stop();
+    call.say("b");
+    await sam.shows("streaming", "Hi", "ab");
+    call.end();
+  });
+
+  test("a new question stops the answer under way", async (t) => {
+    const app = await assistant(t, cluster);
+    const pages = [await app.open(), await app.open()];
+    const first = (await pages[0].ask("One")).say("a");
+    await pages[1].shows("streaming", "One", "a");
+    const second = (await pages[1].ask("Two")).say("b");
+    await until("the first is aborted", () => first.signal.aborted);
+    for (const page of pages) await page.shows("streaming", "One", "a", "Two", "b");
+    assert.deepEqual(second.lines, ["user: One", "assistant: a", "user: Two"]);
+    second.end();
+  });
+
+  test("a person's reply and older pages come in during an answer, and a question may get no answer", async (t) => {
+    const app = await assistant(t, cluster);
+    for (const text of ["1", "2", "3"]) await app.send("assistant", text);
+    const [alice, sam] = [await app.open({ pageSize: 2 }), await app.open({ user: "sam" })];
+    const call = (await alice.ask("Hi")).say("a");
+    sam.conversation.send("Sam here");
+    await alice.shows("streaming", "2", "3", "Hi", "a", "Sam here");
+    alice.conversation.loadOlder();
+    await alice.shows("streaming", "1", "2", "3", "Hi", "a", "Sam here");
+    assert.equal(originOf(alice.chat.messages.at(-1)).from, "sam");
+    call.say("b").end();
+    await alice.shows("ready", "1", "2", "3", "Hi", "ab", "Sam here");
+    app.options.answer = undefined;
+    await alice.chat.sendMessage({ text: "Thanks" });
+    for (const page of [alice, sam]) await page.shows("ready", "1", "2", "3", "Hi", "ab", "Sam here", "Thanks");
+  });
+
+  test("regenerate and an edit replace what follows, on each device and for the model", async (t) => {
+    const app = await assistant(t, cluster);
+    const [laptop, phone] = [await app.open(), await app.open()];
+    (await laptop.ask("One")).say("a").end();
+    await phone.shows("ready", "One", "a");
+    phone.chat.regenerate();
+    (await app.nextCall()).say("b").end();
+    await laptop.shows("ready", "One", "b");
+    (await laptop.ask("Two")).say("c").end();
+    await laptop.shows("ready", "One", "b", "Two", "c");
+    laptop.chat.sendMessage({ text: "Uno", messageId: laptop.chat.messages[0].id });
+    (await app.nextCall()).say("d").end();
+    for (const page of [laptop, phone, await app.open()]) await page.shows("ready", "Uno", "d");
+    const prompts = app.calls.map(({ lines }) => lines.join("; "));
+    assert.deepEqual(prompts, ["user: One", "user: One", "user: One; assistant: b; user: Two", "user: Uno"]);
+
+    await app.send("sam", "Sam here");
+    await laptop.chat.regenerate({ messageId: laptop.chat.messages[1].id });
+    await laptop.shows("error", "Uno", "d", "Sam here");
+    assert.match(laptop.chat.error.message, /Somebody else/);
+    app.options.messagesMax = 1;
+    await laptop.chat.sendMessage({ text: "Eins", messageId: laptop.chat.messages[0].id });
+    await laptop.has("The chat has moved on.", () => laptop.chat.error?.message);
+  });
+
+  test("a question stays after a failed request, and regenerate sends it again", async (t) => {
+    const app = await assistant(t, cluster);
+    const [page, { post }] = [await app.open(), app];
+    app.post = () => Promise.reject(new TypeError("fetch failed"));
+    await page.chat.sendMessage({ text: "Hi" });
+    await app.send("sam", "Hello?");
+    await page.shows("error", "Hello?", "Hi");
+    app.post = post;
+    page.chat.regenerate();
+    (await app.nextCall()).say("a").end();
+    await page.shows("ready", "Hello?", "Hi", "a");
+  });
+
+  test("an answer shows although the response to its request is lost", async (t) => {
+    const app = await assistant(t, cluster);
+    const [page, { post }] = [await app.open(), app];
+    app.post = (...args) => post(...args).then(() => Promise.reject(new TypeError("fetch failed")));
+    const call = (await page.ask("Hi")).say("a");
+    await page.shows("streaming", "Hi", "a");
+    call.end();
+    await page.shows("ready", "Hi", "a");
+  });
+
+  test("a failure of the model shows without its details, also after a reload", async (t) => {
+    const app = await assistant(t, cluster);
+    app.options.answer = () => Promise.reject(new Error("the key sk-1 is wrong"));
+    const page = await app.open();
+    await page.chat.sendMessage({ text: "Hi" });
+    await page.shows("error", "Hi", "");
+    await app.ended();
+    const reloaded = await app.open();
+    await reloaded.shows("ready", "Hi", "");
+    assert.equal(lastState(reloaded), "failed");
+    assert.match(app.errors[0].message, /sk-1/);
+    assert.doesNotMatch(JSON.stringify(await app.stored()), /sk-1/);
+    assert.deepEqual((await loadMessages(app.backend, app.room)).map(textOf), ["Hi"]);
+  });
+
+  test("a user who is removed during an answer keeps nothing of the chat", async (t) => {
+    const app = await assistant(t, cluster);
+    const page = await app.open();
+    const call = (await page.ask("Hi")).say("a");
+    await page.shows("streaming", "Hi", "a");
+    await app.backend.removeMember(app.room, "alice");
+    await page.shows("ready");
+    call.end();
+  });
+
+  test("the text for a push is whole, although the truncated body has only reasoning", async (t) => {
+    const app = await assistant(t, cluster);
+    const call = await (await app.open()).ask("Hi");
+    call.write({ type: "reasoning-start", id: "r" }, { type: "reasoning-delta", id: "r", delta: "hm ".repeat(30_000) });
+    call.write({ type: "reasoning-end", id: "r" }).say("Yes.").end();
+    await app.ended();
+    const [{ last }] = (await app.backend.getUserRooms("sam")).rooms;
+    assert.deepEqual([last.truncated, textOf(last.body), await loadText(app.backend, last)], [true, "", "Yes."]);
+    assert.equal(await loadText(app.backend, { ...last, id: "of-an-event", message_id: last.id }), "Yes.");
+    assert.deepEqual((await loadMessages(app.backend, app.room)).map(textOf), ["Hi", "Yes."]);
+  });
+
+  test("20,000 tokens arrive once through a broken connection and the death of the room's owner", async (t) => {
+    const app = await assistant(t, cluster);
+    const sockets = [];
+    let bytes = 0;
+    class Counted extends WebSocket {
+      constructor(...args) {
+        sockets.push(super(...args).on("message", (data) => (bytes += data.length)));
+      }
+    }
+    let streamed;
+    const page = await app.open({ WebSocket: Counted, onFinish: ({ message }) => (streamed ??= textOf(message)) });
+    const call = await page.ask("Count");
+    const { owner } = (await app.backend.listRooms()).rooms.find(({ room }) => room === app.room);
+    let text = "";
+    for (let token = 1; token <= 20_000; token += 1) {
+      call.say(`${token}é `);
+      text += `${token}é `;
+      if (token === 5_100) sockets.at(-1).terminate();
+      if (token === 10_100) await cluster.node(owner).kill();
+      if (token % 400 === 0) await page.shows("streaming", "Count", text);
+    }
+    call.end();
+    await page.shows("ready", "Count", text);
+    assert.equal(streamed, text, "it was one response");
+    t.diagnostic(`${text.length} characters, ${bytes} bytes, ${page.renders} renders`);
+    assert.ok(bytes < 10 * text.length && page.renders < 5_000);
+    assert.ok((await app.stored()).at(-1).body.length < 10);
+  });
+});

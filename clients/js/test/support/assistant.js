@@ -1,0 +1,150 @@
+// An assistant for tests: the real AI SDK on both sides, with a model whose output the test writes.
+
+import { mount } from "./react.js";
+
+import { useChat } from "@ai-sdk/react";
+import * as ai from "ai";
+import { MockLanguageModelV4 } from "ai/test";
+import { createElement as h } from "react";
+import { useRoomSync, useRoomTransport } from "ringpost/ai";
+import { respond, textOf } from "ringpost/ai/backend";
+import { createBackend } from "ringpost/backend";
+import { RingpostProvider } from "ringpost/react";
+import { z } from "zod";
+
+import { until } from "./wait.js";
+
+/** One call of the model. */
+class Call {
+  #controller;
+  #hasText = false;
+  stream = new ReadableStream({ start: (controller) => (this.#controller = controller) });
+
+  constructor({ prompt, abortSignal }) {
+    this.prompt = prompt;
+    this.signal = abortSignal;
+    abortSignal.addEventListener("abort", () => this.#controller.error(abortSignal.reason));
+  }
+
+  /** The prompt, with a line for each message. */
+  get lines() {
+    const short = (part) => part.text ?? part.output?.type ?? part.type;
+    return this.prompt.map(({ role, content }) => `${role}: ${content.map(short).join(", ")}`);
+  }
+
+  write(...parts) {
+    for (const part of parts) this.#controller.enqueue(part);
+    return this;
+  }
+
+  say(delta) {
+    if (!this.#hasText) this.write({ type: "text-start", id: "t" });
+    this.#hasText = true;
+    return this.write({ type: "text-delta", id: "t", delta });
+  }
+
+  use(toolName, input = {}, toolCallId = toolName) {
+    return this.write({ type: "tool-call", toolCallId, toolName, input: JSON.stringify(input) });
+  }
+
+  end(unified = "stop") {
+    if (this.#hasText) this.write({ type: "text-end", id: "t" });
+    this.write({ type: "finish", finishReason: { unified }, usage: { inputTokens: {}, outputTokens: {} } });
+    this.#controller.close();
+  }
+}
+
+/** Returns a model, its calls, and a function that waits for the next call. */
+export function scriptedModel() {
+  const calls = [];
+  let taken = 0;
+  const model = new MockLanguageModelV4({
+    async doStream(options) {
+      calls.push(new Call(options));
+      return { stream: calls.at(-1).stream };
+    },
+  });
+  const nextCall = async () => (await until("the model is called", () => calls[taken])) && calls[taken++];
+  return { model, calls, nextCall };
+}
+
+let rooms = 0;
+
+/** Makes a room of alice and sam, with a backend for it. */
+export async function assistant(t, cluster, backendOptions) {
+  const nodes = cluster.running.map((node) => `http://${node.adminAddress}`);
+  const backend = createBackend({ nodes, ...backendOptions });
+  const { model, ...script } = scriptedModel();
+  const inputSchema = z.object({ euros: z.number().optional() });
+  const tools = {
+    refund: { inputSchema, execute: ({ euros }) => (app.refunds.push(euros), app.refunding ?? "refunded") },
+    search: { inputSchema, execute: () => app.found },
+    locate: { inputSchema },
+  };
+  async function answer({ messages, abortSignal }) {
+    const { stream } = ai.streamText({
+      ...{ model, tools, abortSignal, toolApproval: { refund: "user-approval" }, stopWhen: ai.stepCountIs(5) },
+      messages: await ai.convertToModelMessages(messages),
+      onError,
+    });
+    return ai.toUIMessageStream({ stream, sendSources: true });
+  }
+  const onError = (error) => app.errors.push(error);
+  const answers = [];
+  const waitUntil = (ended) => answers.push(ended);
+  const app = {
+    ...{ ...script, backend, room: `chat-${++rooms}`, refunds: [], errors: [], requests: [], found: "nothing" },
+    /** Further options of `respond`. */
+    options: {},
+    post: (user, body) => respond(backend, { user, body, answer, onError, waitUntil, ...app.options }),
+    ended: () => Promise.all(answers),
+    stored: async () => (await backend.getRoomMessages(app.room)).messages,
+    send: (from, body, more) => backend.send({ from, to: { room: app.room }, body, ...more }),
+    open: (options) => openPage(t, app, { url: cluster.running.map(({ url }) => url), ...options }),
+  };
+  await backend.updateMembers(app.room, { add: ["alice", "sam"] });
+  t.after(async () => {
+    await createBackend({ nodes }).eraseRoom(app.room);
+    await app.ended();
+  });
+  return app;
+}
+
+/** Mounts `useChat`, and waits until the room is loaded. */
+async function openPage(t, app, { user = "alice", url, pageSize, WebSocket, ...chatOptions }) {
+  const page = {
+    renders: 0,
+    texts: () => page.chat.messages.map(textOf),
+    calls: () => page.chat.messages.flatMap(({ parts }) => parts.filter(ai.isToolUIPart)),
+    ask: (text) => (page.chat.sendMessage({ text }), app.nextCall()),
+    goTo: (room) => page.render(element(room)),
+    /** Waits for a status, with the text of each message. */
+    shows: (status, ...texts) => page.has([status, ...texts], () => [page.chat.status, ...page.texts()]),
+    /** Waits until the chat is ready, with these states of its tool calls. */
+    showsCalls: (...states) =>
+      page.has(["ready", ...states], () => [page.chat.status, ...page.calls().map(({ state }) => state)]),
+    has: (expected, read) =>
+      until("", () => JSON.stringify(read()) === JSON.stringify(expected)).catch(() => {
+        const short = (value) => JSON.stringify(value).slice(0, 300);
+        throw new Error(`the page shows ${short(read())}, not ${short(expected)}`, { cause: page.chat.error });
+      }),
+  };
+  function fetch(_, { body }) {
+    app.requests.push(JSON.parse(body));
+    return app.post(user, JSON.parse(body));
+  }
+  const sendAutomaticallyWhen = (chat) =>
+    ai.lastAssistantMessageIsCompleteWithApprovalResponses(chat) ||
+    ai.lastAssistantMessageIsCompleteWithToolCalls(chat);
+  function Chat({ room }) {
+    const transport = useRoomTransport(room, { fetch, pageSize });
+    page.chat = useChat({ id: room, transport, sendAutomaticallyWhen, ...chatOptions });
+    page.conversation = useRoomSync(page.chat, transport);
+    page.renders += 1;
+  }
+  const element = (room) =>
+    h(RingpostProvider, { url, user, backoffFirstMs: 100, ...(WebSocket && { WebSocket }) }, room && h(Chat, { room }));
+  Object.assign(page, mount(t, element(app.room)));
+  await until("the room is loaded", () => ["live", "absent"].includes(page.conversation?.status));
+  return page;
+}
