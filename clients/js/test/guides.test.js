@@ -1,0 +1,125 @@
+// Type-checks and runs the code of docs/assistant.md and docs/react.md. The test plays the part of Next.js.
+
+import assert from "node:assert/strict";
+import { spawnSync } from "node:child_process";
+import { mkdir, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
+import { dirname, join } from "node:path";
+import { after, before, describe, test } from "node:test";
+import { fileURLToPath } from "node:url";
+
+import { scriptedModel } from "./support/assistant.js";
+import { withoutCluster } from "./support/platform.js";
+import { mount } from "./support/react.js";
+import { startTokenNode } from "./support/token_node.js";
+import { until } from "./support/wait.js";
+import { customProvider } from "ai";
+import esbuild from "esbuild";
+import { createElement } from "react";
+
+const PACKAGE = fileURLToPath(new URL("..", import.meta.url));
+/** What the guides take for granted. */
+const GIVEN = {
+  "app/auth.ts": "export const currentUser = async () => 'alice';",
+  "next.ts": "export const after = (task: Promise<unknown>) => {};",
+  "tsconfig.json": JSON.stringify({
+    compilerOptions: {
+      ...{ strict: true, noEmit: true, skipLibCheck: true, jsx: "react-jsx", module: "preserve", types: ["node"] },
+      paths: { "next/server": ["./next.ts"] },
+    },
+  }),
+};
+
+/** Returns the text of a guide, its files, and their new lines. */
+async function guide(name) {
+  const text = await readFile(join(PACKAGE, "../../docs", name), "utf8");
+  const [files, added] = [{}, []];
+  for (const [, language, file, code] of text.matchAll(/^```(\w+) file=(\S+)\n(.*?)^```/gms)) {
+    files[file] = language === "diff" ? code.replace(/^-.*\n|^[+ ]/gm, "") : code;
+    added.push(...code.match(language === "diff" ? /^\+.+/gm : /^.+/gm));
+  }
+  return { text, files, added };
+}
+
+async function submit({ container }, text) {
+  const input = await until("there is a form", () => container.querySelector("input"));
+  // React does not report a value that was set through the element's own property.
+  Reflect.set(window.HTMLInputElement.prototype, "value", text, input);
+  input.dispatchEvent(new window.Event("input", { bubbles: true }));
+  container.querySelector("form").requestSubmit();
+}
+
+const shows = ({ container }, text) => until(`the page shows ${text}`, () => container.textContent === text);
+
+function route(t, path, handle) {
+  const { fetch } = globalThis;
+  t.mock.method(globalThis, "fetch", (url, init) =>
+    url === path ? handle(new Request(`http://localhost${path}`, init)) : fetch(url, init),
+  );
+}
+
+describe("the guides", { skip: withoutCluster }, () => {
+  let node, folder;
+  before(async () => {
+    node = await startTokenNode();
+    // Inside the package, `ringpost` and the devDependencies resolve.
+    folder = await mkdtemp(join(PACKAGE, ".guides-"));
+    const files = { ...GIVEN, ...(await guide("assistant.md")).files, ...(await guide("react.md")).files };
+    for (const [name, code] of Object.entries(files)) {
+      await mkdir(dirname(join(folder, name)), { recursive: true });
+      const withPorts = code.replace("localhost:7001", node.url).replace("localhost:7201", node.adminAddress);
+      await writeFile(join(folder, name), withPorts);
+    }
+  });
+  after(() => Promise.all([node?.stop(), folder && rm(folder, { recursive: true })]));
+
+  async function load(name) {
+    const [source, outfile] = [join(folder, name), join(folder, `${name}.mjs`)];
+    await esbuild.build({ entryPoints: [source], outfile, bundle: true, format: "esm", packages: "external" });
+    return import(outfile);
+  }
+
+  test("their code has the right types", () => {
+    const { status, stdout } = spawnSync(join(PACKAGE, "node_modules/.bin/tsc"), ["-p", folder], { encoding: "utf8" });
+    assert.equal(status, 0, stdout);
+  });
+
+  test("the assistant takes as many lines as its guide says", async () => {
+    const { text, added } = await guide("assistant.md");
+    assert.equal(added.length, Number(text.match(/\*\*(\d+) lines\*\*/)[1]));
+  });
+
+  test("the assistant's answer goes on through a reload", async (t) => {
+    const { model, nextCall } = scriptedModel();
+    globalThis.AI_SDK_DEFAULT_PROVIDER = customProvider({ languageModels: { "your/model": model } });
+    process.env.JWT_SECRET = node.secret;
+    route(t, "/api/chat", (await load("app/api/chat/route.ts")).POST);
+    const { default: Page } = await load("app/page.tsx");
+    const page = mount(t, await Page());
+    await submit(page, "A story!");
+    const call = (await nextCall()).say("Once");
+    await shows(page, "User: A story!AI: Once");
+    page.unmount();
+    const reloaded = mount(t, await Page());
+    await shows(reloaded, "User: A story!AI: Once");
+    call.say(" upon a time").end();
+    await shows(reloaded, "User: A story!AI: Once upon a time");
+  });
+
+  test("the chat in React lists, reads and sends", async (t) => {
+    route(t, "/token", async () => new Response(await node.tokenOf("bob")));
+    await node.backend.addMember("team", "bob");
+    await node.backend.send({ from: "cy", to: { room: "team" }, body: "Lunch?" });
+    const page = mount(t, createElement((await load("app.tsx")).App, { user: "bob" }));
+    await shows(page, "team (1)");
+    page.container.querySelector("button").click();
+    await submit(page, "Yes");
+    await shows(page, "team (0)cy: Lunch?bob: Yes");
+  });
+
+  test("the backend's half imports no React", async () => {
+    const entryPoints = [join(PACKAGE, "src/ai/backend.js")];
+    const options = { entryPoints, bundle: true, format: "esm", packages: "external", write: false, metafile: true };
+    const [{ imports }] = Object.values((await esbuild.build(options)).metafile.outputs);
+    assert.deepEqual(new Set(imports.map(({ path }) => path)), new Set(["ai"]));
+  });
+});
