@@ -1,6 +1,6 @@
 # Recipes for the steps of .ci/run. `just` without a recipe is the quick run.
 
-# Runs the lints, `cargo test`, the JavaScript client's tests and the long tests that matter most.
+# Runs the lints, `cargo test`, the tests of the JavaScript and Python packages, and the long tests that matter most.
 quick:
     .ci/run
 
@@ -47,6 +47,7 @@ doc:
 # Writes api/openapi.json from the handlers in src/admin/http/.
 openapi:
     RINGPOST_WRITE_OPENAPI=1 cargo test --locked --test nodes api::openapi::the_checked_in_description
+    clients/python/check --write
 
 # Builds docs/ as a book in target/book, and checks its links.
 book:
@@ -80,9 +81,17 @@ long:
 js:
     .ci/run tools optimised js
 
+# Checks the Python library.
+python:
+    .ci/run tools optimised python
+
 # Tests the web pages in a browser.
 pages:
     .ci/run tools optimised pages
+
+# Builds examples/assistant, and tests it in a browser.
+assistant:
+    .ci/run tools optimised assistant
 
 # Runs every fuzz target for a short time.
 fuzz seconds="60":

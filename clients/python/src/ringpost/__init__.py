@@ -1,0 +1,22 @@
+"""The library for backends of a Ringpost cluster: the HTTP API, answers that grow, tokens, and webhooks."""
+
+from . import types, webhook_types
+from ._async.backend import AsyncBackend
+from ._deltas import Delta, Piped
+from ._error import RingpostError
+from ._sync.backend import Backend
+from ._tokens import sign_token
+from ._webhooks import verify_events, verify_question
+
+__all__ = [
+    "AsyncBackend",
+    "Backend",
+    "Delta",
+    "Piped",
+    "RingpostError",
+    "sign_token",
+    "types",
+    "verify_events",
+    "verify_question",
+    "webhook_types",
+]

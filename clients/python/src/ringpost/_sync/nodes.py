@@ -1,0 +1,136 @@
+# Generated from _async/nodes.py by `check --write`. Do not edit.
+"""Takes a call to a node that answers it."""
+
+import copy
+from collections.abc import Sequence
+
+import httpx
+
+from .._error import RingpostError
+from .._http import Call, encode, no_answer, parse, refusal
+from .._repeats import PASSING, Deadline, Outgoing, rounds
+from .._threads import Background, sleep
+
+# A node notices that it has stood still only from 2 s on. Left sooner, it might carry out a call after later ones.
+ATTEMPT_TIMEOUT_MIN_S = 3
+# How long a quiet stream may be without a byte. A node writes a comment about every 2 s.
+STREAM_SILENCE_MAX_S = 30
+
+
+class Nodes:
+    """All calls go to one node until that fails, because only the messages to one node keep their order."""
+
+    def __init__(
+        self, urls: Sequence[str], api_key: str | None, attempt_timeout_s: float, http: httpx.Client | None
+    ) -> None:
+        if not urls or not all(url.startswith(("http://", "https://")) for url in urls):
+            raise ValueError("nodes must be admin addresses, such as http://10.0.0.1:7201")
+        if attempt_timeout_s < ATTEMPT_TIMEOUT_MIN_S:
+            raise ValueError(f"attempt_timeout_s must be at least {ATTEMPT_TIMEOUT_MIN_S}")
+        key = (api_key or "").strip()
+        # The error of httpx would show the key.
+        if not (key.isascii() and key.isprintable()):
+            raise ValueError("api_key must be one line of ASCII")
+        self._urls = [url.rstrip("/") for url in urls]
+        self._current = 0
+        self._headers = {"Authorization": f"Bearer {key}"} if key else {}
+        self._attempt_timeout_s = attempt_timeout_s
+        self._owns_http = http is None
+        # With a transport of its own, httpx does not send the key and the messages to the environment's HTTP_PROXY.
+        self._http = http or httpx.Client(transport=httpx.HTTPTransport())
+
+    def close(self) -> None:
+        if self._owns_http:
+            self._http.close()
+
+    def call(self, call: Call, timeout_s: float) -> httpx.Response:
+        """Returns the first success, or raises the last error."""
+        deadline, definite = Deadline(timeout_s), True
+        while True:
+            node = self._current
+            try:
+                return self._attempt(node, call, deadline)
+            except RingpostError as error:
+                error.definite = definite = not call.is_change or (definite and error.definite)
+                self._blame(node, error)
+                if error.code not in PASSING or (pause_s := deadline.next_pause_s(error.retry_after_s)) is None:
+                    raise
+            sleep(pause_s)
+
+    def send(self, outgoing: list[Outgoing], timeout_s: float, traceparent: str | None) -> None:
+        """Gives each message its result. Raises if no node has answered with receipts."""
+        deadline, has_receipts = Deadline(timeout_s), False
+        for due in rounds(outgoing):
+            node, content = self._current, encode([entry.message for entry in due])
+            call = Call("POST", "/v1/send", headers={"traceparent": traceparent}, content=content)
+            try:
+                for entry, receipt in zip(due, parse(self._attempt(node, call, deadline)), strict=True):
+                    entry.answer(receipt)
+                has_receipts = True
+            except RingpostError as error:
+                for entry in due:
+                    entry.fail(copy.copy(error))
+                if not error.retry:
+                    break
+            errors = [entry.result for entry in due if isinstance(entry.result, RingpostError)]
+            self._blame(node, *errors)
+            if not all(entry.is_settled for entry in due):
+                if (pause_s := deadline.next_pause_s(max(error.retry_after_s for error in errors))) is None:
+                    break
+                sleep(pause_s)
+            if not deadline.left_s:
+                break
+        failures = [entry.result for entry in outgoing if isinstance(entry.result, RingpostError)]
+        if failures and not has_receipts:
+            failures[0].definite = all(failure.definite for failure in failures)
+            raise failures[0]
+
+    def _blame(self, node: int, *errors: RingpostError) -> None:
+        # Many calls fail at one node together. Only the first moves on, or a late one would lead back to a bad node.
+        if node == self._current and any(error.code in ("unreachable", "unknown") for error in errors):
+            self._current = (node + 1) % len(self._urls)
+
+    def _patience_s(self, deadline: Deadline) -> float:
+        # For a socket, 0 is not a time limit but another mode.
+        return max(min(self._attempt_timeout_s, deadline.left_s), 0.001)
+
+    def _attempt(self, node: int, call: Call, deadline: Deadline) -> httpx.Response:
+        url, patience_s = self._urls[node], self._patience_s(deadline)
+        if not call.is_change and not call.is_stream:
+            return self._request(url, call, httpx.Timeout(patience_s))
+        # A node that is only slow would still carry the change out, perhaps after the caller's next one. So we wait
+        # for as long as it shows signs of life. One that has stood still refuses the change when it wakes.
+        read_s = STREAM_SILENCE_MAX_S if call.is_stream else max(deadline.left_s, patience_s)
+        request = Background(lambda: self._request(url, call, httpx.Timeout(patience_s, read=read_s)))
+        try:
+            while not request.wait(self._patience_s(deadline)):
+                if not self._is_alive(url, deadline) and not request.wait(0):
+                    raise no_answer(url, httpx.ReadTimeout("timed out"))
+            return request.result()
+        finally:
+            request.abandon()
+
+    def _is_alive(self, url: str, deadline: Deadline) -> bool:
+        if not (left_s := deadline.left_s):
+            return False
+        try:
+            self._request(url, Call("GET", "/healthz"), httpx.Timeout(min(ATTEMPT_TIMEOUT_MIN_S, left_s)))
+        except RingpostError:
+            return False
+        return True
+
+    def _request(self, url: str, call: Call, limits: httpx.Timeout) -> httpx.Response:
+        request = call.request(self._http, url, limits)
+        request.headers.update(self._headers)
+        try:
+            response = self._http.send(request, stream=call.is_stream)
+            if response.is_success:
+                return response
+            response.read()
+        except httpx.RequestError as failure:
+            raise no_answer(url, failure) from failure
+        error = refusal(response)
+        # Too few nodes may have stored a change that has happened all the same.
+        if call.is_change and error.code == "unreachable":
+            error.definite = False
+        raise error

@@ -1,0 +1,46 @@
+"""Concurrency for `_sync/`. `_tasks.py` has the same names for `_async/`."""
+
+import contextvars
+from collections.abc import Callable
+from concurrent import futures
+from threading import Condition as Monitor
+from threading import Thread
+from time import sleep
+from typing import Generic, TypeVar
+
+__all__ = ["Background", "Monitor", "sleep"]
+
+T = TypeVar("T")
+Source = TypeVar("Source")
+
+
+class Background(Generic[T]):
+    """A function that runs beside its caller. It does not keep the process from ending."""
+
+    def __init__(self, function: Callable[[], T]) -> None:
+        self._future: futures.Future[T] = futures.Future()
+        Thread(target=contextvars.copy_context().run, args=(self._run, function), name="ringpost", daemon=True).start()
+
+    def _run(self, function: Callable[[], T]) -> None:
+        try:
+            self._future.set_result(function())
+        except BaseException as error:
+            self._future.set_exception(error)
+
+    def wait(self, timeout_s: float | None = None) -> bool:
+        """Returns whether the function has ended in this time."""
+        return bool(futures.wait([self._future], timeout_s).done)
+
+    def result(self) -> T:
+        return self._future.result()
+
+    def abandon(self) -> None:
+        """A thread cannot be interrupted, so the function runs until its own time limit."""
+
+    def read_meanwhile(self, source: Source, read: Callable[[Source], None]) -> None:
+        """Reads a source, and closes it. The caller's thread does that: the source may use its database connection."""
+        try:
+            read(source)
+        finally:
+            if close := getattr(source, "close", None):
+                close()

@@ -1,0 +1,108 @@
+"""Each call, at a node that works."""
+
+import contextlib
+import json
+import pickle
+import re
+
+import pytest
+from support import ROOT, Connect, Node, bodies, fails
+
+from ringpost import AsyncBackend, Backend, RingpostError
+
+
+def test_each_operation_of_the_api_is_a_method() -> None:
+    paths = json.loads((ROOT / "api/openapi.json").read_bytes())["paths"].values()
+    names = {re.sub("(?=[A-Z])", "_", call["operationId"]).lower() for path in paths for call in path.values()}
+    for client in (Backend, AsyncBackend):
+        assert {name for name in dir(client) if name[0] != "_"} - {"pipe", "with_timeout", "close", "aclose"} == names
+
+
+def test_a_room_is_made_read_and_erased(backend: Backend, room: str) -> None:
+    user = f"ann-{room}"
+    backend.add_member(room, user, rights="r", data={"name": "Ann"})
+    assert backend.update_members(room, add=["bob", "cy"])["count"] == 3
+    assert not backend.remove_member(room, "cy")["member"]
+    assert [member["data"] for member in backend.get_members(room, limit=1)["members"]] == [{"name": "Ann"}]
+    backend.patch_room_data(room, {"title": "Küche", "pin": 1})
+    backend.patch_room_data(room, {"pin": None})
+    assert backend.get_room_data(room)["data"] == {"title": "Küche"}
+    assert backend.patch_prefs(room, user, alerts="none")["alerts"] == "none"
+    assert backend.send({"from": "bob", "to": {"room": room}, "body": None})["status"] == "accepted"
+    assert [(entry["rights"], entry["unread"]) for entry in backend.get_user_rooms(user)["rooms"]] == [("r", 1)]
+    assert backend.get_room(room, details=True)["stored"] == 1
+    assert backend.list_rooms(prefix=room)["total"] == 1
+    assert backend.clear_room(room)["removed"] == 1
+    assert backend.get_members(room)["count"] == 2
+    backend.erase_room(room)
+    with fails("not_found"):
+        backend.get_room_data(room)
+
+
+def test_the_messages_of_users_are_read_and_removed(backend: Backend, room: str) -> None:
+    ann, bob, cy = users = [f"{name}-{room}" for name in ("ann", "bob", "cy")]
+    assert len(backend.send({"from": room, "to": {"users": users}, "body": "hello"})) == 3
+    assert backend.get_messages(cy)["messages"][0]["body"] == "hello"
+    assert backend.get_user(ann, details=False)["inbox"]["waiting"] == 1
+    assert backend.disconnect(ann)["closed"] == 0
+    assert backend.clear_inbox(ann)["removed"] == 1
+    assert backend.erase_user(bob)["removed"] == 1
+    assert backend.remove_sent(room)["removed"] == 1
+
+
+def test_the_calls_for_operators_work(backend: Backend, room: str) -> None:
+    with backend.tail(room=room, bodies=True) as activities:
+        backend.send({"from": "ann", "to": {"room": room}, "body": "one\u2028line"})
+        assert "one\u2028line" in next(activities)["body"]
+    assert backend.healthz() and backend.readyz() and backend.backup()
+    assert "ringpost_" in backend.metrics()
+    assert backend.cluster()["node"] == backend.get_config()["node"] == "n1"
+    assert list(backend.get_stats()["nodes"]) == backend.compact()["nodes"] == ["n1"]
+    assert backend.set_log_filter("warn", node="n1")["nodes"] == {"n1": "warn"}
+    assert backend.remove_node("n9", dry_run=True)["state"] == "gone"
+    with fails("not_allowed"):  # The step `begin`, at a cluster that is not empty.
+        backend.restore(b"\x0912345678\x12\x00")
+
+
+def test_names_may_have_odd_characters(backend: Backend) -> None:
+    for name in ("a/b", "../x", "a?b=c&d#e", "100%", "%2F", " a+b ", "ü🙂", "a\\b;c", "..."):
+        assert backend.add_member(name, name) == {"room": name, "user": name, "member": True}
+        id = backend.send({"from": name, "to": {"room": name}, "body": name})["id"]
+        assert backend.get_room_messages(name, around_from=name, around_id=id)["messages"][-1]["id"] == id
+
+
+def test_a_name_cannot_lead_to_another_call(backend: Backend, room: str) -> None:
+    backend.send({"from": "ann", "to": {"room": room}, "body": "stays"})
+    for name in ("", ".", ".."):
+        with contextlib.suppress(RingpostError):
+            assert backend.remove_member(room, name)["user"] == name
+    assert bodies(backend, room) == ["stays"]
+
+
+def test_a_list_has_a_receipt_for_each_message_and_user(backend: Backend, room: str) -> None:
+    receipts = backend.send(
+        [
+            {"from": "ann", "to": {"users": [room, ""]}, "body": 1},
+            {"from": "ann", "to": {"user": room}, "body": 2, "qos": 0},
+            {"from": "ann", "to": {"user": room}, "body": 3},
+        ]
+    )
+    codes = [receipt["error"]["code"] if receipt["status"] == "failed" else None for receipt in receipts]
+    assert codes == [None, "bad_request", "offline", None]
+    assert backend.send([]) == []
+
+
+def test_a_wrong_key_fails_for_good(connect: Connect, node: Node) -> None:
+    with fails("unauthorized") as failure:
+        connect(node.admin, api_key="guessed").send([{"from": "ann", "to": "everyone", "body": 1}])
+    error = pickle.loads(pickle.dumps(failure.value))
+    assert (error.code, error.retry, error.definite) == ("unauthorized", False, True)
+
+
+def test_arguments_that_cannot_work_are_refused() -> None:
+    with pytest.raises(ValueError, match="admin addresses"):
+        Backend("ws://127.0.0.1:7001")
+    with pytest.raises(ValueError, match="at least 3"):
+        Backend("http://127.0.0.1:7201", attempt_timeout_s=1)
+    with pytest.raises(ValueError, match="one line"):
+        Backend("http://127.0.0.1:7201", api_key="two\nkeys")

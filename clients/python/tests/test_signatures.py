@@ -1,0 +1,82 @@
+"""Tokens that a node checks, and requests that a node has signed."""
+
+import json
+import subprocess
+from datetime import datetime, timedelta, timezone
+from pathlib import Path
+
+import httpx
+import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
+from standardwebhooks import Webhook
+from support import ENVIRONMENT, PATIENCE_S, PROGRAM, SECRET, cluster, fails, server, until
+
+from ringpost import sign_token, verify_events, verify_question
+from ringpost.webhook_types import Event
+
+OTHER_SECRET = "A" * 44
+
+
+def test_a_node_takes_only_valid_tokens(tmp_path: Path) -> None:
+    key = Ed25519PrivateKey.generate()
+    (tmp_path / "key.pem").write_bytes(key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo))
+    private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    with cluster(tmp_path, 1, "--jwt-keys=key.pem") as (node,):
+
+        def status(token: str) -> int:
+            url, headers = f"{node.url.replace('ws', 'http')}/locate", {"Authorization": f"Bearer {token}"}
+            return httpx.get(url, headers=headers, timeout=PATIENCE_S, trust_env=False).status_code
+
+        assert status(sign_token({"sub": "ann"}, (tmp_path / "secret").read_text())) == 200
+        assert status(sign_token({"sub": "ann"}, private, alg="EdDSA")) == 200
+        assert status(sign_token({"sub": "ann"}, SECRET, expires_in_s=-600)) == 401
+        assert status(sign_token({"sub": "ann"}, OTHER_SECRET)) == 401
+    with pytest.raises(ValueError, match="32 bytes"):
+        sign_token({"sub": "ann"}, "short")
+
+
+def test_the_questions_and_events_of_a_node_pass_with_any_of_the_secrets(tmp_path: Path) -> None:
+    events: list[Event] = []
+
+    def handle(request: httpx.Request) -> httpx.Response:
+        if request.url.path == "/events":
+            events.extend(verify_events(request.content, request.headers, [OTHER_SECRET, f"whsec_{SECRET}\n"]))
+            return httpx.Response(204)
+        question = verify_question(request.content, request.headers, SECRET)
+        assert question["action"] == "check"
+        return httpx.Response(200, json={"allow": True, "body": question["body"].upper()})
+
+    (tmp_path / "rules.toml").write_text('[[room]]\nname = "*"\ncheck = "backend"\n')
+    flags = ["--webhook-secret-file=secret", "--webhook-events=message", "--access=rules.toml"]
+    with (
+        server(handle) as url,
+        cluster(tmp_path, 1, *flags, f"--webhook-url={url}/events", f"--access-url={url}/questions") as (node,),
+    ):
+        token = sign_token({"sub": "ann", "rooms": {"r": "rw"}}, SECRET)
+        command = [str(PROGRAM), "send", "--node", node.url, "--from", "ann", "--to-room", "r", "küche"]
+        subprocess.run(command, env={**ENVIRONMENT, "RINGPOST_TOKEN": token}, check=True, timeout=PATIENCE_S)
+        event = until(lambda: events)[0]
+    assert event["type"] == "message" and event["body"] == "KÜCHE"
+
+
+def test_a_forged_old_or_misdirected_request_is_refused() -> None:
+    body = json.dumps({"events": []})
+
+    def signed(secret: str = SECRET, age_s: int = 0) -> dict[str, str]:
+        at = datetime.now(timezone.utc) - timedelta(seconds=age_s)
+        signature = Webhook(secret).sign("id", at, body)
+        return {"Webhook-Id": "id", "Webhook-Timestamp": str(int(at.timestamp())), "Webhook-Signature": signature}
+
+    assert verify_events(body, signed(), SECRET) == []
+    malformed = [{**signed(), name: value} for name in signed() for value in ("x", "v1,\udcff", "1e999")]
+    for headers in [{}, signed(OTHER_SECRET), signed(age_s=600), *malformed]:
+        with fails("unauthorized"):
+            verify_events(body, headers, SECRET)
+    with fails("unauthorized"):
+        verify_events(body + " ", signed(), SECRET)
+    with fails("unauthorized"):
+        verify_question(body, signed(), SECRET)
+    for secret in ("", "whsec_", "!!!!"):
+        with pytest.raises(ValueError, match="secret"):
+            verify_events(body, signed(), secret)
