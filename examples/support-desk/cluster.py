@@ -1,13 +1,14 @@
 """Three node processes on this machine. In production, systemd or Kubernetes does this."""
 
 import asyncio
+import base64
 import json
 import os
 import secrets
 from dataclasses import dataclass
 from pathlib import Path
 
-from backend.ringpost import Ringpost
+from ringpost import AsyncBackend
 
 HERE = Path(__file__).resolve().parent
 SECRETS = ["jwt-secret", "api-key", "webhook-secret", "cluster-secret"]
@@ -31,7 +32,7 @@ class Cluster:
     def __init__(self, program: Path, directory: Path, backend_url: str, origins: list[str]):
         self.nodes = [Node("n1"), Node("n2"), Node("n3")]
         self.directory = directory
-        self.secrets = {name: secrets.token_hex(32) for name in SECRETS}
+        self.secrets = {name: base64.b64encode(secrets.token_bytes(32)).decode() for name in SECRETS}
         for name, secret in self.secrets.items():
             (directory / name).touch(mode=0o600)
             (directory / name).write_text(secret)
@@ -90,8 +91,8 @@ class Cluster:
         print(f"{node.id} is up: dashboard http://{node.admin}  to crash it: kill -9 {node.process.pid}")
 
     async def _knows_all(self, node: Node):
-        async with Ringpost([f"http://{node.admin}"], self.secrets["api-key"]) as api:
-            while len((await api.call("GET", "/v1/cluster"))["members"]) < len(self.nodes):
+        async with AsyncBackend(f"http://{node.admin}", api_key=self.secrets["api-key"]) as api:
+            while len((await api.cluster())["members"]) < len(self.nodes):
                 await asyncio.sleep(0.1)
 
     async def _keep_running(self, node: Node):

@@ -32,13 +32,13 @@ def ensure_packages():
     """Starts this script again in a virtual environment, unless this Python has the packages."""
     try:
         from aiohttp.web import AppKey  # noqa: F401
-        from jwt import PyJWT  # noqa: F401
+        from ringpost import AsyncBackend  # noqa: F401
     except ImportError:
         if Path(sys.prefix).resolve() == VENV.resolve():
             raise
         python = VENV / "bin/python"
         if not (VENV / "bin/pip").exists():
-            print(f"Installing aiohttp and PyJWT into {VENV}")
+            print(f"Installing aiohttp and ringpost into {VENV}")
             run(sys.executable, "-m", "venv", VENV, hint="On Debian and Ubuntu: sudo apt install python3-venv")
         install = ["install", "--quiet", "--disable-pip-version-check", "-r", HERE / "requirements.txt"]
         run(python, "-m", "pip", *install, hint=f"Check your network, or remove {VENV}.")

@@ -163,7 +163,8 @@ describe("the support desk", { skip: withoutDesk }, () => {
     async function post(id, { secret = desk.secret("webhook-secret"), ageS = 0, hook = "events" } = {}) {
       const event = { type: "unread", id, user: "dave", count: 1, stream: "room:x", from: "bob", body: id };
       const [body, t] = [JSON.stringify({ events: [event] }), Math.floor(Date.now() / 1000) - ageS];
-      const headers = { "ringpost-signature": `t=${t},v1=${createHmac("sha256", secret).update(`${t}.${body}`).digest("hex")}` };
+      const signature = createHmac("sha256", Buffer.from(secret, "base64")).update(`${id}.${t}.${body}`).digest("base64");
+      const headers = { "webhook-id": id, "webhook-timestamp": `${t}`, "webhook-signature": `v1,${signature}` };
       return (await fetch(`${desk.account("alice").url}/hooks/${hook}`, { method: "POST", headers, body })).status;
     }
     for (const how of [{ secret: "guessed" }, { secret: "guessed", hook: "access" }, { ageS: 600 }]) {

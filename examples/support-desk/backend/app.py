@@ -5,11 +5,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from aiohttp import web
+from ringpost import AsyncBackend, RingpostError
 
 from .assistant import Assistant
 from .hooks import Hooks
 from .login import Account, Login
-from .ringpost import Ringpost, RingpostError
 from .tickets import Tickets
 
 PAGE = Path(__file__).resolve().parent.parent / "page"
@@ -28,7 +28,7 @@ class Settings:
 
 
 def create_app(settings: Settings, accounts: dict[str, Account]) -> web.Application:
-    ringpost = Ringpost(settings.admin_urls, settings.api_key)
+    ringpost = AsyncBackend(settings.admin_urls, api_key=settings.api_key)
     login = Login(accounts, settings.jwt_secret, settings.client_urls)
     tickets = Tickets(ringpost, login, agents=[name for name, account in accounts.items() if account.role == "agent"])
     assistant = Assistant(ringpost)

@@ -1,13 +1,12 @@
 """Streams the model's answer into a ticket, as one message that grows."""
 
 import asyncio
-import contextlib
-import functools
-import itertools
 import logging
 
+from ringpost import AsyncBackend
+from ringpost.webhook_types import MessageEvent
+
 from . import model
-from .ringpost import Ringpost, RingpostError
 from .tickets import DESK
 
 # No account may have this name.
@@ -15,16 +14,14 @@ ASSISTANT = "assistant"
 # Answers under way for one user. Further questions get none: a model costs money.
 ANSWERS_MAX = 3
 CONTEXT_MESSAGES = 20
-# The model may think or wait for a tool for this long without a word.
-SILENCE_MAX_S = 600
 
 
 class Assistant:
-    def __init__(self, ringpost: Ringpost):
+    def __init__(self, ringpost: AsyncBackend):
         self._ringpost = ringpost
         self._askers: dict[asyncio.Task, str] = {}
 
-    def hear(self, event: dict):
+    def hear(self, event: MessageEvent):
         """Gets a `message` event. Returns at once, because the ticket's next events wait for the webhook's answer."""
         user = event["from"]
         if user in (ASSISTANT, DESK) or event.get("state") == "deleted":
@@ -39,33 +36,19 @@ class Assistant:
             task.cancel()
         await asyncio.gather(*self._askers, return_exceptions=True)
 
-    async def _answer(self, event: dict):
-        room, id = event["stream"].removeprefix("room:"), event["id"]
+    async def _answer(self, event: MessageEvent):
+        room = event["stream"].removeprefix("room:")
         try:
             # Once a person has joined the customer, the assistant speaks only if it is called.
-            if f"@{ASSISTANT}" in event["body"] or len(await self._ringpost.members(room)) == 1:
-                await self._stream(room, id, await self._context(room))
-        except Exception as error:
-            if isinstance(error, RingpostError) and error.state == "cancelled":
-                return  # Somebody has pressed Stop.
+            if f"@{ASSISTANT}" in event["body"] or (await self._ringpost.get_members(room))["count"] == 1:
+                answer = model.generate(await self._context(room))
+                await self._ringpost.pipe(answer, from_=ASSISTANT, to={"room": room}, id=event["id"])
+        except Exception:
             logging.exception("no complete answer in %s", room)
-            # If this fails, too, the message times out.
-            with contextlib.suppress(RingpostError):
-                await self._ringpost.send(ASSISTANT, room, f"{id}-cancel", type="cancel", target=id)
 
     async def _context(self, room: str) -> list[dict]:
         return [
             {"role": "assistant" if message["from"] == ASSISTANT else "user", "content": message["body"]}
-            for message in await self._ringpost.history(room, CONTEXT_MESSAGES)
+            for message in (await self._ringpost.get_room_messages(room, limit=CONTEXT_MESSAGES))["messages"]
             if message["body"] and message["from"] != DESK
         ]
-
-    async def _stream(self, room: str, id: str, context: list[dict]):
-        """Each piece has its own id and waits for its receipt. So a failover loses, repeats and reorders none."""
-        send = functools.partial(self._ringpost.send, ASSISTANT, room)
-        ids = (f"{id}-{number}" for number in itertools.count())
-        await send(id, body="", open=True, timeout_s=SILENCE_MAX_S)
-        async with contextlib.aclosing(model.generate(context)) as pieces:
-            async for piece in pieces:
-                await send(next(ids), type="append", target=id, text=piece)
-        await send(next(ids), type="append", target=id, done=True)

@@ -7,8 +7,8 @@ import secrets
 import time
 from dataclasses import dataclass
 
-import jwt
 from aiohttp import web
+from ringpost import sign_token
 
 COOKIE = "desk_session"
 SESSION_S = 8 * 3600
@@ -51,8 +51,8 @@ class Login:
     async def token(self, request: web.Request):
         # The token has no rights. They come from memberships, which the backend can change at any time.
         account = self.account_of(request)
-        claims = {"sub": account.name, "role": account.role, "aud": "ringpost", "exp": int(time.time()) + TOKEN_S}
-        return web.json_response({"token": jwt.encode(claims, self._jwt_secret, "HS256")})
+        claims = {"sub": account.name, "role": account.role, "aud": "ringpost"}
+        return web.json_response({"token": sign_token(claims, self._jwt_secret, expires_in_s=TOKEN_S)})
 
     async def me(self, request: web.Request):
         account = self.account_of(request)

@@ -15,7 +15,7 @@ const python = process.env.RINGPOST_PYTHON ?? "python3";
 const evaluate = (/** @type {string} */ code) => spawnSync(python, ["-c", code], { cwd: EXAMPLE, encoding: "utf8" });
 
 export const withoutDesk =
-  withoutBrowser || skip(evaluate("import aiohttp, jwt").status !== 0 && "no Python with aiohttp and PyJWT (RINGPOST_PYTHON)");
+  withoutBrowser || skip(evaluate("import aiohttp, ringpost").status !== 0 && "no Python with aiohttp and ringpost (RINGPOST_PYTHON)");
 
 /** Returns the model's answer about parcels. */
 export const parcelAnswer = () => evaluate("from backend.model import ANSWERS; print([*ANSWERS.values()][0], end='')").stdout;
