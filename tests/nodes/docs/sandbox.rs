@@ -154,7 +154,7 @@ impl Sandbox {
         let words = |name: &str| command.split_whitespace().any(|word| word == name);
         let missing = if words("python") || words("python3") {
             python().is_none().then_some(
-                "no Python with websockets, aiohttp, cent and centrifuge (RINGPOST_PYTHON)",
+                "no Python with websockets, aiohttp, cent, centrifuge and ringpost (RINGPOST_PYTHON)",
             )
         } else if words("node") {
             node_modules()
@@ -220,11 +220,8 @@ fn succeeds(program: &str, arguments: &[&str]) -> bool {
 /// Returns a Python interpreter with the libraries that the documents use.
 fn python() -> Option<PathBuf> {
     let python = std::env::var("RINGPOST_PYTHON").unwrap_or_else(|_| "python3".to_owned());
-    succeeds(
-        &python,
-        &["-c", "import websockets, aiohttp, cent, centrifuge"],
-    )
-    .then(|| PathBuf::from(python))
+    let imports = "import websockets, aiohttp, cent, centrifuge, ringpost";
+    succeeds(&python, &["-c", imports]).then(|| PathBuf::from(python))
 }
 
 /// Returns the directory with `ws` and `centrifuge` if `node` is installed.
