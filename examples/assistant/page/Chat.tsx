@@ -1,0 +1,91 @@
+import { useChat } from "@ai-sdk/react";
+import { lastAssistantMessageIsCompleteWithApprovalResponses } from "ai";
+import { ArrowDown, RotateCcw } from "lucide-react";
+import { originOf, useRoomSync, useRoomTransport } from "ringpost/ai";
+import { useStickToBottom } from "use-stick-to-bottom";
+
+import type { Account } from "../server/login.ts";
+import { Composer } from "./Composer.tsx";
+import { type ChatMessage, Message } from "./Message.tsx";
+import { Welcome } from "./Welcome.tsx";
+
+export function Chat({ room, account }: { room: string; account: Account }) {
+  const transport = useRoomTransport(room);
+  const chat = useChat<ChatMessage>({
+    id: room,
+    transport,
+    sendAutomaticallyWhen: lastAssistantMessageIsCompleteWithApprovalResponses,
+    throttle: 50,
+  });
+  // Brings in what this page has not asked for: the history, the turns of other devices, and a person's replies.
+  const conversation = useRoomSync(chat, transport);
+
+  const { scrollRef, contentRef, isAtBottom, scrollToBottom } = useStickToBottom({
+    initial: "instant",
+    resize: "instant",
+  });
+  const isCustomer = account.role === "customer";
+  const isBusy = chat.status === "submitted" || chat.status === "streaming";
+  const last = chat.messages.at(-1);
+  const lastState = last && originOf(last)?.state;
+  const isHandedOver = Boolean(conversation.conversation?.data.agent);
+  const unsent = conversation.messages.filter((message) => message.offset === undefined);
+  const [typist] = conversation.typing;
+  const canRetry = isCustomer && !isBusy && (chat.error || (lastState && !isHandedOver));
+
+  function send(text: string) {
+    // An agent writes straight to the room. Without a connection the reply waits in `unsent`.
+    if (isCustomer) chat.sendMessage({ text });
+    else conversation.send(text);
+    scrollToBottom();
+  }
+
+  return (
+    <>
+      <div className="scroller" ref={scrollRef}>
+        {isCustomer && !last && conversation.status === "absent" && (
+          <Welcome title="Where to next?" text="Ask here, and read the answer on any device." onAsk={send} />
+        )}
+        <div className="column" ref={contentRef}>
+          {conversation.hasOlder && <button onClick={conversation.loadOlder}>Show earlier messages</button>}
+          {/* While the log is busy a screen reader waits, and does not read out each token. */}
+          <div role="log" aria-label="Messages" aria-busy={isBusy}>
+            {chat.messages.map((message) => (
+              <Message
+                key={message.id}
+                message={message}
+                user={account.user}
+                isLast={message === last}
+                onApproval={chat.addToolApprovalResponse}
+              />
+            ))}
+          </div>
+          {unsent.map(({ id, body, error }) => (
+            <article key={id} className="own">
+              <p>{body} <small>{error ? `Not sent: ${error.message}` : "Sending…"}</small></p>
+            </article>
+          ))}
+          <div className="after">
+            {isBusy && <span className="pulse" />}
+            {typist && <small><span className="name">{typist}</span> is typing…</small>}
+            {chat.error && !lastState && <p role="alert" className="note failed">Not sent: {chat.error.message}</p>}
+            {canRetry && <button onClick={() => chat.regenerate()}><RotateCcw /> Try again</button>}
+          </div>
+        </div>
+      </div>
+      <div className="column bottom">
+        {last && !isAtBottom && (
+          <button className="round latest" aria-label="Go to the end" onClick={() => scrollToBottom("instant")}>
+            <ArrowDown />
+          </button>
+        )}
+        <Composer
+          placeholder={isHandedOver ? "Write a reply" : "Ask about your next trip"}
+          onSend={send}
+          onStop={isBusy ? chat.stop : undefined}
+          onTyping={isHandedOver ? conversation.setTyping : undefined}
+        />
+      </div>
+    </>
+  );
+}

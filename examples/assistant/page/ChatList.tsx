@@ -1,0 +1,34 @@
+import { SquarePen } from "lucide-react";
+import { textOf } from "ringpost/ai";
+import { useConversations } from "ringpost/react";
+
+import type { Account } from "../server/login.ts";
+
+const previewOf = (body: unknown) => textOf(body).slice(0, 100).replace(/[#*`|]/g, "");
+
+/** A sidebar. On a phone it is a popover, for which the browser handles Escape and the focus. */
+export function ChatList({ account, current }: { account: Account; current: string }) {
+  const { rooms, status } = useConversations();
+  return (
+    <nav id="chats" aria-label="Chats" popover="auto" onClick={(event) => event.currentTarget.hidePopover()}>
+      <div className="brand"><span className="logo" /> Wayfare</div>
+      {account.role === "customer" && <a className="button" href="#"><SquarePen /> New chat</a>}
+      <h2>{rooms.length === 0 && status === "live" ? "No chats yet" : "Chats"}</h2>
+      <ul>
+        {rooms.map(({ room, data, last, unread }) => (
+          <li key={room}>
+            <a href={`#${room}`} aria-current={room === current && "page"}>
+              <strong>{data.title}</strong>
+              <small>{last?.state === "open" ? "Answering…" : previewOf(last?.body)}</small>
+              {unread > 0 && <span className="badge">{unread}<span className="spoken"> unread</span></span>}
+            </a>
+          </li>
+        ))}
+      </ul>
+      <footer>
+        <span className="avatar" aria-hidden>{account.user[0]}</span>
+        <span className="name">{account.user} <small>{account.role}</small></span>
+      </footer>
+    </nav>
+  );
+}

@@ -1,0 +1,34 @@
+// Replace this file with your login. Here each account has a secret link, which sets a cookie.
+
+import { randomBytes } from "node:crypto";
+
+import type { Context } from "hono";
+import { getCookie, setCookie } from "hono/cookie";
+import { HTTPException } from "hono/http-exception";
+
+export type Account = { user: string; role: "customer" | "agent" };
+
+/** The person who takes over from the assistant. */
+export const AGENT = "sam";
+const COOKIE = "assistant_session";
+
+const newKey = () => randomBytes(16).toString("hex");
+
+/** By the secret of their links. No user may be named `assistant`: the model would take its words for its own. */
+export const accounts = new Map<string, Account>([
+  [newKey(), { user: "alice", role: "customer" }],
+  [newKey(), { user: "carol", role: "customer" }],
+  [newKey(), { user: AGENT, role: "agent" }],
+]);
+
+export function logIn(context: Context, key: string) {
+  if (accounts.has(key)) setCookie(context, COOKIE, key, { httpOnly: true, sameSite: "Lax" });
+  return context.redirect("/");
+}
+
+/** Returns who has made a request, or ends it with 401. */
+export function accountOf(context: Context): Account {
+  const account = accounts.get(getCookie(context, COOKIE) ?? "");
+  if (!account) throw new HTTPException(401, { message: "To log in, open one of the links in the terminal." });
+  return account;
+}
