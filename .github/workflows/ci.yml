@@ -77,7 +77,7 @@ jobs:
           if-no-files-found: ignore
           retention-days: 7
 
-  # The tests need Linux. This shows before a release that a node builds, starts and stores a message on macOS.
+  # The tests need Linux. This shows before a release that a node builds on macOS, and runs from each package.
   macos:
     runs-on: macos-15
     timeout-minutes: 30
@@ -86,4 +86,4 @@ jobs:
         with:
           persist-credentials: false
       - run: cargo build --locked --bin ringpost
-      - run: .ci/release program target/debug/ringpost
+      - run: .ci/release trial target/debug/ringpost

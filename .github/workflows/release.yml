@@ -28,24 +28,29 @@ jobs:
     with:
       all: true
 
+  # One build for each platform gives its archive, its wheel and its npm package.
   program:
     needs: versions
     strategy:
       fail-fast: false
       matrix:
-        include:
-          # A program may need a glibc as new as that of its build. Debian 12 has an older one than the runner.
-          - { runner: ubuntu-24.04, container: "rust:1-bookworm" }
-          - { runner: ubuntu-24.04-arm, container: "rust:1-bookworm" }
-          - { runner: macos-15 }
-          - { runner: macos-15-intel }
+        runner: [ubuntu-24.04, ubuntu-24.04-arm, macos-15, macos-15-intel]
     runs-on: ${{ matrix.runner }}
-    container: ${{ matrix.container }}
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 22
+          package-manager-cache: false
+      - name: Install musl, for a static program
+        if: runner.os == 'Linux'
+        run: |
+          sudo apt-get update -q
+          sudo apt-get install -yq musl-tools
+          rustup target add "$(uname -m)-unknown-linux-musl"
       - run: .ci/release program
       - uses: actions/upload-artifact@v7
         with:
@@ -72,7 +77,7 @@ jobs:
           path: target/artifacts
           if-no-files-found: error
 
-  # The runner has Rust, Helm and Node.
+  # The runner has Rust, Helm and Python.
   packages:
     needs: versions
     runs-on: ubuntu-24.04
@@ -81,8 +86,13 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 22
+          package-manager-cache: false
       - run: .ci/release chart
       - run: .ci/release npm
+      - run: .ci/release python
       - run: cargo publish --dry-run --locked
       - uses: actions/upload-artifact@v7
         with:
@@ -124,7 +134,7 @@ jobs:
         with:
           name: release
       - name: Create the draft
-        run: gh release create "$TAG" --draft --verify-tag --title "Ringpost ${TAG#v}" --notes-file notes.md ringpost-* SHA256SUMS
+        run: gh release create "$TAG" --draft --verify-tag --title "Ringpost ${TAG#v}" --notes-file notes.md ringpost* SHA256SUMS
         env:
           TAG: ${{ github.ref_name }}
           GH_REPO: ${{ github.repository }}
