@@ -10,12 +10,14 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from datetime import datetime, timedelta, timezone
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any, TypeVar
 
 import httpx
 import pytest
+from standardwebhooks import Webhook
 
 from ringpost import Backend, RingpostError
 
@@ -45,6 +47,12 @@ def fails(code: str) -> "pytest.RaisesExc[RingpostError]":
 
 def bodies(backend: Backend, room: str) -> list[Any]:
     return [message["body"] for message in backend.get_room_messages(room, limit=1000)["messages"]]
+
+
+def signed(body: str, secret: str = SECRET, age_s: int = 0) -> dict[str, str]:
+    at = datetime.now(timezone.utc) - timedelta(seconds=age_s)
+    signature = Webhook(secret).sign("id", at, body)
+    return {"Webhook-Id": "id", "Webhook-Timestamp": str(int(at.timestamp())), "Webhook-Signature": signature}
 
 
 @dataclass

@@ -1,12 +1,17 @@
 """Each call, at a node that works."""
 
+import asyncio
 import contextlib
 import json
 import pickle
 import re
+import subprocess
+import sys
+from pathlib import Path
 
+import httpx
 import pytest
-from support import ROOT, Connect, Node, bodies, fails
+from support import ENVIRONMENT, PATIENCE_S, ROOT, SECRET, Connect, Node, bodies, fails, signed
 
 from ringpost import AsyncBackend, Backend, RingpostError
 
@@ -106,3 +111,45 @@ def test_arguments_that_cannot_work_are_refused() -> None:
         Backend("http://127.0.0.1:7201", attempt_timeout_s=1)
     with pytest.raises(ValueError, match="one line"):
         Backend("http://127.0.0.1:7201", api_key="two\nkeys")
+
+
+def test_calls_beyond_32_wait_and_those_that_give_up_keep_no_slot(node: Node) -> None:
+    begun: asyncio.Queue[None] = asyncio.Queue()
+    go_on = asyncio.Event()
+
+    async def hold(_: httpx.Request) -> None:
+        begun.put_nowait(None)
+        await go_on.wait()
+
+    async def main() -> None:
+        async with httpx.AsyncClient(event_hooks={"request": [hold]}, trust_env=False) as http:
+            backend = AsyncBackend(node.admin, http=http)
+            for is_cancelled in (True, False):
+                calls = asyncio.gather(*(backend.healthz() for _ in range(50)))
+                for _ in range(32):
+                    await begun.get()
+                with fails("rate_limited"):
+                    await backend.with_timeout(0.1).healthz()
+                assert begun.empty()
+                if is_cancelled:
+                    calls.cancel()
+                    await asyncio.gather(calls, return_exceptions=True)
+            go_on.set()
+            assert all(await calls)
+
+    asyncio.run(asyncio.wait_for(main(), PATIENCE_S))
+
+
+def test_the_examples_of_the_reference_run(node: Node, other: Backend, tmp_path: Path) -> None:
+    page = (ROOT / "docs/backend-libraries.md").read_text("utf-8")
+    for name, code in re.findall(r"^```python file=(\S+)\n(.*?)^```", page, re.M | re.S):
+        (tmp_path / name).write_text(re.sub(r'\["http.*"\]', f"{node.admin!r}, api_key={SECRET!r}", code))
+    event = json.dumps({"events": [{"type": "unread", "user": "ann", "count": 2}]})
+    question = json.dumps({"action": "join", "room": "lobby"})
+    script = f"""import answer, routes
+routes.webhook({event!r}, {signed(event)})
+print(routes.access({question!r}, {signed(question)})["allow"], routes.token("ann")[:3], answer.ended)"""
+    secrets = {**ENVIRONMENT, "JWT_SECRET": SECRET, "WEBHOOK_SECRET": SECRET}
+    output = subprocess.check_output([sys.executable, "-c", script], cwd=tmp_path, env=secrets, timeout=PATIENCE_S)
+    assert output == b"ann has 2 unread\nTrue eyJ done\n"
+    assert bodies(other, "ticket:42") == ["Thank you!", "It arrives today."]

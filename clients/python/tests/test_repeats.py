@@ -67,7 +67,7 @@ def test_a_call_ends_although_no_node_answers(connect: Connect) -> None:
         listener.bind(("127.0.0.1", 0))
         backend = connect(f"http://127.0.0.1:{listener.getsockname()[1]}", timeout_s=0.3, attempt_timeout_s=3600)
         with fails("unreachable") as failure:
-            backend.erase_user("ann")
+            backend.send({"from": "ann", "to": {"user": "bob"}, "body": 1})
         assert failure.value.definite
         listener.listen()
         with pytest.raises(RingpostError):

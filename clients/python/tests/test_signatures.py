@@ -2,15 +2,13 @@
 
 import json
 import subprocess
-from datetime import datetime, timedelta, timezone
 from pathlib import Path
 
 import httpx
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
-from standardwebhooks import Webhook
-from support import ENVIRONMENT, PATIENCE_S, PROGRAM, SECRET, cluster, fails, server, until
+from support import ENVIRONMENT, PATIENCE_S, PROGRAM, SECRET, cluster, fails, server, signed, until
 
 from ringpost import sign_token, verify_events, verify_question
 from ringpost.webhook_types import Event
@@ -62,21 +60,15 @@ def test_the_questions_and_events_of_a_node_pass_with_any_of_the_secrets(tmp_pat
 
 def test_a_forged_old_or_misdirected_request_is_refused() -> None:
     body = json.dumps({"events": []})
-
-    def signed(secret: str = SECRET, age_s: int = 0) -> dict[str, str]:
-        at = datetime.now(timezone.utc) - timedelta(seconds=age_s)
-        signature = Webhook(secret).sign("id", at, body)
-        return {"Webhook-Id": "id", "Webhook-Timestamp": str(int(at.timestamp())), "Webhook-Signature": signature}
-
-    assert verify_events(body, signed(), SECRET) == []
-    malformed = [{**signed(), name: value} for name in signed() for value in ("x", "v1,\udcff", "1e999")]
-    for headers in [{}, signed(OTHER_SECRET), signed(age_s=600), *malformed]:
+    assert verify_events(body, signed(body), SECRET) == []
+    malformed = [{**signed(body), name: value} for name in signed(body) for value in ("x", "v1,\udcff", "1e999")]
+    for headers in [{}, signed(body, OTHER_SECRET), signed(body, age_s=600), *malformed]:
         with fails("unauthorized"):
             verify_events(body, headers, SECRET)
     with fails("unauthorized"):
-        verify_events(body + " ", signed(), SECRET)
+        verify_events(body + " ", signed(body), SECRET)
     with fails("unauthorized"):
-        verify_question(body, signed(), SECRET)
+        verify_question(body, signed(body), SECRET)
     for secret in ("", "whsec_", "!!!!"):
         with pytest.raises(ValueError, match="secret"):
-            verify_events(body, signed(), secret)
+            verify_events(body, signed(body), secret)

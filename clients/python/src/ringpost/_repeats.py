@@ -14,6 +14,8 @@ from .types import FailedReceipt, Receipt
 PASSING = ("unreachable", "unknown", "rate_limited")
 PAUSE_FIRST_S = 0.05
 PAUSE_MAX_S = 1.0
+# With less time an attempt would probably be cut off, and turn a definite failure into `unknown`.
+ATTEMPT_MIN_S = 0.1
 # As in one request to a node.
 MESSAGES_MAX = 1000
 
@@ -38,7 +40,7 @@ class Deadline:
         # Without jitter, all calls that were refused together would come back together.
         pause_s = max(retry_after_s * random.uniform(1, 1.5), self._pause_s * random.uniform(0.5, 1))
         self._pause_s = min(2 * self._pause_s, PAUSE_MAX_S)
-        return pause_s if pause_s < self.left_s else None
+        return pause_s if pause_s + ATTEMPT_MIN_S < self.left_s else None
 
 
 @dataclass
@@ -72,6 +74,10 @@ class Outgoing:
         if error.retry_after_s:
             fields["retry_after_ms"] = round(error.retry_after_s * 1000)
         return cast(FailedReceipt, {"type": "receipt", "id": self.message["id"], "status": "failed", "error": fields})
+
+
+def errors_of(outgoing: list[Outgoing]) -> list[RingpostError]:
+    return [entry.result for entry in outgoing if isinstance(entry.result, RingpostError)]
 
 
 def users_of(message: Mapping[str, Any]) -> list[str] | None:

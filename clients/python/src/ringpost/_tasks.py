@@ -6,7 +6,7 @@ from asyncio import sleep
 from collections.abc import Callable, Coroutine
 from typing import Any, Generic, TypeVar
 
-__all__ = ["Background", "Monitor", "sleep"]
+__all__ = ["Background", "Monitor", "Slots", "sleep"]
 
 T = TypeVar("T")
 Source = TypeVar("Source")
@@ -93,6 +93,27 @@ class Monitor:
             await self._changed.wait()
         if timer:
             timer.cancel()
+
+
+class Slots:
+    """A semaphore with a time limit."""
+
+    def __init__(self, count: int) -> None:
+        self._semaphore = asyncio.Semaphore(count)
+
+    async def take(self, timeout_s: float) -> bool:
+        acquiring, is_taken = asyncio.create_task(self._semaphore.acquire()), False
+        try:
+            await asyncio.wait([acquiring], timeout=timeout_s)
+            is_taken = acquiring.done()
+        finally:
+            # The caller may be cancelled just when it gets its slot.
+            if not is_taken and not acquiring.cancel() and not acquiring.cancelled():
+                self.release()
+        return is_taken
+
+    def release(self) -> None:
+        self._semaphore.release()
 
 
 async def close_source(source: object) -> None:

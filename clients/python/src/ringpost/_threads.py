@@ -4,14 +4,21 @@ import contextvars
 from collections.abc import Callable
 from concurrent import futures
 from threading import Condition as Monitor
-from threading import Thread
+from threading import Semaphore, Thread
 from time import sleep
 from typing import Generic, TypeVar
 
-__all__ = ["Background", "Monitor", "sleep"]
+__all__ = ["Background", "Monitor", "Slots", "sleep"]
 
 T = TypeVar("T")
 Source = TypeVar("Source")
+
+
+class Slots(Semaphore):
+    """A semaphore with a time limit."""
+
+    def take(self, timeout_s: float) -> bool:
+        return self.acquire(timeout=timeout_s)
 
 
 class Background(Generic[T]):

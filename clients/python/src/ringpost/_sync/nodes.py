@@ -1,20 +1,24 @@
 # Generated from _async/nodes.py by `check --write`. Do not edit.
 """Takes a call to a node that answers it."""
 
+import contextlib
 import copy
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import httpx
 
 from .._error import RingpostError
 from .._http import Call, encode, no_answer, parse, refusal
-from .._repeats import PASSING, Deadline, Outgoing, rounds
-from .._threads import Background, sleep
+from .._repeats import PASSING, Deadline, Outgoing, errors_of, rounds
+from .._threads import Background, Slots, sleep
 
 # A node notices that it has stood still only from 2 s on. Left sooner, it might carry out a call after later ones.
 ATTEMPT_TIMEOUT_MIN_S = 3
 # How long a quiet stream may be without a byte. A node writes a comment about every 2 s.
 STREAM_SILENCE_MAX_S = 30
+# Further requests wait here, in their order and within the time of their call. The pool of httpx would queue them, too,
+# but it scans all that wait at each request, and so comes to a halt under a few hundred.
+REQUESTS_MAX = 32
 
 
 class Nodes:
@@ -33,11 +37,13 @@ class Nodes:
             raise ValueError("api_key must be one line of ASCII")
         self._urls = [url.rstrip("/") for url in urls]
         self._current = 0
+        self._slots = Slots(REQUESTS_MAX)
         self._headers = {"Authorization": f"Bearer {key}"} if key else {}
         self._attempt_timeout_s = attempt_timeout_s
         self._owns_http = http is None
         # With a transport of its own, httpx does not send the key and the messages to the environment's HTTP_PROXY.
-        self._http = http or httpx.Client(transport=httpx.HTTPTransport())
+        limits = httpx.Limits(max_connections=None, max_keepalive_connections=None)
+        self._http = http or httpx.Client(transport=httpx.HTTPTransport(limits=limits))
 
     def close(self) -> None:
         if self._owns_http:
@@ -47,12 +53,11 @@ class Nodes:
         """Returns the first success, or raises the last error."""
         deadline, definite = Deadline(timeout_s), True
         while True:
-            node = self._current
             try:
-                return self._attempt(node, call, deadline)
+                with self._turn(deadline) as node:
+                    return self._attempt(node, call, deadline)
             except RingpostError as error:
                 error.definite = definite = not call.is_change or (definite and error.definite)
-                self._blame(node, error)
                 if error.code not in PASSING or (pause_s := deadline.next_pause_s(error.retry_after_s)) is None:
                     raise
             sleep(pause_s)
@@ -61,29 +66,42 @@ class Nodes:
         """Gives each message its result. Raises if no node has answered with receipts."""
         deadline, has_receipts = Deadline(timeout_s), False
         for due in rounds(outgoing):
-            node, content = self._current, encode([entry.message for entry in due])
+            content = encode([entry.message for entry in due])
             call = Call("POST", "/v1/send", headers={"traceparent": traceparent}, content=content)
             try:
-                for entry, receipt in zip(due, parse(self._attempt(node, call, deadline)), strict=True):
-                    entry.answer(receipt)
+                with self._turn(deadline) as node:
+                    for entry, receipt in zip(due, parse(self._attempt(node, call, deadline)), strict=True):
+                        entry.answer(receipt)
+                    self._blame(node, *errors_of(due))
                 has_receipts = True
             except RingpostError as error:
                 for entry in due:
                     entry.fail(copy.copy(error))
                 if not error.retry:
                     break
-            errors = [entry.result for entry in due if isinstance(entry.result, RingpostError)]
-            self._blame(node, *errors)
             if not all(entry.is_settled for entry in due):
-                if (pause_s := deadline.next_pause_s(max(error.retry_after_s for error in errors))) is None:
+                if (pause_s := deadline.next_pause_s(max(error.retry_after_s for error in errors_of(due)))) is None:
                     break
                 sleep(pause_s)
             if not deadline.left_s:
                 break
-        failures = [entry.result for entry in outgoing if isinstance(entry.result, RingpostError)]
-        if failures and not has_receipts:
+        if not has_receipts and (failures := errors_of(outgoing)):
             failures[0].definite = all(failure.definite for failure in failures)
             raise failures[0]
+
+    @contextlib.contextmanager
+    def _turn(self, deadline: Deadline) -> Iterator[int]:
+        """Waits for a slot, and only then chooses the node: the one of before may have failed meanwhile."""
+        if not self._slots.take(deadline.left_s):
+            raise RingpostError("rate_limited", "this client has too many calls under way", retry=True)
+        node = self._current
+        try:
+            yield node
+        except RingpostError as error:
+            self._blame(node, error)
+            raise
+        finally:
+            self._slots.release()
 
     def _blame(self, node: int, *errors: RingpostError) -> None:
         # Many calls fail at one node together. Only the first moves on, or a late one would lead back to a bad node.
