@@ -216,7 +216,7 @@ type AnyHeaders = Headers | Record<string, string | string[] | undefined>;
 export type SignedRequest =
   | Request
   | (AsyncIterable<Uint8Array> & { headers: AnyHeaders })
-  | { headers: AnyHeaders; body: string | Uint8Array };
+  | { headers: AnyHeaders; body: string | Uint8Array | ArrayBuffer };
 
 /**
  * Returns the events of a request to `--webhook-url`. Needs the package `standardwebhooks`. Rejects with the code

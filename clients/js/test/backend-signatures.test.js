@@ -50,6 +50,7 @@ it("a node takes the tokens, and its events and questions are verified", { skip:
     const { user, body, claims } = await within("a result", client.call("echo", "😀")).finally(() => client.close());
     assert.deepEqual([user, body, claims.plan, claims.exp - claims.iat], ["ann", "😀", "pro", seconds]);
   }
+  await assert.rejects(signToken({ sub: undefined }, files.jwt), { code: "bad_request" });
   for (const key of [undefined, "short", pem]) {
     await assert.rejects(signToken({ sub: "a" }, key), { code: "bad_request" });
   }
@@ -63,15 +64,17 @@ it("a request is verified in each of its forms", async () => {
   const { headers, body } = signed({ events });
   const bytewise = ReadableStream.from([...Buffer.from(body)].map((byte) => Uint8Array.of(byte)));
   const request = new Request("http://a", { method: "POST", headers, body: bytewise, duplex: "half" });
-  for (const form of [request, { headers, body }, { headers, body: Buffer.from(body) }]) {
+  const bodies = [body, Buffer.from(body), new TextEncoder().encode(body).buffer, ReadableStream.from([body])];
+  for (const form of [request, ...bodies.map((body) => ({ headers, body }))]) {
     assert.deepEqual(await verifyEvents(form, secret), events);
   }
 });
 
-it("a request is refused if it is forged, old, endless, or of the other kind", async () => {
+it("a request is refused if it is forged, old, endless, broken off, or of the other kind", async () => {
   const good = signed({ events });
   const endless = new ReadableStream({ pull: (controller) => controller.enqueue(new Uint8Array(1 << 20)) });
-  const changed = [{ body: '{"events":[]}' }, { headers: {} }, { body: null }, { body: endless }];
+  const broken = new ReadableStream({ pull: (controller) => controller.error(new Error("aborted")) });
+  const changed = [{ body: '{"events":[]}' }, { headers: {} }, { body: null }, { body: endless }, { body: broken }];
   for (const bad of [...changed, signed({ events }, 400), signed({ action: "join" })]) {
     await assert.rejects(verifyEvents({ ...good, ...bad }, secret), { code: "unauthorized" });
   }

@@ -19,6 +19,8 @@ const refused = (why) => new RingpostError("unauthorized", `the request is refus
 
 /** @type {typeof Api.signToken} */
 export async function signToken(claims, key, { expiresInS = 3600, alg = "HS256", kid } = {}) {
+  // A token without a user is one for an anonymous client, with the rights of these claims.
+  if (claims.sub == null) throw new RingpostError("bad_request", "the claims need `sub`, the user");
   let jose;
   try {
     jose = await import("jose");
@@ -97,17 +99,23 @@ async function textOf(request) {
   const { body } = request;
   if (typeof body === "string") return body;
   const decoder = new TextDecoder();
-  if (ArrayBuffer.isView(body)) return decoder.decode(body);
+  if (ArrayBuffer.isView(body) || body instanceof ArrayBuffer) return decoder.decode(body);
   if (body === null) return "";
   const chunks = [body, request].find((stream) => stream?.[Symbol.asyncIterator]);
   if (!chunks || request.bodyUsed || request.readableEnded) {
     throw new RingpostError("bad_request", "the signature needs the body as it came: let no JSON parser read it first");
   }
   let [text, bytes] = ["", 0];
-  for await (const chunk of chunks) {
-    bytes += chunk.length;
-    if (bytes > BODY_BYTES_MAX) throw refused("it is too large");
-    text += decoder.decode(chunk, { stream: true });
+  try {
+    for await (const chunk of chunks) {
+      bytes += chunk.length;
+      if (bytes > BODY_BYTES_MAX) break;
+      text += typeof chunk === "string" ? chunk : decoder.decode(chunk, { stream: true });
+    }
+  } catch (cause) {
+    // Any stranger can hang up. That must not pass a handler that catches `unauthorized`.
+    throw Object.assign(refused("its body has broken off"), { cause });
   }
+  if (bytes > BODY_BYTES_MAX) throw refused("it is too large");
   return text + decoder.decode();
 }
