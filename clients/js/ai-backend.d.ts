@@ -26,7 +26,8 @@ export declare function textOf(body: unknown): string;
 
 /**
  * Returns the text of a message in a room, or that of an event of the webhook `unread`. If the body is `truncated`,
- * it reads the whole message, and rejects if that fails. The text is empty if the message is gone by then.
+ * it reads the whole message, and rejects if that fails. The text is empty if the message is gone by then, or has
+ * none, such as a file, a request for approval, or an answer that has failed.
  */
 export declare function loadText(
   backend: Backend,
@@ -38,6 +39,11 @@ export interface HistoryOptions {
   assistant?: string;
   /** How many of the room's latest messages are read. Default: 100. */
   messagesMax?: number;
+  /**
+   * Whether the model gets a file with this `http` or `https` URL, which a member has chosen. The AI SDK may download
+   * it into this process, so accept only your own uploads. Default: none; only `data:` URLs pass.
+   */
+  allowFile?: (url: URL) => boolean;
 }
 
 /** Returns a room's latest messages, ready for `convertToModelMessages`: each tool call has a result. */

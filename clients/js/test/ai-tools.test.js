@@ -22,8 +22,8 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
   before(async () => (cluster = await Cluster.start(1)));
   after(() => cluster?.stop());
 
-  async function refundThatWaits(t, backendOptions) {
-    const app = await assistant(t, cluster, backendOptions);
+  async function refundThatWaits(t, backendOptions, nodes = cluster) {
+    const app = await assistant(t, nodes, backendOptions);
     const page = await app.open();
     (await page.ask("Refund")).use("refund", { euros: 5 }).end("tool-calls");
     await page.showsCalls("approval-requested");
@@ -71,6 +71,38 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
     for (const each of [page, phone]) await each.shows("ready", "Refund", "Done");
     for (const body of app.requests) assert.equal((await post("alice", body)).status, 200);
     assert.deepEqual([app.requests.length, app.refunds, app.calls.length], [3, [5], 2]);
+  });
+
+  test("an approval cannot be used again after the answer to it is deleted", async (t) => {
+    const { app, page } = await refundThatWaits(t);
+    const approve = app.post.bind(app, "alice", request(app, changed(page, approval(page))));
+    const { answer } = await (await approve()).json();
+    (await app.nextCall()).end();
+    await app.ended();
+    await app.send("assistant", undefined, { type: "delete", target: answer });
+    await approve();
+    await app.ended();
+    assert.deepEqual(app.refunds, [5]);
+  });
+
+  test("a tool runs once when the room's owner dies just as two requests open the answer", async (t) => {
+    const three = await Cluster.start(3);
+    let owner, killed;
+    async function killing(url, init) {
+      const response = await fetch(url, init);
+      if (!owner || killed || !String(init.body).includes('"open":true')) return response;
+      await (killed = three.node(owner).kill());
+      throw new TypeError("fetch failed");
+    }
+    const { app, page } = await refundThatWaits(t, { fetch: killing }, three).finally(() => {
+      t.after(() => three.stop());
+    });
+    [{ owner }] = (await app.backend.listRooms()).rooms;
+    const approve = () => app.post("alice", request(app, changed(page, approval(page))));
+    assert.deepEqual((await Promise.all([approve(), approve()])).map(({ status }) => status), [200, 200]);
+    (await app.nextCall()).say("Done").end();
+    await page.shows("ready", "Refund", "Done");
+    assert.deepEqual([Boolean(killed), app.refunds, app.errors], [true, [5], []]);
   });
 
   test("a device whose denial comes second shows that the tool has run", async (t) => {
@@ -196,7 +228,8 @@ describe("an assistant's tools", { skip: withoutCluster }, () => {
     const page = await app.open();
     (await page.ask("Find")).use("search").end("length");
     await page.showsCalls("output-error");
-    await app.post("alice", request(app, changed(page, { state: "output-available", output: "forged" })));
+    const forged = request(app, changed(page, { state: "output-available", output: "forged" }));
+    assert.equal((await app.post("alice", forged)).status, 409);
     assert.doesNotMatch(JSON.stringify(await app.stored()), /forged/);
   });
 

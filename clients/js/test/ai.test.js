@@ -109,7 +109,28 @@ describe("an assistant", { skip: withoutCluster }, () => {
     await page.chat.stop();
     await page.shows("ready", "Hi");
     gate.resolve();
-    await until("it is cancelled", async () => (await app.stored())[1]?.state === "cancelled");
+    await until("it is deleted", async () => (await app.stored())[1]?.state === "deleted");
+  });
+
+  test("an answer that is stopped before its first word is not unread, and what it replaced stays so", async (t) => {
+    const app = await assistant(t, cluster);
+    const [laptop, phone] = [await app.open(), await app.open()];
+    async function stop() {
+      await phone.has("open", () => phone.chat.status !== "ready" && lastState(phone));
+      await phone.chat.stop();
+      await app.ended();
+    }
+    await laptop.ask("Hi");
+    await stop();
+    for (const page of [laptop, phone]) await page.shows("ready", "Hi");
+    assert.equal((await app.backend.getUserRooms("sam")).unread, 1);
+    laptop.chat.regenerate();
+    (await app.nextCall()).say("a").end();
+    for (const page of [laptop, phone]) await page.shows("ready", "Hi", "a");
+    laptop.chat.regenerate();
+    await app.nextCall();
+    await stop();
+    await (await app.open()).shows("ready", "Hi", "");
   });
 
   test("a reader who may not stop an answer sees it go on", async (t) => {

@@ -4,7 +4,8 @@
 // id once. So of all requests for one turn, at any number of backends, one opens the message and calls the model.
 
 import { toParts } from "./chunks.js";
-import { loadOne, loadStored, toPrompt } from "./history.js";
+import { loadOne, loadStored } from "./history.js";
+import { toPrompt } from "./prompt.js";
 import { decisionsOf, movedOn, parse, questionOf, Refusal } from "./request.js";
 import { ASSISTANT, headerOf, toMessage, turnsOf } from "./turns.js";
 
@@ -16,6 +17,9 @@ export { originOf } from "./turns.js";
 /** @import { Backend } from "../../backend.d.ts" */
 /** @import { Header } from "./turns.js" */
 /** @typedef {Api.RespondOptions & Required<Pick<Api.RespondOptions, "assistant" | "onError">>} Settings */
+
+/** The parts of an answer that show nothing. */
+const PRELUDE = ["ringpost-answer", "start", "start-step", "text-start", "reasoning-start", "abort"];
 
 /** @type {typeof Api.respond} */
 export async function respond(backend, { assistant = ASSISTANT, onError = console.error, ...options }) {
@@ -35,7 +39,7 @@ async function begin(backend, settings) {
   const { user, assistant, answer, onError } = settings;
   const request = parse(settings.body);
   const { id: room, requestId, continues, message } = request;
-  if (user === assistant || !(await mayWrite(backend, room, user))) {
+  if (!user || user === assistant || !(await mayWrite(backend, room, user))) {
     throw new Refusal(403, "You may not write in this chat.");
   }
   const id = await digest(continues ? [continues] : [user, requestId]);
@@ -45,7 +49,7 @@ async function begin(backend, settings) {
   const turns = turnsOf(stored, settings);
   if (continues && !answer) throw movedOn();
   const decisions = continues ? await decisionsOf(request, turns, user) : [];
-  const { store, body, replaces } = continues ? {} : questionOf(request, turns, user);
+  const { store, body, replaces } = continues ? {} : questionOf(request, turns, settings);
   if (store) {
     const ids = store === "edit" ? { id, target: message.id } : { id: message.id };
     const { duplicate } = await backend.send({ type: store, from: user, to: { room }, body, ...ids });
@@ -77,9 +81,11 @@ async function begin(backend, settings) {
       yield { type: "error", errorText: "An error occurred." };
     }
   };
-  const ended = backend.pipe((signal) => toParts(chunks(signal)), opening).then(({ ended }) => {
+  const ended = backend.pipe((signal) => toParts(chunks(signal)), opening).then(async ({ ended }) => {
     if (ended === "too_large" || ended === "timed_out") onError(new Error(`an answer in ${room} is cut off: ${ended}`));
-  }, onError);
+    // The header of any other answer is needed: it hides turns, or records that an approval is used.
+    if (ended === "cancelled" && !continues && !replaces) await deleteIfEmpty(backend, room, opening);
+  }).catch(onError);
   settings.waitUntil?.(ended);
   return id;
 }
@@ -104,19 +110,31 @@ async function takeTurn(backend, room, id, settings) {
   const earlier = turns.slice(0, turns.indexOf(own));
   // The answer that has lost the race must not end the prompt: a model would go on with its text.
   while (earlier.at(-1)?.header && earlier.at(-1)?.last.state === "open") earlier.pop();
-  return [...(await toPrompt(earlier)), ...(own.header?.continues ? [await toMessage(own, true)] : [])];
+  return [...(await toPrompt(earlier, settings)), ...(own.header?.continues ? [await toMessage(own, true)] : [])];
+}
+
+/**
+ * Deletes an answer that was stopped before its first word. A node cannot tell that it is empty, and would push it to
+ * the other members in place of the question.
+ * @param {Backend} backend @param {string} room @param {{from: string, id: string}} answer
+ */
+async function deleteIfEmpty(backend, room, { from, id }) {
+  const body = (await loadOne(backend, room, { from, id }))?.body;
+  if (!Array.isArray(body) || !body.every(({ type }) => PRELUDE.includes(type))) return;
+  await backend.send({ type: "delete", from, to: { room }, target: id });
 }
 
 /** @param {Backend} backend @param {string} room @param {string} user */
 async function mayWrite(backend, room, user) {
-  /** @type {string | undefined} */
-  let after;
+  // Members are sorted, so only those with this prefix are read. A stranger may name a room that has 100,000.
+  const prefix = [...user].slice(0, -1).join("");
+  let after = prefix || undefined;
   do {
     const { members, next } = await backend.getMembers(room, { after });
     const member = members.find((member) => member.user === user);
     if (member) return member.rights === "rw";
     after = next ?? undefined;
-  } while (after);
+  } while (after?.startsWith(prefix));
   return false;
 }
 

@@ -1,11 +1,12 @@
 // Reads a room through the HTTP API.
 
 import { textOf } from "./chunks.js";
-import { ASSISTANT, originOf, toMessage, turnsOf } from "./turns.js";
+import { toPrompt } from "./prompt.js";
+import { ASSISTANT, turnsOf } from "./turns.js";
 
 /** @import * as Api from "../../ai-backend.d.ts" */
 /** @import { Backend } from "../../backend.d.ts" */
-/** @import { Stored, Turn } from "./turns.js" */
+/** @import { Stored } from "./turns.js" */
 
 /** The longest page that nodes allow. */
 const PAGE_MAX = 1000;
@@ -36,25 +37,9 @@ export async function loadOne(backend, room, { from, id }) {
   }
 }
 
-/** Returns turns as the past of a prompt. An answer that is still open counts as stopped. @param {Turn[]} turns */
-export async function toPrompt(turns) {
-  const messages = [];
-  for (const turn of turns) {
-    const last = turn.last.state === "open" ? { ...turn.last, state: "cancelled" } : turn.last;
-    const message = await toMessage({ ...turn, last }, false);
-    if (originOf(message)?.state) {
-      // Providers refuse empty text, and reasoning that leads to nothing.
-      message.parts = message.parts.filter((part) => part.type !== "text" || part.text.trim());
-      while (["reasoning", "step-start"].includes(message.parts.at(-1)?.type ?? "")) message.parts.pop();
-    }
-    if (message.parts.length) messages.push(message);
-  }
-  return messages;
-}
-
 /** @type {typeof Api.loadMessages} */
-export async function loadMessages(backend, room, { assistant = ASSISTANT, messagesMax } = {}) {
-  return toPrompt(turnsOf(await loadStored(backend, room, messagesMax), { assistant }));
+export async function loadMessages(backend, room, { assistant = ASSISTANT, messagesMax, allowFile } = {}) {
+  return toPrompt(turnsOf(await loadStored(backend, room, messagesMax), { assistant }), { allowFile });
 }
 
 /** @type {typeof Api.loadText} */

@@ -1,9 +1,10 @@
 // Decides what a page's request means for the room. Nothing in a request is trusted.
 
+import { isAllowedFile } from "./prompt.js";
 import { copyOf, decisionOf, isWaiting } from "./tools.js";
-import { originOf, partsOf, toMessage } from "./turns.js";
+import { originOf, partsOf, replay, toMessage } from "./turns.js";
 
-/** @import { TurnRequest } from "../../ai-backend.d.ts" */
+/** @import { RespondOptions, TurnRequest } from "../../ai-backend.d.ts" */
 /** @import { Turn } from "./turns.js" */
 
 /** Becomes the response. Its text is for the user. */
@@ -39,8 +40,14 @@ export async function decisionsOf({ message }, turns, user) {
   if (!turn?.header || turn.last.id !== originOf(message)?.id) throw movedOn();
   if (turn.header.askedBy !== user) throw new Refusal(403, "Only the user who has asked may decide this.");
   const stored = await toMessage(turn, true);
-  if (originOf(stored)?.state) throw new Refusal(409, "This answer is not complete, so it cannot go on.");
-  return stored.parts.filter(isWaiting).map((call) => {
+  const waiting = stored.parts.filter(isWaiting);
+  // A call that has not run for lack of tokens shows as failed. If its answer went on, it would wait again, and the
+  // page could then give the output of a backend's tool.
+  const hasAbandonedCalls = (await replay(turn)).parts.filter(isWaiting).length > waiting.length;
+  if (originOf(stored)?.state || hasAbandonedCalls) {
+    throw new Refusal(409, "This answer is not complete, so it cannot go on.");
+  }
+  return waiting.map((call) => {
     const decision = decisionOf(call, copyOf(call, message.parts));
     if (!decision) throw new Refusal(409, "A tool call still waits for its approval or output.");
     return decision;
@@ -49,13 +56,13 @@ export async function decisionsOf({ message }, turns, user) {
 
 /**
  * Returns how to store the question, if it is new or edited, and the turns that its answer replaces.
- * @param {TurnRequest} request @param {Turn[]} turns @param {string} user
+ * @param {TurnRequest} request @param {Turn[]} turns @param {RespondOptions} options
  * @returns {{store?: "send" | "edit", body?: object, replaces?: string[]}}
  */
-export function questionOf({ message, trigger }, turns, user) {
+export function questionOf({ message, trigger }, turns, options) {
   const index = turns.findIndex(({ id }) => id === message.id);
   const later = index < 0 ? [] : turns.slice(index + 1);
-  if (later.some(({ last, header }) => (header?.askedBy ?? last.from) !== user)) {
+  if (later.some(({ last, header }) => (header?.askedBy ?? last.from) !== options.user)) {
     throw new Refusal(409, "Somebody else has written since then.");
   }
   const replaces = later.length ? later.map(({ key }) => key) : undefined;
@@ -66,6 +73,9 @@ export function questionOf({ message, trigger }, turns, user) {
   const parts = partsOf(message);
   if (message.role !== "user" || message.id.includes("/") || !parts.length) {
     throw new Refusal(400, "A question needs the role user, an id without a slash, and text, a file or data.");
+  }
+  if (options.answer && parts.some((part) => part.type === "file" && !isAllowedFile(part.url, options))) {
+    throw new Refusal(400, "A file must be a data URL in base64, or have a URL that allowFile accepts.");
   }
   const body = { parts, metadata: message.metadata };
   if (index < 0) return { store: "send", body };

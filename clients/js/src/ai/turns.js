@@ -1,6 +1,6 @@
 // Turns the messages of a room into UIMessages. Pages and backends both use this, so users see what the model sees.
 
-import { readUIMessageStream } from "ai";
+import { createUIMessageStream, readUIMessageStream } from "ai";
 
 import { ChunkReader } from "./chunks.js";
 import { settled } from "./tools.js";
@@ -94,24 +94,37 @@ export function originOfTurn({ stored, last, header }) {
 
 /** @param {Turn} turn @param {boolean} isLast only the last turn can go on @returns {Promise<UIMessage>} */
 export async function toMessage(turn, isLast) {
-  const { id, role, stored, last, header } = turn;
+  const { id, role, last, header } = turn;
   const ringpost = originOfTurn(turn);
-  if (!header) return { id, role, parts: partsOf(last.body), metadata: { ...last.body.metadata, ringpost } };
+  if (!header) return { id, role, parts: partsOf(last.body), metadata: { ...fieldsOf(last.body.metadata), ringpost } };
 
-  const chunks = stored.flatMap(({ body }) => new ChunkReader().read(body));
-  const stream = new ReadableStream({
-    start(controller) {
-      for (const chunk of chunks) controller.enqueue(chunk);
-      controller.close();
-    },
-  });
-  /** @type {UIMessage<any>} */
-  let message = { id, role, parts: [] };
-  for await (const snapshot of readUIMessageStream({ stream })) message = snapshot;
-
-  const reason = chunks.filter((chunk) => chunk.type === "finish").at(-1)?.finishReason;
+  const message = await replay(turn);
+  const reason = chunksOf(turn).filter((chunk) => chunk.type === "finish").at(-1)?.finishReason;
   const isComplete = !ringpost.state && ORDERLY_FINISHES.includes(reason);
   const canGoOn = ringpost.state === "open" || (isComplete && isLast);
   const parts = canGoOn ? message.parts : message.parts.flatMap((part) => settled(part, isComplete));
-  return { id, role, parts, metadata: { ...message.metadata, ringpost } };
+  return { id, role, parts, metadata: { ...fieldsOf(message.metadata), ringpost } };
+}
+
+/** To spread a string or a list would make a field of each character or item. @param {unknown} metadata */
+const fieldsOf = (metadata) => (typeof metadata === "object" && !Array.isArray(metadata) ? metadata : {});
+
+/** @param {Turn} turn */
+const chunksOf = ({ stored }) => stored.flatMap(({ body }) => new ChunkReader().read(body));
+
+/** Returns what the AI SDK makes of an answer's chunks, up to the first that it refuses. @param {Turn} turn */
+export async function replay(turn) {
+  /** @type {UIMessage} */
+  let message = { id: turn.id, role: turn.role, parts: [] };
+  /** @param {{writer: import("ai").UIMessageStreamWriter}} options */
+  const execute = ({ writer }) => chunksOf(turn).forEach((chunk) => writer.write(chunk));
+  try {
+    const stream = createUIMessageStream({ execute, onEnd: ({ responseMessage }) => void (message = responseMessage) });
+    await stream.pipeTo(new WritableStream());
+  } catch {
+    // Only this function keeps what came before an error. It copies all tool outputs for each chunk, which can block
+    // the process for seconds.
+    for await (const copy of readUIMessageStream({ stream: createUIMessageStream({ execute }) })) message = copy;
+  }
+  return message;
 }
