@@ -114,7 +114,7 @@ def start_node():
         --webhook-secret-file secret --webhook-url {receiver_url}/events --webhook-events unread,changed --unread-after 1s
     """
     ready = json.loads(start(PROGRAM, "serve", *flags.split(), stdout=subprocess.PIPE).stdout.readline())
-    os.environ.update(CHAT_WS_URL=ready["url"], CHAT_API_URL=f"http://{ready['admin']}", CHAT_API_KEY=SECRET)
+    os.environ.update(CHAT_WS_URL=ready["url"], CHAT_API_URLS=f"http://{ready['admin']}", CHAT_API_KEY=SECRET)
     until("the node is ready", lambda: requests.get(f"http://{ready['admin']}/readyz", timeout=PATIENCE_S).ok)
     until("the archive's table", lambda: sql("SELECT to_regclass('ringpost_messages')")[0][0])
 
@@ -188,12 +188,12 @@ class InRoom(unittest.TestCase):
         self.add(self.ann, self.bob)
 
     def add(self, *users, room=None, **options):
-        chat.api("PATCH", "rooms", room or self.room, "members", body={"add": users, **options})
+        chat.backend.update_members(room or self.room, add=users, **options)
 
     def send(self, body=None, room=None, **fields):
         """Sends a message or a change of `ann`, and returns its id."""
         message = {"from": self.ann, "to": {"room": room or self.room}, "id": str(uuid.uuid4()), **fields}
-        return chat.api("POST", "send", body=message if body is None else {**message, "body": body})["id"]
+        return chat.backend.send(message if body is None else {**message, "body": body})["id"]
 
     def event(self, **fields):
         return until(fields, lambda: next((event for event in events if fields.items() <= event.items()), None))
@@ -212,14 +212,14 @@ class Shared(InRoom):
         for room in others:
             self.add(self.ann, room=room)
             self.send("newer", room)
-        api = chat.api
+        get_user_rooms = chat.backend.get_user_rooms
 
-        def small_pages(*path, **query):
+        def small_pages(user, **query):
             if "after" in query:
-                api("POST", "send", body={"from": self.bob, "to": {"room": self.room}, "id": "moves", "body": "the newest"})
-            return api(*path, **{**query, "limit": 1})
+                chat.backend.send({"from": self.bob, "to": {"room": self.room}, "id": "moves", "body": "the newest"})
+            return get_user_rooms(user, **{**query, "limit": 1})
 
-        with mock.patch.object(chat, "api", small_pages):
+        with mock.patch.object(chat.backend, "get_user_rooms", small_pages):
             self.assertCountEqual(chat.rooms_of(self.ann), [self.room, *others])
 
 
@@ -269,7 +269,7 @@ class Files(InRoom):
             (fitting, _), (_, error) = self.upload(1000), self.upload(1001)
         # Garage may close the connection before the client has read the status, so the error varies.
         self.assertIsNotNone(error)
-        self.assertEqual([message["id"] for message in chat.api("GET", "rooms", self.room, "messages")["messages"]], [fitting])
+        self.assertEqual([message["id"] for message in chat.backend.get_room_messages(self.room)["messages"]], [fitting])
 
 
 class Search(InRoom):
@@ -394,7 +394,7 @@ class Push(InRoom):
 
     def test_a_mention_is_signed_encrypted_and_shown_with_the_title_of_its_room(self):
         browser = self.subscribe()
-        chat.api("PATCH", "rooms", self.room, "data", body={"title": "Küche"})
+        chat.backend.patch_room_data(self.room, {"title": "Küche"})
         headers, body = self.pushed(self.send("The server is on fire", mentions=[self.bob]))[browser.path]
         self.assertEqual(headers["Urgency"], "high")
         signed, public_key = re.fullmatch(r"vapid t=(.+),k=(.+)", headers["Authorization"]).groups()
@@ -436,7 +436,7 @@ class Push(InRoom):
         self.subscribe()
         id = self.send("one")
         self.event(type="unread", user=self.bob, message_id=id)
-        chat.api("DELETE", "rooms", self.room, "members", self.bob)
+        chat.backend.remove_member(self.room, self.bob)
         self.assertEqual(self.pushed(id), {})
 
     def test_only_a_subscription_at_a_known_service_with_valid_keys_is_stored(self):
