@@ -71,8 +71,8 @@ def test_the_source_waits_while_appends_fail(connect: Connect, proxy: Proxy, oth
 
 def test_a_tool_call_may_outlast_the_timeout(backend: Backend, other: Backend, room: str) -> None:
     def model() -> Iterator[str]:
-        # A later message that nobody keeps alive serves as the clock.
-        other.send({"from": "bot", "to": {"room": f"{room}-2"}, "body": "", "open": True, "timeout_s": 3})
+        # A message that nobody keeps alive is the clock. It has more time, since a node notices timeouts late.
+        other.send({"from": "bot", "to": {"room": f"{room}-2"}, "body": "", "open": True, "timeout_s": 5})
         until(lambda: stored(other, f"{room}-2")[1] == "timed_out")
         yield "late"
 
