@@ -55,25 +55,43 @@ class Deltas:
         # The text that belongs to what was taken before, and the parts after it.
         self._text = ""
         self._parts: list[dict[str, Any]] = []
+        # The first half of a surrogate pair, until the next delta brings the second.
+        self._half = ""
         self.bytes = 0
 
     def add(self, delta: Delta) -> None:
         if not isinstance(delta, str):
             if not isinstance(delta, Mapping) or not self._takes_parts:
                 raise TypeError(f"a delta is a str, or with body=[] also a dict; this is a {type(delta).__name__}")
-            # A copy, because the source may go on to change its part.
-            encoded = encode(dict(delta))
-            self._parts.append(json.loads(encoded))
+            self.end_text()
             self._takes_text = has_text(delta)
+            # A copy, because the source may go on to change its part.
+            encoded = encode({**delta, "text": ""} if self._takes_text else dict(delta))
+            self._parts.append(json.loads(encoded))
             self.bytes += len(encoded)
+            if self._takes_text:
+                self.add(delta["text"])
         elif self._takes_text:
-            self.bytes += len(delta.encode())
-            if self._parts:
-                self._parts[-1]["text"] += delta
-            else:
-                self._text += delta
+            text = self._half + delta
+            self._half = text[-1] if "\ud800" <= text[-1:] <= "\udbff" else ""
+            self._extend(text.removesuffix(self._half))
         elif delta:
             self.add({"type": "text", "text": delta})
+
+    def end_text(self) -> None:
+        """Gives up waiting for the second half of a surrogate pair."""
+        if self._half:
+            self._extend(self._half)
+            self._half = ""
+
+    def _extend(self, text: str) -> None:
+        # This joins the halves of surrogate pairs, and replaces lone ones.
+        text = text.encode("utf-16-le", "surrogatepass").decode("utf-16-le", "replace")
+        self.bytes += len(text.encode())
+        if self._parts:
+            self._parts[-1]["text"] += text
+        else:
+            self._text += text
 
     def take(self) -> list[Append]:
         """Returns everything, in its order. If there is nothing, that is one empty append."""

@@ -1,6 +1,7 @@
 """Encodes requests, and turns each kind of failure into a `RingpostError`."""
 
 import json
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -9,6 +10,8 @@ from urllib.parse import quote
 import httpx
 
 from ._error import RingpostError, from_json
+
+SURROGATE = re.compile(r"[\ud800-\udfff]")
 
 
 @dataclass(frozen=True)
@@ -28,6 +31,7 @@ class Call:
         return self.method != "GET" and self.path != "/v1/send"
 
     def request(self, http: httpx.Client | httpx.AsyncClient, url: str, timeout: httpx.Timeout) -> httpx.Request:
+        check_names(*self.query.values())
         headers = {"Content-Type": "application/json" if self.content else None, **self.headers}
         return http.build_request(
             self.method,
@@ -41,13 +45,21 @@ class Call:
 
 def encode(value: object) -> bytes:
     """Returns the shortest JSON, because a node's limits count its bytes."""
-    return json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
+    text = json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+    # A user's text may have half of a surrogate pair. UTF-8 cannot express that, but an escape of JSON can.
+    return text.encode(errors="backslashreplace")
+
+
+def check_names(*names: object) -> None:
+    if any(SURROGATE.search(str(name)) for name in names):
+        raise RingpostError("bad_request", "a name has half of a surrogate pair")
 
 
 def path(*segments: str) -> str:
     """Returns a path below /v1. No name can lead to another path: unescaped, httpx would resolve the name `..`."""
     if "" in segments:
         raise RingpostError("bad_request", "a name is empty")
+    check_names(*segments)
     return "/v1/" + "/".join(quote(segment, safe="").replace(".", "%2E") for segment in segments)
 
 
@@ -85,3 +97,11 @@ def parse(response: httpx.Response) -> Any:
         return response.json()
     except ValueError as error:
         raise RingpostError("unknown", f"{response.url.netloc.decode()} has not answered with JSON") from error
+
+
+def parse_receipts(response: httpx.Response, count: int) -> list[Any]:
+    """Returns the receipts for `count` messages."""
+    items = parse(response)
+    if isinstance(items, list) and [isinstance(item, dict) and "status" in item for item in items] == [True] * count:
+        return items
+    raise RingpostError("unknown", f"{response.url.netloc.decode()} has not answered with receipts")

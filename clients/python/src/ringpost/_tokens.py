@@ -30,8 +30,8 @@ def sign_token(
     Raises:
         ValueError: There is no `sub`, or the key has fewer than 32 bytes.
     """
-    # A node, too, ignores the white space around a secret.
-    key = (key.encode() if isinstance(key, str) else key).strip()
+    # A node, too, ignores the white space at the end of a secret.
+    key = (key.encode() if isinstance(key, str) else key).rstrip()
     if len(key) < SECRET_BYTES_MIN:
         raise ValueError(f"the key needs at least {SECRET_BYTES_MIN} bytes")
     if claims.get("sub") is None:

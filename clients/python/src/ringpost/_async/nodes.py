@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 import httpx
 
 from .._error import RingpostError
-from .._http import Call, encode, no_answer, parse, refusal
+from .._http import Call, encode, no_answer, parse_receipts, refusal
 from .._repeats import PASSING, Deadline, Outgoing, errors_of, rounds
 from .._tasks import Background, Slots, sleep
 
@@ -69,7 +69,8 @@ class Nodes:
             call = Call("POST", "/v1/send", headers={"traceparent": traceparent}, content=content)
             try:
                 async with self._turn(deadline) as node:
-                    for entry, receipt in zip(due, parse(await self._attempt(node, call, deadline)), strict=True):
+                    receipts = parse_receipts(await self._attempt(node, call, deadline), len(due))
+                    for entry, receipt in zip(due, receipts, strict=True):
                         entry.answer(receipt)
                     self._blame(node, *errors_of(due))
                 has_receipts = True

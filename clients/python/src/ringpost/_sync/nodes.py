@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 import httpx
 
 from .._error import RingpostError
-from .._http import Call, encode, no_answer, parse, refusal
+from .._http import Call, encode, no_answer, parse_receipts, refusal
 from .._repeats import PASSING, Deadline, Outgoing, errors_of, rounds
 from .._threads import Background, Slots, sleep
 
@@ -70,7 +70,8 @@ class Nodes:
             call = Call("POST", "/v1/send", headers={"traceparent": traceparent}, content=content)
             try:
                 with self._turn(deadline) as node:
-                    for entry, receipt in zip(due, parse(self._attempt(node, call, deadline)), strict=True):
+                    receipts = parse_receipts(self._attempt(node, call, deadline), len(due))
+                    for entry, receipt in zip(due, receipts, strict=True):
                         entry.answer(receipt)
                     self._blame(node, *errors_of(due))
                 has_receipts = True

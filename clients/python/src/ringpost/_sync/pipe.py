@@ -92,6 +92,7 @@ class Pipe:
         with self._monitor:
             if self._source == "running":
                 self._source = state
+                self._deltas.end_text()
             self._monitor.notify_all()
 
     def _set_message(self, state: Literal["open", "ended"]) -> None:

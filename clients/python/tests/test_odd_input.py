@@ -1,0 +1,46 @@
+"""Values that users, strangers and misconfigured proxies bring."""
+
+import time
+
+import httpx
+import jwt
+from support import SECRET, Connect, Proxy, bodies, fails
+
+from ringpost import Backend, Delta, sign_token, verify_events
+
+
+def test_a_body_with_half_of_a_character_is_sent_as_it_is(backend: Backend, room: str) -> None:
+    backend.send({"from": "ann", "to": {"room": room}, "body": "🙂\\\ud83d"})
+    assert bodies(backend, room) == ["🙂\\\ud83d"]
+
+
+def test_a_name_with_half_of_a_character_is_refused(backend: Backend, room: str) -> None:
+    with fails("bad_request"):
+        backend.add_member(room, "\ud83d")
+    with fails("bad_request"):
+        backend.get_members(room, after="\ud83d")
+
+
+def test_pipe_joins_the_halves_of_a_character_and_replaces_lone_ones(backend: Backend, room: str) -> None:
+    source: list[Delta] = ["a\ud83d", "\ude42", "\ude42b\ud83d", {"text": "\ud83d"}, "\ude42\ud83d"]
+    assert backend.pipe(source, from_="bot", to={"room": room}, body=[]).ended == "done"
+    assert bodies(backend, room) == [[{"type": "text", "text": "a🙂\ufffdb\ufffd"}, {"text": "🙂\ufffd"}]]
+
+
+def test_a_send_that_another_server_answers_has_an_unknown_outcome(connect: Connect, proxy: Proxy, room: str) -> None:
+    proxy.faults = [lambda _: httpx.Response(200, json={"ok": True})]
+    with fails("unknown"):
+        connect(proxy.url).send({"from": "ann", "to": {"room": room}, "body": 1})
+
+
+def test_white_space_before_a_secret_is_part_of_it_as_for_a_node() -> None:
+    assert jwt.decode(sign_token({"sub": "ann"}, f" {SECRET}\n"), f" {SECRET}", ["HS256"])["sub"] == "ann"
+
+
+def test_malformed_requests_are_unauthorized() -> None:
+    for timestamp in [str(int(time.time())), "nan", "inf", "1e18", "-1e18", ""]:
+        for signature in ["v1", "v1,", "v1,é", "v1,a,b", "v1,A", " "]:
+            headers = {"webhook-id": "a", "webhook-timestamp": timestamp, "webhook-signature": signature}
+            for body in [b"", b"\xff", b"{}"]:
+                with fails("unauthorized"):
+                    verify_events(body, headers, SECRET)
