@@ -212,9 +212,9 @@ fn variable(key: &str) -> String {
 }
 
 /// Beginnings of the variables that the project's tests use.
-const OF_TESTS: [&str; 13] = [
-    "bin", "chaos_", "chromium", "fuzz_", "helm", "insist", "js_tools", "promtool", "proxies",
-    "python", "sim_", "test_", "ws",
+const OF_TESTS: [&str; 12] = [
+    "bin", "chaos_", "chromium", "fuzz_", "helm", "insist", "promtool", "proxies", "python",
+    "sim_", "test_", "ws",
 ];
 
 /// Returns a sentence for each environment variable that begins like a setting and is none.
