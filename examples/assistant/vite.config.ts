@@ -1,4 +1,4 @@
 import react from "@vitejs/plugin-react";
 import { defineConfig } from "vite";
 
-export default defineConfig({ root: "page", plugins: [react()] });
+export default defineConfig({ root: "page", plugins: [react()], build: { chunkSizeWarningLimit: 1000 } });

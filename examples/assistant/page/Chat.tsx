@@ -15,7 +15,7 @@ export function Chat({ room, account }: { room: string; account: Account }) {
     id: room,
     transport,
     sendAutomaticallyWhen: lastAssistantMessageIsCompleteWithApprovalResponses,
-    throttle: 50,
+    throttle: 100,
   });
   // Brings in what this page has not asked for: the history, the turns of other devices, and a person's replies.
   const conversation = useRoomSync(chat, transport);

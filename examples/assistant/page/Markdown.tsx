@@ -1,5 +1,5 @@
 import { Lexer } from "marked";
-import { memo, useDeferredValue } from "react";
+import { memo } from "react";
 import ReactMarkdown from "react-markdown";
 import remarkGfm from "remark-gfm";
 
@@ -10,12 +10,8 @@ const Block = memo(({ text }: { text: string }) => (
 ));
 
 /** Renders each block by itself, so that a new token redraws one paragraph and not the whole answer. */
-const Blocks = memo(({ text }: { text: string }) =>
-  new Lexer().blockTokens(text).map(({ type, raw }, index) => type !== "space" && <Block key={index} text={raw} />),
-);
-
-/** A slow device skips some states of a growing text, so that typing and Stop stay quick. */
-export function Markdown({ text }: { text: string }) {
-  const shown = useDeferredValue(text);
-  return <div className="markdown" aria-busy={shown !== text}><Blocks text={shown} /></div>;
-}
+export const Markdown = memo(({ text }: { text: string }) => (
+  <div className="markdown">
+    {new Lexer().blockTokens(text).map(({ type, raw }, index) => type !== "space" && <Block key={index} text={raw} />)}
+  </div>
+));

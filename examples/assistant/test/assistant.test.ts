@@ -123,7 +123,7 @@ test("a customer is served through a reload and a crash, on two devices, and by 
     await newChat(laptop, "What should I pack?");
     await sees(laptop, "Pack light");
     await laptop.close();
-    await example.printed(/push to alice/);
+    await example.printed(/push to alice .*Pack light/);
     laptop = await example.device("alice");
     await laptop.getByRole("link", { name: /What should I pack.* 1 unread/ }).click();
     await sees(laptop, "less than they brought.");
@@ -155,13 +155,14 @@ test("a customer is served through a reload and a crash, on two devices, and by 
     await messagesOf(sam, "alice").getByText("May my dog").waitFor();
     await sam.close();
     await write(laptop, "He is small.");
-    await example.printed(/push to sam from alice: "He is small."/);
+    await example.printed(/push to sam .*"He is small."/);
     assert.equal(await answers(laptop).count(), 2);
   });
 
   // Sam's push has come. So a further one for Alice, about any earlier message, has had its time.
-  await step("there was exactly one push to the customer, with the finished text, and one booking", async () => {
-    assert.deepEqual(example.lines("push to alice"), [`push to alice from assistant: ${JSON.stringify(PACKING)}`]);
+  await step("the customer has had one push for that chat, with the finished text, and one ticket", async () => {
+    const push = `push to alice in room:${roomOf(laptop)}: `;
+    assert.deepEqual(example.lines(push), [push + JSON.stringify(PACKING)]);
     assert.deepEqual(example.lines("booked"), ['booked for alice: "EC 15"']);
   });
 
