@@ -21,7 +21,7 @@ fn new_copy(journal: &Arc<Journal>, partition: u16, round: u32) -> PartitionLog 
     copy
 }
 
-/// Returns every kind of operation, key and value.
+/// Returns most kinds of operation, key and value.
 fn operations() -> Vec<Operation> {
     let alice = UserId::new("alice").unwrap();
     let inbox = || StreamKey::from(&alice);
