@@ -5,13 +5,14 @@ use std::path::{Component, Path, PathBuf};
 use super::markdown::{Document, documents, read, root};
 
 /// Documents with links, in addition to [`documents`].
-const OTHERS: [&str; 7] = [
+const OTHERS: [&str; 8] = [
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
     "RELEASING.md",
     "SECURITY.md",
     "CHANGELOG.md",
     "clients/js/README.md",
+    "examples/assistant/README.md",
     "examples/support-desk/README.md",
 ];
 

@@ -32,7 +32,10 @@ const COMMANDS: [&str; 18] = [
 ];
 
 /// Flags of other programs in the documents.
-const FOREIGN: [&str; 23] = [
+const FOREIGN: [&str; 26] = [
+    "--find-links",
+    "--ignore-missing",
+    "--no-index",
     "--bind",
     "--profile",
     "--release",
