@@ -50,8 +50,9 @@ export async function startCluster(flags: string[]) {
     const own = [`--id=${node.id}`, `--data-dir=${node.id}`, `--config=${import.meta.dirname}/node.toml`];
     const addresses = [`--listen=${node.listen}`, `--peer-listen=${node.peer}`, `--admin-listen=${node.admin}`];
     if (seeds.length > 0) addresses.push(`--seeds=${seeds}`);
-    // Without the environment, whose variables would beat node.toml.
-    const child = spawn(program, ["serve", ...own, ...addresses, ...flags], { cwd: directory, env: {} });
+    // Variables named RINGPOST_… would beat node.toml.
+    const env = { PATH: process.env.PATH };
+    const child = spawn(program, ["serve", ...own, ...addresses, ...flags], { cwd: directory, env });
     await once(child, "spawn");
     node.process = child;
     const log = join(directory, `${node.id}.log`);

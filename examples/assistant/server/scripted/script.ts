@@ -17,7 +17,7 @@ function itinerary(firstDay: number, lastDay: number) {
     text += `### Day ${day}: ${CITIES[Math.floor((day - 1) / 3) % CITIES.length]}\n\n`;
     text += `Have an early coffee, and walk to **${MORNINGS[day % MORNINGS.length]}** before it gets busy. `;
     text += "After lunch take any tram to the end of its line, and find your way back through the side streets. ";
-    text += `Keep the evening free for ${EVENINGS[day % EVENINGS.length]}, and check the trains before you go to bed.\n\n`;
+    text += `Keep the evening free for ${EVENINGS[day % EVENINGS.length]}, and be in bed in time for the train.\n\n`;
   }
   return text;
 }
