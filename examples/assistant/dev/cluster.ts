@@ -8,8 +8,11 @@ import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
 import { createInterface } from "node:readline";
 
-/** Long enough to see that the assistant works without the node. */
-const RESTART_AFTER_S = 30;
+/**
+ * Long enough for the longest answer to end without the node. The test needs that: a node that takes its rooms back
+ * begins their timeouts anew, and the slow tool would not outlast one.
+ */
+const RESTART_AFTER_S = 120;
 
 /** A node takes free ports at its first start, and keeps them. */
 type Node = { id: string; listen: string; peer: string; admin: string; process?: ChildProcess };
