@@ -5,6 +5,7 @@ from ._async.backend import AsyncBackend
 from ._deltas import Delta, Piped
 from ._error import RingpostError
 from ._sync.backend import Backend
+from ._text import text_of
 from ._tokens import sign_token
 from ._webhooks import verify_events, verify_question
 
@@ -15,6 +16,7 @@ __all__ = [
     "Piped",
     "RingpostError",
     "sign_token",
+    "text_of",
     "types",
     "verify_events",
     "verify_question",
