@@ -35,5 +35,16 @@ export declare function useConversations<Body = any>(): ListSnapshot<Body>;
 /** The snapshot of a chat with its functions. These stay the same until the room or the client changes. */
 export type OpenConversation<Body = any> = ChatSnapshot<Body> & Omit<Chat<Body>, "snapshot" | "subscribe" | "close">;
 
+export interface ConversationOptions extends ChatOptions {
+  /**
+   * Mark the room as read while the page is visible, and when the user comes back to it. If the last message still
+   * grows, this waits for its end. Default: false.
+   */
+  markRead?: boolean;
+}
+
 /** Follows a conversation. It is `loading` and empty on a server, in hydration, and at once when `room` changes. */
-export declare function useConversation<Body = any>(room: string, options?: ChatOptions): OpenConversation<Body>;
+export declare function useConversation<Body = any>(
+  room: string,
+  options?: ConversationOptions,
+): OpenConversation<Body>;

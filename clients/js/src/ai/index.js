@@ -4,7 +4,7 @@
 
 import { useEffect, useMemo } from "react";
 
-import { useLatest, useOpenRoom, useRoom } from "../react/hooks.js";
+import { useLatest, useMarkRead, useOpenRoom, useRoom } from "../react/hooks.js";
 import { withoutGrowth } from "./growth.js";
 import { Sync } from "./sync.js";
 import { Transport } from "./transport.js";
@@ -43,14 +43,7 @@ export function useRoomSync(chat, transport, { markRead = true } = {}) {
     return () => sync.cancel();
   }, [sync, status, messages, chat.status, chat.messages]);
 
-  useEffect(() => {
-    // An answer becomes unread only at its end.
-    if (!markRead || status !== "live" || messages.at(-1)?.state === "open") return;
-    const mark = () => globalThis.document?.hidden || conversation.markRead();
-    mark();
-    globalThis.document?.addEventListener("visibilitychange", mark);
-    return () => globalThis.document?.removeEventListener("visibilitychange", mark);
-  }, [markRead, status, messages, conversation.conversation]);
+  useMarkRead(conversation, markRead);
 
   return conversation;
 }

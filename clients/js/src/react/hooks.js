@@ -1,6 +1,6 @@
 // The hooks that `ringpost/react` and `ringpost/ai` share.
 
-import { createContext, useContext, useInsertionEffect, useMemo, useRef, useSyncExternalStore } from "react";
+import { createContext, useContext, useEffect, useInsertionEffect, useMemo, useRef, useSyncExternalStore } from "react";
 
 import { createRoom } from "./session.js";
 
@@ -37,4 +37,19 @@ export function useRoom(name, { pageSize, messagesMax } = {}) {
 export function useOpenRoom(room) {
   const snapshot = useStore(room);
   return useMemo(() => ({ ...snapshot, ...room.actions }), [snapshot, room]);
+}
+
+/**
+ * Marks a room as read while the page is visible, and when it becomes visible again.
+ * @param {import("../../react.d.ts").OpenConversation} room @param {boolean} isOn
+ */
+export function useMarkRead({ status, messages, conversation, markRead }, isOn) {
+  useEffect(() => {
+    // An answer becomes unread only at its end.
+    if (!isOn || status !== "live" || messages.at(-1)?.state === "open") return;
+    const mark = () => globalThis.document?.hidden || markRead();
+    mark();
+    globalThis.document?.addEventListener("visibilitychange", mark);
+    return () => globalThis.document?.removeEventListener("visibilitychange", mark);
+  }, [isOn, status, messages, conversation]);
 }

@@ -4,7 +4,7 @@
 
 import { createElement, useEffect, useMemo } from "react";
 
-import { SessionContext, useLatest, useOpenRoom, useRoom, useSession, useStore } from "./hooks.js";
+import { SessionContext, useLatest, useMarkRead, useOpenRoom, useRoom, useSession, useStore } from "./hooks.js";
 import { createSession } from "./session.js";
 
 /** @import * as Api from "../../react.d.ts" */
@@ -50,6 +50,8 @@ export function useConversations() {
 }
 
 /** @type {typeof Api.useConversation} */
-export function useConversation(room, options) {
-  return useOpenRoom(useRoom(room, options));
+export function useConversation(room, { markRead = false, ...options } = {}) {
+  const conversation = useOpenRoom(useRoom(room, options));
+  useMarkRead(conversation, markRead);
+  return conversation;
 }
