@@ -105,15 +105,25 @@ describe("the guides", { skip: withoutCluster }, () => {
     await shows(reloaded, "User: A story!AI: Once upon a time");
   });
 
-  test("the chat in React lists, reads and sends", async (t) => {
-    route(t, "/token", async () => new Response(await node.tokenOf("bob")));
-    await node.backend.addMember("team", "bob");
+  test("the chat in React lists and sends, and reads while the page is visible", async (t) => {
+    process.env.JWT_SECRET = node.secret;
+    route(t, "/token", (await load("app/token/route.ts")).GET);
+    // The assistant's test leaves its room in alice's list.
+    await node.backend.removeMember("chat:alice", "alice");
+    await (await load("app/team.ts")).addToTeam("alice");
     await node.backend.send({ from: "cy", to: { room: "team" }, body: "Lunch?" });
-    const page = mount(t, createElement((await load("app.tsx")).App, { user: "bob" }));
-    await shows(page, "team (1)");
+    const page = mount(t, createElement((await load("app.tsx")).App, { user: "alice" }));
+    await shows(page, "Our team (1)");
     page.container.querySelector("button").click();
     await submit(page, "Yes");
-    await shows(page, "team (0)cy: Lunch?bob: Yes");
+    await shows(page, "Our team (0)cy: Lunch?alice: Yes");
+
+    Object.defineProperty(document, "hidden", { value: true, configurable: true });
+    await node.backend.send({ from: "cy", to: { room: "team" }, body: "Now?" });
+    await shows(page, "Our team (1)cy: Lunch?alice: Yescy: Now?");
+    delete document.hidden;
+    document.dispatchEvent(new window.Event("visibilitychange"));
+    await shows(page, "Our team (0)cy: Lunch?alice: Yescy: Now?");
   });
 
   test("the backend's half imports no React", async () => {
