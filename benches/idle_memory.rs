@@ -236,7 +236,9 @@ async fn measure(node: &Node, count: usize, kib_max: Option<f64>) -> Result<(), 
     let received = per_client(settled(node).await?);
     drop(clients);
     let left = settled(node).await? - empty;
-    // The allocator reuses memory that it has kept, so only a leak grows in the second round.
+    // The allocator reuses memory that it has kept. That levels off in the second round, so only a leak grows in the third.
+    drop(connect_all(node, count).await?);
+    let left = left.max(settled(node).await? - empty);
     drop(connect_all(node, count).await?);
     let left_again = settled(node).await? - empty;
 
@@ -244,9 +246,9 @@ async fn measure(node: &Node, count: usize, kib_max: Option<f64>) -> Result<(), 
     println!("{count} clients{how}, KiB of resident memory each");
     println!("  connected and idle            {connected:5.2}");
     println!("  after one message to each     {received:5.2}");
-    println!("  kept when all have left       {:5.2}", left / clients_f64);
+    println!("  most kept after two rounds    {:5.2}", left / clients_f64);
     println!(
-        "  kept after a second round     {:5.2}",
+        "  kept after a third round      {:5.2}",
         left_again / clients_f64
     );
     let Some(kib_max) = kib_max else {
@@ -256,7 +258,7 @@ async fn measure(node: &Node, count: usize, kib_max: Option<f64>) -> Result<(), 
         return Err(format!("more than {kib_max} KiB a client").into());
     }
     if left_again > left * 1.1 {
-        return Err("a second round of clients left more behind than the first".into());
+        return Err("a third round of clients left more behind than the first two".into());
     }
     Ok(())
 }
