@@ -47,6 +47,7 @@ doc:
 # Writes api/openapi.json from the handlers in src/admin/http/.
 openapi:
     RINGPOST_WRITE_OPENAPI=1 cargo test --locked --test nodes api::openapi::the_checked_in_description
+    clients/js/scripts/generate
     clients/python/check --write
 
 # Builds docs/ as a book in target/book, and checks its links.
