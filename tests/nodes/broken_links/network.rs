@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use socket2::{Socket, Type};
-use tokio::io::copy_bidirectional;
+use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
@@ -31,6 +31,7 @@ struct State {
     /// The index of the node that each process is.
     nodes: HashMap<u32, usize>,
     faults: HashMap<Way, Fault>,
+    latency: Duration,
 }
 
 /// The proxies of one cluster. They end when this is dropped.
@@ -65,6 +66,11 @@ impl Network {
             state,
             _runtime: runtime,
         }
+    }
+
+    /// Holds up the bytes of new connections for at least this time, in each direction.
+    pub fn set_latency(&self, latency: Duration) {
+        self.state.send_modify(|state| state.latency = latency);
     }
 
     /// Starts these nodes.
@@ -108,15 +114,42 @@ async fn forward(
     let mut onward = TcpStream::connect(target).await.ok()?;
     caller.set_nodelay(true).ok()?;
     onward.set_nodelay(true).ok()?;
+    let latency = state.borrow().latency;
+    let ((from_caller, to_caller), (from_node, to_node)) = (caller.split(), onward.split());
+    let both_ways = async {
+        tokio::try_join!(
+            pass(from_caller, to_node, latency),
+            pass(from_node, to_caller, latency)
+        )
+    };
     let fault = tokio::select! {
         biased;
         state = state.wait_for(|state| state.faults.contains_key(&way)) => state.ok()?.faults[&way],
-        _ = copy_bidirectional(&mut caller, &mut onward) => return None,
+        _ = both_ways => return None,
     };
     if fault == Fault::Drop {
         std::future::pending::<()>().await;
     }
     None
+}
+
+/// Copies one direction of a connection until its end.
+async fn pass(
+    mut from: ReadHalf<'_>,
+    mut to: WriteHalf<'_>,
+    latency: Duration,
+) -> std::io::Result<()> {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    let mut buffer = Vec::with_capacity(256 * 1024);
+    while from.read_buf(&mut buffer).await? > 0 {
+        if !latency.is_zero() {
+            tokio::time::sleep(latency).await;
+        }
+        to.write_all(&buffer).await?;
+        buffer.clear();
+    }
+    to.shutdown().await
 }
 
 /// Returns the caller's socket as `/proc/PID/fd` names it. Asks the kernel for this one socket, as `man 7 sock_diag`

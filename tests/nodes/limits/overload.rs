@@ -3,18 +3,19 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
+use crate::broken_links::network::Network;
 use crate::support::stored::{RECEIPT, stored_text};
-use crate::support::{Client, Cluster, Node, PATIENCE, Signal, http, wait_until};
+use crate::support::{Client, Cluster, Node, PATIENCE, Signal, http, promised, wait_until};
 
 /// Messages of a greedy sender without a receipt, for each of which it sends another.
 const WINDOW: usize = 900;
 const JSON: [(&str, &str); 1] = [("Content-Type", "application/json")];
 
-/// Starts two nodes for which any wait is overload. It takes some intervals to notice that, in which a flood must fill no inbox.
+/// Reserves two nodes for which any wait is overload. It takes some intervals to notice that, in which a flood must fill no inbox.
 fn impatient_cluster() -> Cluster {
     let flags = [
         ["--overload-delay", "1ms"],
@@ -22,7 +23,18 @@ fn impatient_cluster() -> Cluster {
         ["--max-inbox-bytes", "16777216"],
         ["--max-dedupe-ids", "1000000"],
     ];
-    Cluster::of(2, flags.as_flattened())
+    Cluster::reserve(2).with(flags.as_flattened())
+}
+
+/// Starts such nodes on a network that makes each stored message late. On loopback, a fast machine finishes some messages of a
+/// flood within a millisecond, and so sees no overload.
+fn slow_cluster() -> (Cluster, Network) {
+    let mut cluster = impatient_cluster();
+    let network = Network::between(&mut cluster);
+    network.set_latency(Duration::from_millis(10));
+    network.start(&mut cluster, &[0, 1]);
+    cluster.wait_settled(promised(PATIENCE));
+    (cluster, network)
 }
 
 fn session_at(node: &Node, user: &str) -> Client {
@@ -73,7 +85,7 @@ fn assert_is_overload(receipt: &Value) {
 
 #[test]
 fn a_refused_message_is_not_stored_and_no_later_one_overtakes_its_repeat() {
-    let cluster = impatient_cluster();
+    let (cluster, _network) = slow_cluster();
     let (node, to) = (&cluster.nodes[0], cluster.user_of(1, "reader"));
     let mut greedy = session_at(node, "greedy");
     let receipts = flood(&mut greedy, &to, is_refusal);
@@ -93,7 +105,7 @@ fn a_refused_message_is_not_stored_and_no_later_one_overtakes_its_repeat() {
 
 #[test]
 fn a_client_that_does_not_repeat_a_refused_message_may_send_others_later() {
-    let cluster = impatient_cluster();
+    let (cluster, _network) = slow_cluster();
     let (mut greedy, to) = (session_at(&cluster.nodes[0], "greedy"), "reader");
     let count = flood(&mut greedy, to, is_refusal).len();
     let mut numbers = count..;
@@ -104,7 +116,7 @@ fn a_client_that_does_not_repeat_a_refused_message_may_send_others_later() {
 
 #[test]
 fn a_flood_with_qos_0_is_refused_in_part_and_then_accepted_again() {
-    let cluster = impatient_cluster();
+    let cluster = impatient_cluster().started();
     let to = cluster.user_of(1, "absent");
     let text = |number: usize| {
         let id = number.to_string();
@@ -134,7 +146,7 @@ fn a_flood_with_qos_0_is_refused_in_part_and_then_accepted_again() {
 
 #[test]
 fn a_quiet_user_and_a_quiet_backend_are_served_while_greedy_users_are_refused() {
-    let cluster = impatient_cluster();
+    let (cluster, _network) = slow_cluster();
     let (node, to) = (&cluster.nodes[0], &cluster.user_of(1, "reader"));
     let shed = || node.metric("ringpost_requests_shed_total");
     let is_over = &AtomicBool::new(false);
@@ -170,7 +182,7 @@ fn a_quiet_user_and_a_quiet_backend_are_served_while_greedy_users_are_refused() 
 
 #[test]
 fn no_message_of_a_batch_of_centrifugo_overtakes_one_that_was_refused() {
-    let cluster = impatient_cluster();
+    let (cluster, _network) = slow_cluster();
     let (node, to) = (&cluster.nodes[0], &cluster.user_of(1, "reader"));
     let publish = json!({"publish": {"channel": format!("#{to}"), "data": 1}});
     // The broadcast makes the backend the busiest sender.
