@@ -166,6 +166,7 @@ fn owned_by(member: &HolderStatus) -> Arc<Entry> {
         owner: Some(Owner { holder, process }),
         named: vec![NamedCopy {
             node,
+            directory: ringpost::map::DirectoryId(1),
             holder,
             first: 0,
         }],
@@ -197,6 +198,7 @@ fn a_membership_and_its_index_entry_take_at_most_250_bytes_and_about_what_the_bu
         map: 1,
         me: Some(holders[0].holder),
         holders: &holders,
+        missing: &[],
         has_majority: true,
         awaits_leases: false,
         preference: &live,

@@ -9,7 +9,7 @@ use crate::config::millis;
 use crate::metrics::exposition::Exposition;
 use crate::metrics::history::STEP;
 use crate::metrics::readings::{NodeReadings, ProcessReadings};
-use crate::ring::view::{Member, MemberState};
+use crate::ring::view::{DiskState, Member, MemberState};
 use crate::router::Router;
 use crate::runtime::log_queue::dropped_lines;
 use crate::service::Readiness;
@@ -64,6 +64,13 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
     let (link_waiting, link_unanswered) = depths.fold((0, 0), |sum, (waiting, unanswered)| {
         (sum.0 + waiting, sum.1 + unanswered)
     });
+    let (obstacles, losses) = (&topology.standing.obstacles, &topology.standing.map.losses);
+    let hour_ago_ms = router.unix_ms().saturating_sub(3_600_000);
+    let cluster_conflicts = router
+        .cluster
+        .peer_filter()
+        .conflicts(router.clock().since_start())
+        .count();
     NodeReadings {
         log_lines_dropped: dropped_lines(),
         sessions,
@@ -91,6 +98,17 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
         members_absent: topology.placement.absent,
         min_copies: router.cluster.min_copies(),
         has_majority: router.cluster.has_majority(),
+        cluster_conflicts,
+        awaits_bootstrap: obstacles.awaits_bootstrap(),
+        missing_directories: topology.missing_directories().len(),
+        recent_accepted_losses: losses
+            .iter()
+            .filter(|loss| loss.unix_ms > hour_ago_ms)
+            .count(),
+        disk_failed: obstacles.has_failed_log
+            || router
+                .disk_state()
+                .is_some_and(|state| state != DiskState::Working),
         is_coordinator: topology.standing.coordinator.as_ref() == Some(router.me()),
         partitions_unavailable: topology.availability().unavailable,
         links_connected: topology.links().filter(|link| link.is_connected()).count(),

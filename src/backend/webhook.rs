@@ -21,7 +21,7 @@ use crate::feed::{
     Event, EventQueue, Health, Next, Payload, Pushed, QUEUES, QueueConfig, Response, Settled, body,
     feed_body,
 };
-use crate::id::{Generation, NodeId, UserId};
+use crate::id::{NodeId, UserId};
 use crate::metrics::counters::Counters;
 use crate::metrics::gauges::Gauges;
 use crate::router::{EventSink, FeedReader, Router};
@@ -42,7 +42,6 @@ pub(crate) struct Webhooks {
     receiver: SigningClient,
     config: WebhookConfig,
     node: NodeId,
-    generation: Generation,
     next_number: AtomicU64,
     queues: Vec<SharedQueue>,
     /// Locked after a queue.
@@ -67,7 +66,6 @@ impl Webhooks {
     /// Creates empty queues for the events of this start of the node, or returns `None` without `--webhook-url`.
     pub fn new(
         config: &Config,
-        generation: Generation,
         trust: &Trust,
         counters: &Arc<Counters>,
         gauges: &Arc<Gauges>,
@@ -90,7 +88,6 @@ impl Webhooks {
             receiver: SigningClient::new(url, trust, Connections::Reused, webhook.timeout),
             config: webhook.clone(),
             node: config.id.clone(),
-            generation,
             next_number: AtomicU64::new(1),
             queues: (0..QUEUES).map(shared).collect(),
             health: Mutex::default(),
@@ -103,10 +100,10 @@ impl Webhooks {
     }
 
     /// Sends the events of one of the [`QUEUES`], one request at a time. Never returns.
-    pub async fn send(self: Arc<Self>, queue: usize) {
+    pub async fn send(self: Arc<Self>, router: Arc<Router>, queue: usize) {
         let shared = &self.queues[queue];
         loop {
-            let body = self.next_body(shared).await;
+            let body = self.next_body(&router, shared).await;
             let settle = |response, why: &str| self.settle(shared, response, why);
             self.post(body, settle).await;
         }
@@ -186,10 +183,10 @@ impl Webhooks {
 
     /// Waits for events in a queue, and returns the body of the next request. The caller must report the outcome to
     /// [`Self::settle`] before the next call.
-    async fn next_body(&self, shared: &SharedQueue) -> Bytes {
+    async fn next_body(&self, router: &Router, shared: &SharedQueue) -> Bytes {
         loop {
             match self.with_queue(shared, |queue| queue.next(Instant::now())) {
-                Next::Send(events) => return body(&self.node, self.generation, &events).into(),
+                Next::Send(events) => return body(&self.node, router.generation(), &events).into(),
                 Next::Nothing => shared.wake.notified().await,
                 Next::Wait(until) => _ = timeout_at(until.into(), shared.wake.notified()).await,
             }

@@ -40,6 +40,7 @@ pub enum Cli {
     Demo(DemoArgs),
     Locate(LocateArgs),
     Status(StatusArgs),
+    Bootstrap(BootstrapArgs),
     Remove(RemoveArgs),
     User(UserArgs),
     Room(RoomArgs),
@@ -192,6 +193,8 @@ pub struct LocateArgs {
 /// Prints a table of the members (id, state, whether draining, generation, weight, share of the users, URL for clients,
 /// address for peers, zone), then the digest of the ring, which is the same on all nodes that agree, the number of
 /// sessions, the coordinator and the voters, absent members, partitions that are unavailable or being copied, and warnings.
+/// If the cluster is waiting for an operator, it prints the safe action first, and then the
+/// destructive one with what that would lose.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:
@@ -204,11 +207,28 @@ pub struct StatusArgs {
     pub query: AdminQuery,
 }
 
+/// Start a new cluster without waiting for the missing seeds.
+///
+/// New nodes with data directories wait for all their seeds and for --min-members, because a missing
+/// node may have the data of an existing cluster. Run this against one of the waiting nodes if you
+/// are sure that none has. It does nothing if the node already belongs to a cluster.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Example:
+  ringpost bootstrap --node http://127.0.0.1:7201
+
+Exit codes: 0 the node belongs to a cluster, 1 it does not (a sentence says why).")]
+pub struct BootstrapArgs {
+    #[command(flatten)]
+    pub query: AdminQuery,
+}
+
 /// Take a node out of its cluster.
 ///
 /// A live member moves its clients and its copies to the others, and stops. For an absent member the
 /// command first says what would be lost. It shows the progress, and ends when the member is gone. A node that is started
-/// again joins as a new member.
+/// again joins as a new member. After --accept-loss or --force, it stays out until its data
+/// directory is emptied.
 #[derive(Debug, Args)]
 #[command(
     args_override_self = true,
@@ -223,12 +243,13 @@ pub struct RemoveArgs {
     #[command(flatten)]
     pub query: AdminQuery,
 
-    /// Remove an absent member although it has the only in-sync copies of some partitions
+    /// Give up an absent member, or the missing data directory of a running one, even if it has the
+    /// only in-sync replicas of some partitions
     #[arg(long)]
     pub accept_loss: bool,
 
-    /// Also without a majority; includes --accept-loss. Only for nodes that have ended: one that is just cut off may go
-    /// on with a cluster of its own
+    /// Like --accept-loss, but also works without a quorum. Make sure that absent nodes have really
+    /// stopped: if they are only cut off, the cluster never gets what they accept
     #[arg(long)]
     pub force: bool,
 
@@ -237,7 +258,7 @@ pub struct RemoveArgs {
     #[arg(long, conflicts_with = "force")]
     pub and_higher: bool,
 
-    /// The id of the node; with --force, several may be given
+    /// The id of the node; with --accept-loss or --force, several may be given
     #[arg(value_name = "NAME", value_parser = NodeId::new, required = true)]
     pub members: Vec<NodeId>,
 }

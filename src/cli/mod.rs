@@ -8,6 +8,7 @@ pub mod args;
 mod ask;
 mod backup;
 mod bench;
+mod bootstrap;
 mod controls;
 mod demo;
 mod inspect;
@@ -19,6 +20,7 @@ mod remove;
 mod serve;
 mod settings;
 pub mod signals;
+mod status;
 
 use std::process::ExitCode;
 
@@ -48,7 +50,8 @@ fn run() -> CommandResult {
         Cli::Serve(args) => on_runtime(serve::run(*args, &settings)),
         Cli::Demo(args) => on_runtime(demo::run(args)),
         Cli::Locate(args) => on_runtime(ask::locate(args)),
-        Cli::Status(args) => on_runtime(ask::status(args)),
+        Cli::Status(args) => on_runtime(status::run(args)),
+        Cli::Bootstrap(args) => on_runtime(bootstrap::run(args)),
         Cli::Remove(args) => on_runtime(remove::run(args)),
         Cli::User(args) => on_runtime(inspect::user(args)),
         Cli::Room(args) => on_runtime(inspect::room(args)),

@@ -4,17 +4,14 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use hyper::Request;
-use ringpost::client::{Error, http};
 use ringpost::id::NodeId;
 use serde::Deserialize;
 use serde_json::Value;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
-use super::address::explain;
 use super::args::RemoveArgs;
-use super::ask::{ask_admin, authorization, parsed};
+use super::ask::{Attempt, ask_admin, attempt, parsed};
 use super::outcome::{CommandResult, Failure, refused};
 use super::output::print;
 
@@ -22,8 +19,6 @@ use super::output::print;
 const PAUSE: Duration = Duration::from_millis(250);
 /// The command gives up after this time without progress. A drain has a limit of its own.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Maximum size of an answer, in bytes.
-const ANSWER_BYTES_MAX: usize = 64 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -47,19 +42,22 @@ struct Report {
     json: String,
 }
 
-/// The result of a call that the node has not refused for good.
-enum Reply {
-    Report(Report),
-    /// A repeat may succeed. Has the reason.
-    Later(String),
-    /// No connection could be made. Has the reason.
-    NoNode(String),
+/// A removal in progress.
+struct Pending<'a> {
+    member: &'a NodeId,
+    /// The node keeps running, and only its previous data directory is removed.
+    stays: bool,
+    /// What is being removed, for the output.
+    subject: String,
+    last: Report,
 }
 
 /// Removes the members, and returns when they are gone.
 pub async fn run(args: RemoveArgs) -> CommandResult {
-    if args.members.len() > 1 && !args.force {
-        return Err(refused("only --force takes several members at once"));
+    if args.members.len() > 1 && (args.and_higher || !accepts_loss(&args)) {
+        return Err(refused(
+            "only --force and --accept-loss take several members at once, and not with --and-higher",
+        ));
     }
     let cluster = ask_admin(&args.query, "/v1/cluster").await?;
     let cluster = parsed(&args.query.server.node(), &cluster)?;
@@ -78,6 +76,10 @@ pub async fn run(args: RemoveArgs) -> CommandResult {
         remove(&args, &args.members, &cluster).await?;
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn accepts_loss(args: &RemoveArgs) -> bool {
+    args.accept_loss || args.force
 }
 
 /// Splits an id into its beginning and the number at its end.
@@ -106,8 +108,8 @@ async fn remove(args: &RemoveArgs, members: &[NodeId], cluster: &Value) -> Resul
     let mut pending = Vec::new();
     for member in members {
         let report = match call(args, member, true).await? {
-            Reply::Report(report) => report,
-            Reply::Later(reason) | Reply::NoNode(reason) => return Err(reason.into()),
+            Attempt::Done(report) => report,
+            Attempt::Later(reason) | Attempt::NoNode(reason) => return Err(reason.into()),
         };
         if report.state == State::Gone {
             // Gossip lists a member for a while after its removal.
@@ -116,8 +118,28 @@ async fn remove(args: &RemoveArgs, members: &[NodeId], cluster: &Value) -> Resul
             }
             return Err(format!("{member} is no member of this cluster").into());
         }
-        show(args, member, &report);
-        pending.push((member, report));
+        if report.state == State::Live && accepts_loss(args) && !args.and_higher {
+            return Err(format!(
+                "{member} is running, and no data directory of it is missing: to remove it, leave out --accept-loss and --force"
+            ).into());
+        }
+        // The node is running, so only its previous directory can be absent.
+        let mut nodes = cluster["members"].as_array().into_iter().flatten();
+        let stays = accepts_loss(args)
+            && report.state == State::Absent
+            && nodes.any(|node| node["id"] == member.as_str() && node["state"] != "down");
+        let subject = if stays {
+            format!("the previous data directory of {member}")
+        } else {
+            member.to_string()
+        };
+        show(args, &subject, &report);
+        pending.push(Pending {
+            member,
+            stays,
+            subject,
+            last: report,
+        });
     }
     if args.force && cluster["majority"] == false && !args.query.json {
         print(
@@ -128,7 +150,13 @@ async fn remove(args: &RemoveArgs, members: &[NodeId], cluster: &Value) -> Resul
     // In rounds, because a majority may need the operator's word about several members together.
     while !pending.is_empty() {
         let mut obstacle = "the cluster has not agreed to the removal".to_owned();
-        for (member, last) in &mut pending {
+        for Pending {
+            member,
+            stays,
+            subject,
+            last,
+        } in &mut pending
+        {
             // Another order would also stop the next process of this node, if a supervisor starts one.
             // A job of an upgrade that was rolled back must not remove the pods that are wanted again.
             let awaits_stop = args.and_higher && last.state == State::Live;
@@ -136,20 +164,27 @@ async fn remove(args: &RemoveArgs, members: &[NodeId], cluster: &Value) -> Resul
                 obstacle = format!("{member} still runs");
             }
             match call(args, member, awaits_stop || last.state == State::Leaving).await? {
-                Reply::Report(report) => {
-                    if report.generation.is_some() && report.generation != last.generation {
+                Attempt::Done(mut report) => {
+                    let is_back = last.state == State::Absent && report.state == State::Live;
+                    if *stays && is_back {
+                        report.state = State::Gone;
+                    } else if !*stays
+                        && (is_back
+                            || (report.generation.is_some()
+                                && report.generation != last.generation))
+                    {
                         return Err(format!("{member} was started again, and is a member").into());
                     }
                     if report != *last || report.state == State::Leaving {
                         progress_at = Instant::now();
                     }
                     if report != *last {
-                        show(args, member, &report);
+                        show(args, subject, &report);
                     }
                     *last = report;
                 }
                 // With `--and-higher` the node has stopped for a signal, and is still a member. The next call may reach another one.
-                Reply::NoNode(_) if cluster["node"] == member.as_str() && !args.and_higher => {
+                Attempt::NoNode(_) if cluster["node"] == member.as_str() && !args.and_higher => {
                     if !args.query.json {
                         print(&format!(
                             "{member} has stopped; `ringpost status` at another node shows whether it has left the map"
@@ -157,10 +192,10 @@ async fn remove(args: &RemoveArgs, members: &[NodeId], cluster: &Value) -> Resul
                     }
                     last.state = State::Gone;
                 }
-                Reply::Later(reason) | Reply::NoNode(reason) => obstacle = reason,
+                Attempt::Later(reason) | Attempt::NoNode(reason) => obstacle = reason,
             }
         }
-        pending.retain(|(_, last)| last.state != State::Gone);
+        pending.retain(|removal| removal.last.state != State::Gone);
         if progress_at.elapsed() > PATIENCE {
             return Err(format!("no progress for {PATIENCE:?}: {obstacle}").into());
         }
@@ -169,42 +204,28 @@ async fn remove(args: &RemoveArgs, members: &[NodeId], cluster: &Value) -> Resul
     Ok(())
 }
 
-async fn call(args: &RemoveArgs, member: &NodeId, is_dry_run: bool) -> Result<Reply, Failure> {
-    let (query, node) = (&args.query, args.query.server.node());
-    let key = query
-        .api_key_file
-        .as_deref()
-        .map(authorization)
-        .transpose()?;
+async fn call(
+    args: &RemoveArgs,
+    member: &NodeId,
+    is_dry_run: bool,
+) -> Result<Attempt<Report>, Failure> {
     let request = Request::delete(format!(
         "/v1/cluster/members/{member}?dry_run={is_dry_run}&accept_loss={}&force={}",
         args.accept_loss, args.force
     ));
-    let sending = http::send(&node, request, key, Bytes::new(), ANSWER_BYTES_MAX);
-    let Ok(answer) = timeout(query.timeout, sending).await else {
-        let limit = query.timeout;
-        return Ok(Reply::Later(format!(
-            "no answer of {node} within {limit:?}"
-        )));
-    };
-    let body = match answer {
-        Ok(body) => body,
-        Err(error) => {
-            let reason = explain(&error, query.api_key_file.is_some());
-            return match error {
-                Error::Connect { .. } => Ok(Reply::NoNode(reason)),
-                Error::Refused { status, .. } if status < 503 => Err(reason.into()),
-                _ => Ok(Reply::Later(reason)),
-            };
+    Ok(match attempt(&args.query, request).await? {
+        Attempt::Done(json) => {
+            let node = args.query.server.node();
+            let report: Report = serde_json::from_str(&json)
+                .map_err(|error| format!("the answer of {node} is not understood: {error}"))?;
+            Attempt::Done(Report { json, ..report })
         }
-    };
-    let report: Report = serde_json::from_slice(&body)
-        .map_err(|error| format!("the answer of {node} is not understood: {error}"))?;
-    let json = String::from_utf8_lossy(&body).into_owned();
-    Ok(Reply::Report(Report { json, ..report }))
+        Attempt::Later(reason) => Attempt::Later(reason),
+        Attempt::NoNode(reason) => Attempt::NoNode(reason),
+    })
 }
 
-fn show(args: &RemoveArgs, member: &NodeId, report: &Report) {
+fn show(args: &RemoveArgs, member: &str, report: &Report) {
     if args.query.json {
         return print(&report.json);
     }

@@ -81,9 +81,10 @@ pub struct Config {
     #[arg(value_name = "HOST:PORT,...", value_parser = list::<String>, default_value = "")]
     pub seeds: std::vec::Vec<String>,
 
-    /// How many live nodes, itself included, a node must have seen before it is ready. Default: 1
+    /// How many nodes, this one included, the first bootstrap of a cluster waits for. Default: 1
     ///
-    /// A new cluster does not form before that either. With 2, a rolling restart stops if a restarted node finds no other one.
+    /// Set it to the node count if the seeds are a DNS name, which lists only the nodes that exist
+    /// so far. It has no effect once the cluster exists.
     #[arg(value_name = "N", value_parser = number::<u16>, default_value_t = 1)]
     pub min_members: u16,
 

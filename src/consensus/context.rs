@@ -8,7 +8,6 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::Status;
 
-use super::disk::Disk;
 use super::instance::RaftInstance;
 use super::messages::{Reply, Request};
 use super::network::Network;
@@ -34,6 +33,7 @@ pub(super) enum Command {
         answer: Answer,
     },
     Force(BTreeSet<NodeId>),
+    Bootstrap,
 }
 
 /// A record on its way to the log of one generation.
@@ -49,6 +49,8 @@ pub(super) struct Submission {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Departure {
     Stays,
+    /// It is about to stop, but stays a member and a voter. It only hands over the leadership.
+    Restarts,
     Drains,
     GivesUpVote,
     RemovesItself,
@@ -58,8 +60,6 @@ pub(super) enum Departure {
 pub(super) struct Context {
     pub router: Arc<Router>,
     pub network: Network,
-    /// `None` without a data directory.
-    pub disk: Option<Disk>,
     /// When it is full, senders wait.
     pub commands: mpsc::Sender<Command>,
     /// When it is full, records are dropped. Their senders repeat them.
@@ -82,6 +82,18 @@ impl Context {
     /// Returns the time since the start of the node.
     pub fn now(&self) -> Duration {
         self.router.clock().since_start()
+    }
+
+    /// Changes the standing, and notifies its receivers if that made a difference.
+    pub fn publish(&self, change: impl FnOnce(&mut Standing)) {
+        self.standing.send_if_modified(|standing| {
+            let before = standing.clone();
+            change(standing);
+            // Each record changes the stamp, so there is no need to compare whole maps.
+            before.map.stamp != standing.map.stamp
+                || before.lease_until != standing.lease_until
+                || !before.has_same_role(standing)
+        });
     }
 
     /// Queues a record for the coordinator of the generation `map`. Drops it if the queue is full.

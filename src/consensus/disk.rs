@@ -3,27 +3,26 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 
-use crate::map::Token;
 use crate::router::Router;
 use crate::runtime::supervisor::propagate_panic;
-use crate::storage::map_files::MapFiles;
+use crate::storage::SLOW;
+use crate::storage::map_files::{DirectoryIdentity, MapFiles};
 use crate::wire::proto::map::Saved;
 
 /// Maximum number of queued writes. Further ones wait, which slows Raft down.
 const QUEUE_MAX: usize = 64;
-/// A disk that needs longer for one write counts as failed. The time is long, because becoming a
-/// new voter costs the cluster more than a slow write.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A write to the files of the map; see the methods of [`MapFiles`].
 pub(super) enum Write {
     Append(Vec<Saved>),
     Replace(Vec<Saved>),
-    Tokens(Vec<Token>),
+    /// Replaces both files. After a failure, no other write is tried until this one succeeds.
+    Everything(DirectoryIdentity, Vec<Saved>),
+    /// Only checks that the files still exist.
+    Check,
 }
 
 /// A queued write.
@@ -41,21 +40,21 @@ fn stopped() -> io::Error {
 #[derive(Debug, Clone)]
 pub(super) struct Disk {
     jobs: mpsc::Sender<Job>,
-    has_lost_log: Arc<AtomicBool>,
+    has_failed: Arc<AtomicBool>,
 }
 
 impl Disk {
     /// Returns the handle, and the task.
     pub fn new(files: MapFiles, router: Arc<Router>) -> (Self, impl Future<Output = ()>) {
         let (jobs, queue) = mpsc::channel(QUEUE_MAX);
-        let has_lost_log = Arc::<AtomicBool>::default();
-        let task = run(files, queue, Arc::clone(&has_lost_log), router);
-        (Self { jobs, has_lost_log }, task)
+        let has_failed = Arc::<AtomicBool>::default();
+        let task = run(files, queue, Arc::clone(&has_failed), router);
+        (Self { jobs, has_failed }, task)
     }
 
-    /// Returns true once a write to the log has failed. All later ones fail, too.
-    pub fn has_lost_log(&self) -> bool {
-        self.has_lost_log.load(Ordering::Acquire)
+    /// Returns true if a write has failed or hung since the last [`Write::Everything`].
+    pub fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Acquire)
     }
 
     /// Waits for space in the queue. With it, a caller can queue its job under a lock.
@@ -79,51 +78,60 @@ impl Disk {
 }
 
 async fn run(
-    files: MapFiles,
+    mut files: MapFiles,
     mut queue: mpsc::Receiver<Job>,
-    has_lost_log: Arc<AtomicBool>,
+    has_failed: Arc<AtomicBool>,
     router: Arc<Router>,
 ) {
-    // Each write takes the files to a blocking thread. If it times out, they never come back, and
-    // all later writes fail.
-    let mut files = Some(files);
-    while let Some(Job { write, done }) = queue.recv().await {
-        let is_log = !matches!(write, Write::Tokens(_));
-        let is_hopeless = is_log && has_lost_log.load(Ordering::Acquire);
-        let Some(mut taken) = files.take_if(|_| !is_hopeless) else {
-            has_lost_log.store(true, Ordering::Release);
-            done(Err(io::Error::other("an earlier write has failed")));
-            continue;
-        };
-        let writing = tokio::task::spawn_blocking(move || {
-            let written = match write {
-                Write::Append(records) => taken.append(&records),
-                Write::Replace(records) => taken.replace_log(&records),
-                Write::Tokens(tokens) => taken.write_tokens(tokens),
-            };
-            (taken, written)
-        });
-        let written = match tokio::time::timeout(WRITE_TIMEOUT, writing)
-            .await
-            .map(propagate_panic)
-        {
-            Ok(Ok((returned, written))) => {
-                files = Some(returned);
-                written
+    let reject = |job: Job| (job.done)(Err(io::Error::other("an earlier write has failed")));
+    let report = |result: io::Result<()>| {
+        match (&result, has_failed.swap(result.is_err(), Ordering::AcqRel)) {
+            (Err(error), false) => {
+                router.counters().disk_errors.add();
+                tracing::error!(node = %router.me(), %error, "cannot write the Raft log: this node stops voting until it can");
             }
-            Ok(Err(_)) => return,
-            Err(_) => Err(io::Error::other(format!("no answer for {WRITE_TIMEOUT:?}"))),
-        };
-        if let Err(error) = &written {
-            router.counters().disk_errors.add();
-            has_lost_log.fetch_or(is_log, Ordering::AcqRel);
-            let consequence = if is_log {
-                "until its next start this node keeps the partition map in memory, as a new voter"
-            } else {
-                "at its next start this node joins as a new holder"
-            };
-            tracing::error!(node = %router.me(), %error, "the partition map cannot be written to the data directory: {consequence}");
+            (Ok(()), true) => tracing::info!(node = %router.me(), "the Raft log is writable again"),
+            _ => {}
         }
-        done(written);
+        result
+    };
+    while let Some(job) = queue.recv().await {
+        if has_failed.load(Ordering::Acquire) && !matches!(job.write, Write::Everything(..)) {
+            reject(job);
+            continue;
+        }
+        let Job { write, done } = job;
+        let mut writing = tokio::task::spawn_blocking(move || {
+            let written = match write {
+                Write::Append(records) => files.append(&records),
+                Write::Replace(records) => files.replace_log(&records),
+                Write::Everything(identity, records) => files
+                    .write_identity(identity)
+                    .and_then(|()| files.replace_log(&records)),
+                Write::Check => files.check(),
+            };
+            (files, written)
+        });
+        let finished = if let Ok(finished) = tokio::time::timeout(SLOW, &mut writing).await {
+            finished.map(|(files, written)| {
+                done(report(written));
+                files
+            })
+        } else {
+            done(report(Err(io::Error::other(format!(
+                "the disk has hung for {SLOW:?}"
+            )))));
+            // The hung write may still land, so no later one can start before it returns.
+            loop {
+                tokio::select! {
+                    finished = &mut writing => break finished.map(|(files, _)| files),
+                    Some(job) = queue.recv() => reject(job),
+                }
+            }
+        };
+        let Ok(returned) = propagate_panic(finished) else {
+            return;
+        };
+        files = returned;
     }
 }

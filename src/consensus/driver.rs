@@ -10,6 +10,7 @@ use tokio::sync::{mpsc, watch};
 
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::affiliation::Affiliation;
 use super::context::{Command, Context};
 use super::disk::{Disk, Write};
 use super::instance::{Leadership, LeaseClient, RaftInstance, start_raft};
@@ -20,13 +21,14 @@ use super::store::Store;
 use super::{election, leader};
 use crate::id::NodeId;
 use crate::map::founding::{
-    Environment, Founding, Head, Log, MapSnapshot, Output, Pledge, Question, Succession,
+    Answer, Environment, Founding, Head, Log, MapSnapshot, Output, Pledge, Question, Succession,
 };
+use crate::map::identity::ClusterIdentity;
 use crate::map::voters::Voter;
+use crate::map::{Obstacles, Record, Standing};
 use crate::peer::SeedAddresses;
-use crate::ring::view::{MemberState, View};
+use crate::ring::view::{DiskState, MemberState, View};
 use crate::runtime::tasks::Tasks;
-use crate::storage::SetAsideHandle;
 use crate::storage::map_files::Condition;
 use crate::util::lock::locked;
 
@@ -38,6 +40,11 @@ const CALM_TICK: Duration = Duration::from_millis(500);
 const CONFIRMATION_LIFE: Duration = Duration::from_secs(5);
 /// Pause before Raft starts again after it has failed although the disk works.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
+/// Time between two attempts to write the log to a disk that has failed.
+const WRITE_RETRY: Duration = Duration::from_secs(1);
+/// The log says what the node is waiting for after this time, and then at the longer interval.
+const EXPLAIN_AFTER: Duration = Duration::from_secs(2);
+const EXPLAIN_EVERY: Duration = Duration::from_secs(30);
 
 /// The state of this node's log: whether it has one, and whether Raft runs on it.
 enum RaftState {
@@ -47,6 +54,8 @@ enum RaftState {
     Stopped(Box<RaftLog>),
     Running {
         instance: Arc<RaftInstance>,
+        /// The log of this node's own voter, while the instance is a temporary learner.
+        paused: Option<Box<RaftLog>>,
         /// Dropping it ends the task that calls elections and does the coordinator's work.
         _leader_tasks: DropGuard,
     },
@@ -96,12 +105,15 @@ pub(super) struct Driver {
     seeds: watch::Receiver<SeedAddresses>,
     founding: Founding,
     raft_state: RaftState,
-    /// `None` without a data directory, and after the log on it has failed.
+    affiliation: Affiliation,
+    /// `None` without a data directory.
     disk: Option<Disk>,
-    set_aside: Option<SetAsideHandle>,
-    /// The pledge that the disk has, and under which Raft runs.
+    /// The pledge that the disk has, together with the whole log. `None` after a failed write.
     saved: Option<Pledge>,
-    maps_given_up: u32,
+    /// Earliest time for the next attempt to save them.
+    save_at: Duration,
+    journal_state: Option<DiskState>,
+    explain_at: Duration,
     logged_coordinator: Option<NodeId>,
     /// The nodes that have not answered a greeting yet.
     greeted: Arc<Mutex<BTreeSet<NodeId>>>,
@@ -115,7 +127,8 @@ impl Driver {
         tasks: Tasks,
         seeds: watch::Receiver<SeedAddresses>,
         found: RecoveredLog,
-        set_aside: Option<SetAsideHandle>,
+        affiliation: Affiliation,
+        disk: Option<Disk>,
     ) -> Self {
         let router = &context.router;
         if found.condition == Condition::Damaged {
@@ -138,19 +151,24 @@ impl Driver {
         if found.condition != Condition::Whole {
             founding.become_new_voter(router.unix_ms());
         }
-        Self {
-            disk: context.disk.clone(),
-            set_aside,
+        let mut driver = Self {
+            affiliation,
+            disk,
+            save_at: Duration::ZERO,
+            journal_state: router.disk_state(),
+            explain_at: context.now() + EXPLAIN_AFTER,
             context,
             tasks,
             seeds,
             founding,
             raft_state: (found.log).map_or(RaftState::NoMap, |log| RaftState::Stopped(log.into())),
             saved: None,
-            maps_given_up: 0,
             logged_coordinator: None,
             greeted: Arc::default(),
-        }
+        };
+        // Gossip must never run without the identity that is on disk.
+        driver.present_identity();
+        driver
     }
 
     /// Never returns.
@@ -163,8 +181,11 @@ impl Driver {
                 env.has_coordinator
             });
             self.context.network.calls.close_idle();
+            self.check_files();
+            self.dissolve_if_invited().await;
             self.settle().await;
             self.name_coordinator();
+            self.publish_obstacles();
             tokio::select! {
                 Some(command) = commands.recv() => self.obey(command).await,
                 Ok(()) = views.changed() => {}
@@ -193,15 +214,21 @@ impl Driver {
             };
             strangers.extend(live.iter().filter(|node| !asks_for_lease(node)).cloned());
         }
-        let seeds = match self.raft_state {
-            RaftState::NoMap => self.seeds.borrow().nodes(&view),
-            RaftState::Stopped(_) | RaftState::Running { .. } => Vec::new(),
-        };
+        let seeds = self.bootstrap_seeds(&view).into_iter();
+        let seeds: Vec<_> = seeds.map(|(_, node)| node).collect();
+        let cluster = context
+            .router
+            .cluster
+            .peer_filter()
+            .identity(now)
+            .map(|own| own.cluster);
         let confirmed_at = *context.confirmed_at.borrow();
         let env = Environment {
             now,
             unix_ms: context.router.unix_ms(),
             process: view.me().map(|me| me.generation).unwrap_or_default(),
+            tokens: &self.affiliation.directory.tokens,
+            cluster,
             live: &live,
             seeds: &seeds,
             log: &self.raft_state,
@@ -212,6 +239,19 @@ impl Driver {
         act(&mut self.founding, &env)
     }
 
+    /// Returns the seed addresses with their nodes, or none once this node has a map.
+    fn bootstrap_seeds(&self, view: &View) -> Vec<(String, Option<NodeId>)> {
+        match self.raft_state {
+            RaftState::NoMap => self.seeds.borrow().nodes(view),
+            RaftState::Stopped(_) | RaftState::Running { .. } => Vec::new(),
+        }
+    }
+
+    /// Returns true if a crash would lose nothing that this node has voted for or promised.
+    fn is_saved(&self) -> bool {
+        self.saved.as_ref() == Some(self.founding.pledge())
+    }
+
     async fn obey(&mut self, command: Command) {
         match command {
             Command::Question { question, reply } => {
@@ -219,17 +259,19 @@ impl Driver {
                 // that once, here: if `answer` decided it again, it could promise while Raft still
                 // runs.
                 if let Question::Prepare { .. } = question {
-                    if !self.with_founding(|founding, env| founding.will_promise(env, &question)) {
+                    if !self.is_saved()
+                        || !self
+                            .with_founding(|founding, env| founding.will_promise(env, &question))
+                    {
                         let refusal = self.with_founding(|founding, env| founding.refusal(env));
                         return drop(reply.send(refusal));
                     }
                     self.stop_raft().await;
                 }
-                let voter = self.founding.pledge().voter.clone();
                 let answer = self.with_founding(|founding, env| founding.answer(env, question));
                 self.settle().await;
-                // If the disk has failed meanwhile, the voter that has answered no longer exists.
-                if self.founding.pledge().voter == voter {
+                let is_binding = matches!(answer, Answer::Promise(_) | Answer::Accepted(_));
+                if self.is_saved() || !is_binding {
                     drop(reply.send(answer));
                 }
             }
@@ -238,6 +280,7 @@ impl Driver {
                 self.settle().await;
             }
             Command::Force(nodes) => self.force(nodes),
+            Command::Bootstrap => self.founding.bootstrap(self.context.now()),
         }
     }
 
@@ -249,7 +292,11 @@ impl Driver {
     /// Makes the disk and Raft match the founding's state, and only then sends its questions. So no
     /// other node hears of a state that a crash could undo.
     async fn settle(&mut self) {
-        if self.raft_state.leadership().has_failed {
+        // Raft fails after the disk does, so read them in this order.
+        let has_raft_failed = self.raft_state.leadership().has_failed;
+        if self.disk.as_ref().is_some_and(Disk::has_failed) && self.saved.take().is_some() {
+            self.stop_raft().await;
+        } else if has_raft_failed {
             self.give_up_voter().await;
         }
         let outputs = self.founding.take_outputs();
@@ -262,18 +309,25 @@ impl Driver {
                 self.adopt(snapshot.clone(), *succession).await;
             }
         }
-        // This is a loop because a failed write makes this node a new voter, which changes the
-        // pledge again.
-        while self.saved.as_ref() != Some(self.founding.pledge()) {
-            self.stop_raft().await;
+        self.present_identity();
+        if !self.is_saved() {
             self.save().await;
+        }
+        if self.context.router.cluster.peer_filter().is_forced_out() {
+            // The nodes that were forced out may still have a quorum among themselves.
+            return self.stop_storing().await;
         }
         if self.founding.votes() {
             self.start_raft().await;
         }
         for output in outputs {
             match (output, self.raft_state.instance()) {
-                (Output::Ask { node, question }, _) => self.ask(node, question),
+                (Output::Ask { node, question }, _) => {
+                    if self.is_saved() || matches!(question, Question::Hello(_) | Question::Fetch) {
+                        self.ask(node, question);
+                    }
+                }
+                (Output::StayOut, _) => self.context.router.cluster.peer_filter().force_out(),
                 (Output::Campaign, Some(instance)) => {
                     drop(quietly(instance.raft.trigger().elect(false)).await);
                 }
@@ -305,28 +359,159 @@ impl Driver {
         });
     }
 
-    /// Continues as a new voter after Raft or the disk has failed, because it is unknown what the
-    /// old voter has left in its log.
+    /// Continues as a new voter after Raft itself has failed, because the state of the old one is
+    /// unknown.
     async fn give_up_voter(&mut self) {
         self.stop_raft().await;
-        if self.disk.take_if(|disk| disk.has_lost_log()).is_none() {
-            tracing::error!(node = %self.context.router.me(), "Raft has failed: this node goes on as a new voter");
-            tokio::time::sleep(RESTART_PAUSE).await;
-        }
-        (self.founding).become_new_voter(self.context.router.unix_ms());
+        tracing::error!(node = %self.context.router.me(), "Raft has failed: this node continues as a new voter");
+        tokio::time::sleep(RESTART_PAUSE).await;
+        self.founding
+            .become_new_voter(self.context.router.unix_ms());
     }
 
-    /// Writes the pledge and the log to the disk, in one step.
+    /// Tries to write the pledge and the log to disk, in one step.
     async fn save(&mut self) {
-        let pledge = self.founding.pledge().clone();
-        if let Some(disk) = &self.disk {
-            let file = self.raft_state.read(|log| to_file(&pledge, Some(log)));
-            let file = file.unwrap_or_else(|| to_file(&pledge, None));
-            if disk.write(Write::Replace(file)).await.is_err() {
-                return self.give_up_voter().await;
+        self.saved = None;
+        if self.context.now() < self.save_at {
+            return;
+        }
+        // Probe the disk first, so that a failed attempt does not interrupt the temporary learner.
+        let works = match &self.raft_state {
+            RaftState::Running {
+                paused: Some(log), ..
+            } => self.write(Some(log)).await,
+            _ => true,
+        };
+        if works {
+            self.stop_raft().await;
+        }
+        if works
+            && self
+                .write(self.raft_state.read(RaftLog::clone).as_ref())
+                .await
+        {
+            self.saved = Some(self.founding.pledge().clone());
+        } else {
+            self.save_at = self.context.now() + WRITE_RETRY;
+        }
+    }
+
+    /// Replaces the files of the map, if there is a disk. Returns false if that has failed.
+    async fn write(&self, log: Option<&RaftLog>) -> bool {
+        let Some(disk) = &self.disk else { return true };
+        let records = to_file(self.founding.pledge(), log);
+        let write = Write::Everything(self.affiliation.directory.clone(), records);
+        disk.write(write).await.is_ok()
+    }
+
+    /// After the journal has recovered from a failure, checks whether the files were deleted. If
+    /// so, they are rewritten like after any failed write.
+    fn check_files(&mut self) {
+        let state = self.context.router.disk_state();
+        if std::mem::replace(&mut self.journal_state, state) != state
+            && state == Some(DiskState::Working)
+            && let Some(disk) = &self.disk
+        {
+            disk.try_write(Write::Check);
+        }
+    }
+
+    /// Updates the identity that peers see, and returns it. Tells the map of the first write.
+    fn present_identity(&mut self) -> Option<ClusterIdentity> {
+        let router = &self.context.router;
+        let map = self.raft_state.committed().map(|state| state.map);
+        let identity = self
+            .affiliation
+            .identity(router, self.founding.pledge(), map.as_deref())?;
+        if let Some(map) = map
+            && identity.is_established
+            && !map.is_established
+        {
+            self.context
+                .submit(map.stamp.map, Record::Established, false);
+        }
+        Some(router.cluster.peer_filter().set_identity(identity).clone())
+    }
+
+    /// Leaves this cluster for that of a seed, if [`ClusterIdentity::dissolves_into`] says so.
+    async fn dissolve_if_invited(&mut self) {
+        let router = Arc::clone(&self.context.router);
+        let Some(seed) = router.cluster.peer_filter().take_invitation() else {
+            return;
+        };
+        // A first write may be in flight. Stop accepting writes, and only then look for data again.
+        self.stop_storing().await;
+        while router.cluster.has_majority() {
+            tokio::time::sleep(TICK).await;
+        }
+        tokio::time::sleep(TICK).await;
+        if !self
+            .present_identity()
+            .is_some_and(|own| own.dissolves_into(&seed))
+        {
+            return;
+        }
+        self.leave_cluster(seed.cluster);
+        self.founding.dissolve(router.unix_ms());
+        self.raft_state = RaftState::NoMap;
+        let maps_given_up = self.affiliation.maps_given_up;
+        self.context.publish(|standing| {
+            *standing = Standing {
+                maps_given_up,
+                ..Standing::default()
+            }
+        });
+        router.cluster.peer_filter().join(self.context.now(), &seed);
+    }
+
+    fn leave_cluster(&mut self, next: u64) {
+        let router = &self.context.router;
+        let (node, cluster_id) = (router.me(), format!("{next:016x}"));
+        let line = "this node has met another cluster with the same name, and joins it";
+        match router.stats().count_streams_with_data() {
+            0 => tracing::info!(%node, cluster_id, "{line}"),
+            streams => {
+                tracing::warn!(%node, cluster_id, streams, "{line}: it gives up the inboxes and rooms in its memory")
             }
         }
-        self.saved = Some(pledge);
+        self.affiliation.reset();
+    }
+
+    /// Stops Raft, and ends this node's lease immediately.
+    async fn stop_storing(&mut self) {
+        self.stop_raft().await;
+        self.context
+            .publish(|standing| standing.lease_until = Duration::ZERO);
+    }
+
+    /// Tells operators what this node is waiting for, in its standing and in the log.
+    fn publish_obstacles(&mut self) {
+        let without_directory = self.with_founding(|founding, env| founding.without_directory(env));
+        let (context, view) = (&self.context, self.context.network.view());
+        let live = || {
+            view.members
+                .iter()
+                .filter(|member| member.state != MemberState::Down)
+        };
+        let mut seeds = self.bootstrap_seeds(&view);
+        seeds.retain(|(_, node)| !live().any(|member| Some(&member.id) == node.as_ref()));
+        let min_members = match self.raft_state {
+            RaftState::NoMap => usize::from(context.router.config.node.min_members),
+            RaftState::Stopped(_) | RaftState::Running { .. } => 0,
+        };
+        let obstacles = Obstacles {
+            missing_seeds: seeds.into_iter().map(|(address, _)| address).collect(),
+            missing_members: min_members.saturating_sub(live().count()),
+            without_directory,
+            has_failed_log: !self.is_saved(),
+        };
+        if !obstacles.awaits_bootstrap() && obstacles.without_directory.is_empty() {
+            self.explain_at = context.now() + EXPLAIN_AFTER;
+        } else if context.now() >= self.explain_at {
+            self.explain_at = context.now() + EXPLAIN_EVERY;
+            explain(&view.me, &obstacles);
+        }
+        context.publish(|standing| standing.obstacles = obstacles);
     }
 
     /// Replaces this node's log by a snapshot of another generation.
@@ -337,7 +522,8 @@ impl Driver {
         let lineage = self.founding.pledge().lineage.as_ref();
         match succession {
             Succession::First => {
-                tracing::info!(%node, generation, ?voters, "this node has a partition map");
+                let cluster_id = format!("{:016x}", snapshot.map.cluster);
+                tracing::info!(%node, cluster_id, generation, ?voters, "this node has a partition map");
             }
             Succession::Descendant if lineage.is_some_and(|lineage| lineage.is_exact) => {
                 tracing::info!(%node, generation, ?voters,
@@ -347,43 +533,19 @@ impl Driver {
                 tracing::warn!(%node, generation, ?voters,
                     "the partition map was founded again, because a majority of its voters was lost; it may lack its last changes");
             }
-            Succession::Rival => {
-                let line = "this node has met another cluster with the same name, and joins it";
-                match router.stats().count_streams_with_data() {
-                    0 => tracing::info!(%node, generation, ?voters, "{line}"),
-                    streams => {
-                        tracing::warn!(%node, generation, ?voters, streams,
-                            "{line}: it gives up the inboxes and rooms that it has stored");
-                        self.keep_files_aside().await;
-                    }
-                }
-                self.maps_given_up += 1;
-                // Delete the tokens before the new map is saved, so that no crash leaves the new
-                // map beside the tokens of the old one.
-                if let Some(disk) = &self.context.disk {
-                    drop(disk.write(Write::Tokens(Vec::new())).await);
-                }
-            }
+            Succession::Rival => self.leave_cluster(snapshot.map.cluster),
         }
         self.raft_state = RaftState::Stopped(RaftLog::from_snapshot(snapshot).into());
     }
 
-    async fn keep_files_aside(&self) {
-        let (Some(set_aside), node) = (&self.set_aside, self.context.router.me()) else {
-            return;
-        };
-        match set_aside.keep_aside().await {
-            Ok(path) => tracing::warn!(%node, path = %path.display(),
-                "the files of the cluster that this node has given up are kept aside, until you delete them"),
-            Err(error) => tracing::error!(%node, %error,
-                "the files of the cluster that this node has given up could not be kept aside"),
-        }
-    }
-
     async fn stop_raft(&mut self) {
-        let Some(instance) = self.raft_state.instance().cloned() else {
+        let RaftState::Running {
+            instance, paused, ..
+        } = &mut self.raft_state
+        else {
             return;
         };
+        let (instance, paused) = (Arc::clone(instance), paused.take());
         self.context.instance.send_replace(None);
         self.context.confirmed_at.send_replace(None);
         self.context.coordinator.send_replace(None);
@@ -393,7 +555,11 @@ impl Driver {
             .store
             .close()
             .expect("only this function closes a store");
-        self.raft_state = RaftState::Stopped(log.compacted().into());
+        let log = match paused {
+            Some(own) => own.caught_up(log.applied),
+            None => log.compacted(),
+        };
+        self.raft_state = RaftState::Stopped(log.into());
         drop(quietly(instance.raft.shutdown()).await);
     }
 
@@ -402,21 +568,39 @@ impl Driver {
             return;
         };
         let (context, pledge) = (Arc::clone(&self.context), self.founding.pledge().clone());
-        let (map, voter) = (log.applied.map.stamp.map, pledge.voter.clone());
+        let (map, mut voter) = (log.applied.map.stamp.map, pledge.voter.clone());
+        let voter_tag = self.disk.as_ref().map(|_| voter.tag);
+        let paused = (!self.is_saved()).then(|| log.clone());
         let counters = Arc::clone(context.router.counters());
-        let store = Store::new(pledge, RaftLog::clone(log), self.disk.clone(), counters);
+        let store = if paused.is_some() {
+            voter.tag = rand::random();
+            Store::new(
+                pledge,
+                RaftLog::from_snapshot(log.applied.clone()),
+                None,
+                counters,
+            )
+        } else {
+            Store::new(pledge, RaftLog::clone(log), self.disk.clone(), counters)
+        };
         let Some(raft) = start_raft(map, voter.clone(), &store, context.network.clone()).await
         else {
             store.close();
+            if self.disk.as_ref().is_some_and(Disk::has_failed) {
+                return;
+            }
             self.raft_state =
                 RaftState::Stopped(RaftLog::from_snapshot(log.applied.clone()).into());
             return self.give_up_voter().await;
         };
         let instance = Arc::new(RaftInstance {
             map,
-            directory: self.disk.as_ref().map(|_| voter.tag),
             voter,
-            maps_given_up: self.maps_given_up,
+            is_temporary: paused.is_some(),
+            voter_tag,
+            token: self.affiliation.token,
+            inherited: self.affiliation.inherited.clone(),
+            maps_given_up: self.affiliation.maps_given_up,
             raft,
             store,
             lease_clients: watch::Sender::default(),
@@ -425,9 +609,8 @@ impl Driver {
         context.instance.send_replace(Some(Arc::clone(&instance)));
         let (end, running) = (CancellationToken::new(), Arc::clone(&instance));
         let working = async move {
-            let (router, views) = (&context.router, context.network.views.clone());
             tokio::join!(
-                leader::run(&running, router, views),
+                leader::run(&running, &context),
                 election::run(&running, &context)
             );
         };
@@ -437,6 +620,7 @@ impl Driver {
         );
         self.raft_state = RaftState::Running {
             instance,
+            paused,
             _leader_tasks: end.drop_guard(),
         };
     }
@@ -464,6 +648,16 @@ impl Driver {
             *known = coordinator;
             is_new
         });
+    }
+}
+
+fn explain(node: &NodeId, obstacles: &Obstacles) {
+    if obstacles.awaits_bootstrap() {
+        tracing::info!(%node, missing_seeds = ?obstacles.missing_seeds, missing_members = obstacles.missing_members,
+            "waiting for all seeds and --min-members before the first bootstrap; `ringpost bootstrap` proceeds without them");
+    } else {
+        tracing::warn!(%node, nodes = ?obstacles.without_directory,
+            "no quorum: waiting for the original data directories of these nodes; see `ringpost status`");
     }
 }
 

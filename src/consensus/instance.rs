@@ -18,7 +18,9 @@ use super::store::Store;
 use crate::config::millis;
 use crate::id::NodeId;
 use crate::map::voters::Voter;
-use crate::map::{EntriesSummary, LEASE, MEMBERS_MAX, MapChange, MapId, Reason, Record};
+use crate::map::{
+    DirectoryToken, EntriesSummary, LEASE, MEMBERS_MAX, MapChange, MapId, Reason, Record, Token,
+};
 use crate::util::lock::locked;
 
 /// Time between two heartbeats to a voter, in milliseconds.
@@ -72,9 +74,14 @@ pub(super) struct Leadership {
 pub(super) struct RaftInstance {
     pub map: MapId,
     pub voter: Voter,
-    /// A number that identifies the data directory, if the log is in one. It is the voter's tag, so
-    /// a copy of the directory gets another one.
-    pub directory: Option<u64>,
+    /// The node cannot write its log, so its own voter is paused. It follows the map as an
+    /// in-memory learner with a new identity, which never gets a vote.
+    pub is_temporary: bool,
+    /// See [`crate::map::Provenance::voter_tag`]. `None` without a data directory.
+    pub voter_tag: Option<u64>,
+    /// See [`crate::map::Applicant`].
+    pub token: Token,
+    pub inherited: Vec<DirectoryToken>,
     /// See [`crate::map::Standing`].
     pub maps_given_up: u32,
     pub raft: Raft<Types, Store>,

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{ChangeMembers, Instant as _, ServerState};
-use tokio::sync::watch;
+use rand::seq::IteratorRandom as _;
 use tokio::time::{Instant, sleep};
 
+use super::context::{Context, Departure};
 use super::instance::{LeaseClient, RaftInstance};
 use super::raft_types::{Vote, quietly};
 use crate::id::NodeId;
@@ -17,7 +18,6 @@ use crate::map::founding::MapSnapshot;
 use crate::map::voters::{Candidate, Electorate, Eligibility, Health, Voter, choose_voters};
 use crate::map::{Coordinator, PartitionMap};
 use crate::ring::view::{MemberState, View};
-use crate::router::Router;
 
 /// Longest time between two decisions.
 const TICK: Duration = Duration::from_millis(250);
@@ -33,13 +33,14 @@ const LAG_MAX: u64 = 16;
 /// Time that this node waits after it has handed its leadership to another voter, so that the other
 /// one can be elected.
 const HAND_OVER: Duration = Duration::from_millis(500);
+/// Pause before another attempt to hand over the leadership.
+const HAND_OVER_RETRY: Duration = Duration::from_secs(3);
+/// A coordinator steps down if a majority of the voters has not called it for this time. That is
+/// three missed renewals, and leaves time for an election before the leases expire.
+const UNCALLED_MAX: Duration = Duration::from_secs(6);
 
 /// Does the coordinator's work in each term in which this node leads. Never returns.
-pub(super) async fn run(
-    instance: &RaftInstance,
-    router: &Router,
-    views: watch::Receiver<Arc<View>>,
-) {
+pub(super) async fn run(instance: &RaftInstance, context: &Context) {
     let mut states = instance.raft.server_metrics();
     let mut term_after = async |before: &Option<Vote>| loop {
         let term = {
@@ -57,8 +58,7 @@ pub(super) async fn run(
     loop {
         let leader_term = term.clone().map(|vote| LeaderTerm {
             instance,
-            router,
-            views: views.clone(),
+            context,
             vote,
             since: Instant::now(),
         });
@@ -78,8 +78,7 @@ pub(super) async fn run(
 /// One term of this node as the coordinator.
 struct LeaderTerm<'a> {
     instance: &'a RaftInstance,
-    router: &'a Router,
-    views: watch::Receiver<Arc<View>>,
+    context: &'a Context,
     vote: Vote,
     since: Instant,
 }
@@ -98,8 +97,8 @@ impl LeaderTerm<'_> {
 
     /// Writes the records that the [`Coordinator`] decides on. Never returns.
     async fn keep_deciding(&self) {
-        let new = || Coordinator::new(self.router.config.node.max_absence);
-        let (mut coordinator, mut views) = (new(), self.views.clone());
+        let new = || Coordinator::new(self.context.router.config.node.max_absence);
+        let (mut coordinator, mut views) = (new(), self.context.network.views.clone());
         let mut applied = self.instance.store.applied().subscribe();
         loop {
             let map = Arc::clone(&applied.borrow_and_update().map);
@@ -113,7 +112,7 @@ impl LeaderTerm<'_> {
                 let lease_clients = self.instance.lease_clients.borrow();
                 let has_lease =
                     |node: &NodeId| lease_clients.get(node).is_some_and(LeaseClient::has_lease);
-                let clock = self.router.clock();
+                let clock = self.context.router.clock();
                 coordinator.decide(clock.since_start(), clock.unix_us(), &map, &view, has_lease)
             };
             self.instance.log_entries_if_due();
@@ -129,22 +128,23 @@ impl LeaderTerm<'_> {
         }
     }
 
-    /// Keeps the voters and learners up to date, and hands the leadership over if this node leaves.
-    /// Never returns.
+    /// Keeps the voters and learners up to date, and hands the leadership over if this node stops
+    /// or cannot be reached. Never returns.
     async fn keep_electorate(&self) {
         let mut applied = self.instance.store.applied().subscribe();
         let mut lease_clients = self.instance.lease_clients.subscribe();
-        let mut has_handed_over = false;
+        let mut hand_over_from = Instant::now();
         loop {
             let state = applied.borrow_and_update().clone();
             let present = lease_clients.borrow_and_update().clone();
-            let view = Arc::clone(&self.views.borrow());
+            let view = self.context.network.view();
             let electorate = &state.head.electorate;
             let candidates = self.candidates(electorate, &state.map, &view, &present);
             let mut pause = TICK;
-            if let Some(successor) = self.successor(electorate, &candidates)
-                && !std::mem::replace(&mut has_handed_over, true)
+            if Instant::now() >= hand_over_from
+                && let Some(successor) = self.successor(electorate, &candidates, &present)
             {
+                hand_over_from = Instant::now() + HAND_OVER_RETRY;
                 let _ = quietly(self.instance.raft.trigger().transfer_leader(successor)).await;
                 sleep(HAND_OVER).await;
                 continue;
@@ -186,11 +186,17 @@ impl LeaderTerm<'_> {
             let is_replaced =
                 lease_request.is_some_and(|lease_request| lease_request.voter != *voter);
             let is_down = seen.is_none_or(|seen| seen.state == MemberState::Down);
-            let health = match self.health(voter) {
+            let mut health = match self.health(voter) {
                 _ if is_replaced => Health::Dead,
                 Health::Late if is_down => Health::Dead,
                 health => health,
             };
+            let is_temporary = lease_request.is_some_and(|request| request.is_temporary);
+            let keeps_log =
+                member.is_some_and(|member| member.has_disk) && (is_temporary || !is_replaced);
+            if health == Health::Dead && keeps_log && !electorate.learners.contains(voter) {
+                health = Health::Away;
+            }
             let stays = lease_request
                 .zip(member)
                 .is_some_and(|(lease_request, member)| {
@@ -199,7 +205,7 @@ impl LeaderTerm<'_> {
             let resigns = lease_request.is_some_and(|lease_request| lease_request.resigns);
             let eligibility = if resigns || (health == Health::Dead && member.is_none()) {
                 Eligibility::Retires
-            } else if stays && seen.is_some_and(|seen| !seen.draining) {
+            } else if stays && !is_temporary && seen.is_some_and(|seen| !seen.draining) {
                 Eligibility::Stays
             } else {
                 Eligibility::Uncertain
@@ -238,21 +244,42 @@ impl LeaderTerm<'_> {
         })
     }
 
-    /// Returns a voter that can take over, if this node gives up its vote.
-    fn successor(&self, electorate: &Electorate, candidates: &[Candidate]) -> Option<Voter> {
-        let own = candidates
-            .iter()
-            .find(|candidate| candidate.voter == self.instance.voter)?;
-        let fit = candidates.iter().find(|candidate| {
+    /// Returns a voter that should take over, if this node is stopping or cannot be reached.
+    fn successor(
+        &self,
+        electorate: &Electorate,
+        candidates: &[Candidate],
+        lease_clients: &BTreeMap<NodeId, LeaseClient>,
+    ) -> Option<Voter> {
+        let me = &self.instance.voter;
+        let mut voters = candidates.iter().filter(|candidate| {
             let votes = electorate
                 .sets
                 .iter()
                 .all(|set| set.contains(&candidate.voter));
-            votes
-                && candidate.health == Health::Answering
-                && candidate.eligibility == Eligibility::Stays
-        })?;
-        (own.eligibility == Eligibility::Retires).then(|| fit.voter.clone())
+            votes && candidate.voter != *me && candidate.health == Health::Answering
+        });
+        // Raft only needs this node's outgoing connections. If its own port is blocked, the voters
+        // still get heartbeats and never call an election, but none of them can renew its lease.
+        let has_called = |voter: &Voter| {
+            let last_call = lease_clients
+                .get(&voter.node)
+                .map_or(self.since, |client| client.at.max(self.since));
+            voter == me || last_call.elapsed() < UNCALLED_MAX
+        };
+        let successor = if electorate.has_majority(has_called) {
+            let is_stopping = !matches!(
+                *self.context.departure.borrow(),
+                Departure::Stays | Departure::Drains
+            );
+            voters.find(|candidate| is_stopping && candidate.eligibility == Eligibility::Stays)?
+        } else {
+            let successor = voters.choose(&mut rand::rng())?;
+            tracing::warn!(node = %me.node, successor = %successor.voter.node,
+                "stepping down as the coordinator: most voters cannot reach this node's peer address");
+            successor
+        };
+        Some(successor.voter.clone())
     }
 
     /// Changes Raft's membership, and logs a change of the voters. Returns false if Raft has
@@ -272,8 +299,8 @@ impl LeaderTerm<'_> {
         let changing = self.instance.raft.change_membership(change, true);
         let is_done = quietly(Box::pin(changing)).await.is_ok();
         if let Some(line) = line.filter(|_| is_done) {
-            self.router.counters().voter_changes.add();
-            tracing::info!(node = %self.router.me(), "{line}");
+            self.context.router.counters().voter_changes.add();
+            tracing::info!(node = %self.context.router.me(), "{line}");
         }
         is_done
     }
@@ -328,7 +355,9 @@ fn describe(before: &Electorate, voters: &BTreeSet<Voter>, candidates: &[Candida
             .is_some_and(|set| set.contains(&candidate.voter));
         let reason = match (has_voted, voters.contains(&candidate.voter)) {
             (false, true) => "gets a vote",
-            (true, false) if candidate.health == Health::Dead => "has lost its log or is down",
+            (true, false) if matches!(candidate.health, Health::Dead | Health::Away) => {
+                "has lost its log or is down"
+            }
             (true, false) if candidate.eligibility == Eligibility::Retires => "leaves",
             (true, false) => "makes room for another zone",
             (true, true) | (false, false) => return None,

@@ -53,6 +53,15 @@ impl RaftLog {
         log
     }
 
+    /// Returns this log with committed state that its node has learned elsewhere. As when Raft
+    /// installs a snapshot, the vote and any entries that continue that state are kept.
+    pub fn caught_up(mut self, committed: MapSnapshot) -> Self {
+        if committed.head.position > self.applied.head.position {
+            self.applied = committed;
+        }
+        self.compacted()
+    }
+
     /// Returns the entries that continue a state. Right after a leader's snapshot, the log may
     /// still have others.
     fn after(&self, state: &MapSnapshot) -> impl DoubleEndedIterator<Item = &Entry> + use<'_> {

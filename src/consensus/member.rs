@@ -10,11 +10,10 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Code, Status};
 
 use super::context::{Context, Departure, SUBMISSIONS_MAX, Submission};
-use super::disk::Write;
-use super::instance::RaftInstance;
+use super::instance::{RAFT_LEASE, RaftInstance};
 use super::messages::{LeaseRequest, RECORDS_MAX, Reply, Request};
 use crate::id::NodeId;
-use crate::map::{Applicant, LEASE, PartitionMap, Standing, Token};
+use crate::map::{Applicant, LEASE, PartitionMap, Standing};
 
 /// Time after which a record about this process is submitted again.
 const REPEAT: Duration = Duration::from_millis(500);
@@ -30,24 +29,12 @@ const RETRY_MAX: Duration = Duration::from_millis(500);
 const GATHER_PER_MEMBER: Duration = Duration::from_millis(5);
 const GATHER_MAX: Duration = Duration::from_millis(250);
 
-/// Changes the standing, and tells its receivers if that has made a difference.
-fn publish(context: &Context, change: impl FnOnce(&mut Standing)) {
-    context.standing.send_if_modified(|standing| {
-        let before = standing.clone();
-        change(standing);
-        // Each record changes the stamp, so there is no need to compare whole maps.
-        before.map.stamp != standing.map.stamp
-            || (before.holder, before.lease_until) != (standing.holder, standing.lease_until)
-            || (&before.coordinator, &before.voters) != (&standing.coordinator, &standing.voters)
-            || before.maps_given_up != standing.maps_given_up
-    });
-}
-
 /// This process's membership of the map. It outlasts the runs of Raft.
 pub(super) struct MemberTask {
     context: Arc<Context>,
     applicant: Applicant,
-    maps_given_up: u32,
+    /// This process has been a member under its current token.
+    has_joined: bool,
 }
 
 impl MemberTask {
@@ -55,7 +42,7 @@ impl MemberTask {
         Self {
             context,
             applicant,
-            maps_given_up: 0,
+            has_joined: false,
         }
     }
 
@@ -63,40 +50,26 @@ impl MemberTask {
     pub async fn run(mut self) {
         let context = Arc::clone(&self.context);
         let mut instances = context.instance.subscribe();
-        self.save_tokens().await;
         loop {
             let instance = instances.borrow_and_update().clone();
             let Some(instance) = instance else {
-                publish(&context, |standing| standing.coordinator = None);
+                context.publish(|standing| standing.coordinator = None);
                 drop(instances.changed().await);
                 continue;
             };
-            if instance.maps_given_up != self.maps_given_up {
-                // The node has joined another cluster. Its copies belong to another history, so it
-                // needs a new token and joins as a new holder.
-                self.maps_given_up = instance.maps_given_up;
-                self.applicant.token = Token(rand::random());
-                (self.applicant.inherited, self.applicant.had_copies) = (Vec::new(), false);
-                self.save_tokens().await;
-            }
-            self.applicant.resources.directory = instance.directory;
+            self.has_joined &= self.applicant.token == instance.token;
+            self.applicant.token = instance.token;
+            self.applicant.inherited.clone_from(&instance.inherited);
+            self.applicant.resources.directory = instance.voter_tag;
             // Publish the new map first, so that `keep_lease` does not ask with the holder from the
             // previous one.
             self.publish_map(&instance);
-            let token = self.applicant.token;
             tokio::select! {
                 biased;
                 _ = instances.changed() => {}
                 () = self.keep_joined(&instance) => {}
-                () = keep_lease(&context, &instance, token) => {}
+                () = keep_lease(&context, &instance) => {}
             }
-        }
-    }
-
-    async fn save_tokens(&self) {
-        if let Some(disk) = &self.context.disk {
-            // A failure only makes the next process a new holder.
-            drop(disk.write(Write::Tokens(self.applicant.tokens())).await);
         }
     }
 
@@ -105,7 +78,7 @@ impl MemberTask {
         let state = instance.store.applied().borrow().clone();
         let holder = self.applicant.holder(&state.map);
         let coordinator = self.context.coordinator.borrow().clone();
-        publish(&self.context, |standing| {
+        self.context.publish(|standing| {
             if holder != standing.holder {
                 // A lease is given to one holder.
                 standing.lease_until = Duration::ZERO;
@@ -116,7 +89,8 @@ impl MemberTask {
                 lease_until: standing.lease_until,
                 coordinator,
                 voters: state.head.electorate.voting_nodes(),
-                maps_given_up: self.maps_given_up,
+                maps_given_up: instance.maps_given_up,
+                obstacles: std::mem::take(&mut standing.obstacles),
             };
         });
         state.map
@@ -142,9 +116,16 @@ impl MemberTask {
             let version = member.map_or(map.last_removal, |member| member.version);
             let occasion = Some((version, coordinator, departure));
             let is_due = Instant::now() >= repeat_at;
+            // Two processes with one ID run side by side until gossip ends the older one, which
+            // must not take its place back. A process that has never joined is not held back,
+            // because its clock may simply have been set back.
+            let is_replaced = self.has_joined
+                && member.is_some_and(|member| member.process > self.applicant.process);
             if is_due || occasion != submitted_for {
                 (submitted_for, repeat_at) = (occasion, Instant::now() + REPEAT);
-                if let Some(record) = self.applicant.next_record(&map) {
+                if let Some(record) = self.applicant.next_record(&map)
+                    && !is_replaced
+                {
                     context.submit(instance.map, record, false);
                 }
             }
@@ -170,19 +151,13 @@ impl MemberTask {
         }
         // From now on this process may get copies. If it has to join again, it must say so.
         applicant.had_copies = true;
-        if !std::mem::take(&mut applicant.inherited).is_empty()
-            && let Some(disk) = self.context.disk.clone()
-        {
-            let tokens = Write::Tokens(applicant.tokens());
-            // The earlier tokens do no harm if they stay, so this need not wait for the disk.
-            disk.try_write(tokens);
-        }
+        self.has_joined = true;
     }
 }
 
 /// Renews the lease at the coordinator. The request also makes the coordinator send this node the
 /// log. Never returns.
-async fn keep_lease(context: &Context, instance: &RaftInstance, token: Token) {
+async fn keep_lease(context: &Context, instance: &RaftInstance) {
     let mut standings = context.standing.subscribe();
     let mut departures = context.departure.subscribe();
     let mut retry = RETRY_MIN;
@@ -192,11 +167,15 @@ async fn keep_lease(context: &Context, instance: &RaftInstance, token: Token) {
             let standing = standings.borrow_and_update();
             (standing.holder, standing.coordinator.clone())
         };
+        // A node that can call the coordinator but cannot be called has a stale map. It asks for no
+        // lease, so it stops serving and is not elected as an owner.
+        let gets_log = instance.raft.is_leader() || instance.silence() < RAFT_LEASE;
         let lease_request = LeaseRequest {
             voter: instance.voter.clone(),
             process: (context.network.view().me()).map_or(instance.voter.since, |me| me.generation),
-            token,
-            holder,
+            token: instance.token,
+            holder: holder.filter(|_| gets_log),
+            is_temporary: instance.is_temporary,
             resigns: *departures.borrow_and_update() >= Departure::GivesUpVote,
         };
         let renewing = async {
@@ -206,13 +185,13 @@ async fn keep_lease(context: &Context, instance: &RaftInstance, token: Token) {
             let has_lease = ask(context, instance, coordinator.as_ref(), lease_request).await;
             (context.confirmed_at).send_replace(has_lease.map(|_| asked_at));
             if has_lease == Some(true) {
-                publish(context, |standing| {
+                context.publish(|standing| {
                     if standing.holder == holder {
                         standing.lease_until = asked_at + LEASE;
                     }
                 });
             }
-            if has_lease.is_some() {
+            if has_lease.is_some() && gets_log {
                 retry = RETRY_MIN;
                 sleep(RENEWAL).await;
             } else {

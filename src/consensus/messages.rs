@@ -45,8 +45,10 @@ pub(super) struct LeaseRequest {
     pub token: Token,
     /// `None` until the process has joined.
     pub holder: Option<Holder>,
-    /// It is about to stop, and gives up its vote.
+    /// It is leaving for good, and gives up its vote.
     pub resigns: bool,
+    /// See [`super::instance::RaftInstance::is_temporary`].
+    pub is_temporary: bool,
 }
 
 /// A call of Raft itself.
@@ -221,6 +223,7 @@ impl Wire for LeaseRequest {
             token: self.token.0,
             holder: self.holder.map(|holder| holder.0),
             resigns: self.resigns,
+            is_temporary: self.is_temporary,
         }
     }
 
@@ -231,6 +234,7 @@ impl Wire for LeaseRequest {
             token: Token(proto.token),
             holder: proto.holder.map(Holder),
             resigns: proto.resigns,
+            is_temporary: proto.is_temporary,
         })
     }
 }

@@ -8,6 +8,7 @@
 //! | | |
 //! | --- | --- |
 //! | `driver` | drives the founding, and starts and stops Raft |
+//! | `affiliation` | this process's cluster ID and directory tokens |
 //! | `member` | this process as a member: joining, the lease, submitted records |
 //! | `context` | what these tasks share; answers the calls of other nodes |
 //! | `leader` | the coordinator's work: records, learners and voters |
@@ -17,6 +18,7 @@
 //! | `store`, `log`, `disk` | Raft's storage, the log in memory, and the task that writes it |
 //! | `raft_types` | openraft's types |
 
+mod affiliation;
 mod context;
 mod disk;
 mod driver;
@@ -40,6 +42,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use self::affiliation::Affiliation;
 use self::context::{Command, Context, Departure, SUBMISSIONS_MAX};
 use self::disk::Disk;
 use self::driver::Driver;
@@ -47,12 +50,11 @@ use self::log::RecoveredLog;
 use self::member::MemberTask;
 use self::network::Network;
 use crate::id::NodeId;
-use crate::map::{Applicant, ExclusiveResources, Record, Removal, Standing, Token};
+use crate::map::{Applicant, Coverage, ExclusiveResources, Record, Standing};
 use crate::peer::{MapCalls, MapService, PeerGate, SeedAddresses};
-use crate::ring::view::View;
+use crate::ring::view::{MemberState, View};
 use crate::router::Router;
 use crate::runtime::tasks::Tasks;
-use crate::storage::SetAsideHandle;
 use crate::storage::map_files::MapFiles;
 
 /// Maximum number of questions and answers of the founding that wait for the driver.
@@ -62,6 +64,8 @@ const COMMANDS_MAX: usize = 256;
 const DRAIN_MIN: Duration = Duration::from_millis(250);
 /// Longest time for leaving the map. One election fits into it.
 const LEAVE_MAX: Duration = Duration::from_secs(4);
+/// Longest wait for another coordinator before a restart. An election would not take much longer.
+const STEP_DOWN_MAX: Duration = Duration::from_secs(1);
 
 /// What the map needs from the rest of a node.
 pub(crate) struct Setup {
@@ -75,10 +79,8 @@ pub(crate) struct Setup {
 
 /// What the journal has found in the data directory.
 pub(crate) struct Directory {
-    /// It has all that the last process has confirmed.
-    pub is_intact: bool,
+    pub coverage: Coverage,
     pub had_copies: bool,
-    pub set_aside: SetAsideHandle,
 }
 
 /// The handle by which the rest of a node uses the partition map. Cheap to clone.
@@ -98,20 +100,23 @@ impl MapHandle {
         let config = &router.config.node;
         let files = (config.data_dir.as_ref()).map(|path| MapFiles::new(path, config));
         let found = files.as_ref().map(MapFiles::read_log).unwrap_or_default();
-        let is_intact = directory
+        let found = RecoveredLog::from_file(found);
+        let identity = files
             .as_ref()
-            .is_some_and(|directory| directory.is_intact);
-        let inherited = files
+            .zip(directory.as_ref())
+            .map(|(files, directory)| files.read_identity(directory.coverage));
+        let joined = found
+            .log
             .as_ref()
-            .filter(|_| is_intact)
-            .map(MapFiles::read_tokens);
+            .and_then(|log| log.applied.map.members.get(router.me()));
+        let affiliation = Affiliation::new(identity, joined.map(|member| member.token));
         let me = setup.views.borrow().me().cloned();
         let me = me.expect("a node that starts is in its own view");
         let applicant = Applicant {
             node: me.id,
             process: me.generation,
-            token: Token(rand::random()),
-            inherited: inherited.unwrap_or_default(),
+            token: affiliation.token,
+            inherited: affiliation.inherited.clone(),
             resources: ExclusiveResources {
                 peer: me.peer,
                 directory: None,
@@ -136,7 +141,6 @@ impl MapHandle {
                 views: setup.views,
             },
             router,
-            disk,
             commands,
             submissions,
             instance: watch::Sender::default(),
@@ -151,8 +155,9 @@ impl MapHandle {
             shared(),
             tasks.clone(),
             setup.seeds,
-            RecoveredLog::from_file(found),
-            directory.map(|directory| directory.set_aside),
+            found,
+            affiliation,
+            disk,
         );
         tasks.spawn_essential("founding", driver.run(command_queue));
         tasks.spawn_essential("map member", MemberTask::new(shared(), applicant).run());
@@ -177,8 +182,9 @@ impl MapHandle {
         self.0.submit(map, record, false);
     }
 
-    /// Removes members that an operator has declared to be gone for good. Without a coordinator,
-    /// this lets the other nodes found the map again. Like a record, the request may get lost.
+    /// Gives up these nodes, or only their missing directories if they are running, and accepts the
+    /// loss. Without a coordinator, this lets the other nodes bootstrap again. Like a record, the
+    /// request may get lost.
     pub fn force_removal(&self, nodes: BTreeSet<NodeId>) {
         let standing = self.0.standing.borrow().clone();
         // Go by the last confirmation, not by `standing.coordinator`: a coordinator that has lost
@@ -186,24 +192,31 @@ impl MapHandle {
         if self.0.confirmed_at.borrow().is_none() {
             return drop(self.0.commands.try_send(Command::Force(nodes)));
         }
-        let removal = |node| standing.map.removal(node, Removal::Ordered);
-        (nodes.iter().filter_map(removal)).for_each(|record| self.submit(record));
+        let (view, unix_ms) = (self.0.network.view(), self.0.router.unix_ms());
+        for node in nodes {
+            let is_running = view
+                .member(&node)
+                .is_some_and(|member| member.state != MemberState::Down);
+            for record in standing.map.loss_acceptances(&node, is_running, unix_ms) {
+                self.submit(record);
+            }
+        }
     }
 
-    /// Tells the map that this node drains.
-    pub fn begin_drain(&self) {
+    /// Lets the first bootstrap proceed without the missing nodes. The request may get lost.
+    pub fn proceed_with_bootstrap(&self) {
+        drop(self.0.commands.try_send(Command::Bootstrap));
+    }
+
+    /// Tells the map that this node is leaving for good.
+    pub fn begin_leaving(&self) {
         self.depart(Departure::Drains);
     }
 
-    /// At the end of a drain that has begun at `since`, gives up this node's vote, and removes it
-    /// from the map unless it `restarts`. Does neither if no other member stays, or if there is no
-    /// majority.
-    pub async fn leave(
-        &self,
-        since: std::time::Instant,
-        deadline: std::time::Instant,
-        restarts: bool,
-    ) {
+    /// At the end of a drain that has begun at `since`, hands over the leadership. After
+    /// [`Self::begin_leaving`], also gives up this node's vote and removes it from the map. Does
+    /// nothing if no other member stays, or if there is no majority.
+    pub async fn leave(&self, since: std::time::Instant, deadline: std::time::Instant) {
         let (me, mut standings) = (self.0.router.me(), self.standings());
         let deadline = Instant::from_std(deadline).min(Instant::now() + LEAVE_MAX);
         let is_futile = |standing: &Standing| {
@@ -213,6 +226,14 @@ impl MapHandle {
         };
         if is_futile(&standings.borrow()) {
             return;
+        }
+        if *self.0.departure.borrow() < Departure::Drains {
+            self.depart(Departure::Restarts);
+            let has_successor =
+                standings.wait_for(|now| now.coordinator.as_ref().is_some_and(|node| node != me));
+            return drop(
+                timeout_at(deadline.min(Instant::now() + STEP_DOWN_MAX), has_successor).await,
+            );
         }
         sleep_until(deadline.min(Instant::from_std(since) + DRAIN_MIN)).await;
         let leaving = async {
@@ -225,9 +246,6 @@ impl MapHandle {
                     .wait_for(|now| has_no_vote(now) || is_futile(now))
                     .await,
             );
-            if restarts {
-                return;
-            }
             self.depart(Departure::RemovesItself);
             drop(
                 standings

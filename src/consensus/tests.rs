@@ -17,7 +17,7 @@ use crate::map::founding::{
 };
 use crate::map::tests::node;
 use crate::map::voters::{Electorate, Voter};
-use crate::map::{Holder, MapId, PartitionMap, Record, Token};
+use crate::map::{Holder, MapId, PartitionMap, Record, Token, tokens_with};
 use crate::storage::map_files::{Condition, SavedLog};
 use crate::wire::Wire;
 use crate::wire::proto::map::saved::Kind;
@@ -108,6 +108,8 @@ fn report() -> Report {
         leads: true,
         has_coordinator: true,
         is_stalled: true,
+        awaits_nodes: true,
+        tokens: tokens_with(&[], Token(10)),
     }
 }
 
@@ -172,6 +174,7 @@ fn requests() -> Vec<Request> {
         token: Token(10),
         holder: Some(Holder(11)),
         resigns: true,
+        is_temporary: true,
     };
     let others = [
         Request::RenewLease(MAP, lease_request),
@@ -189,6 +192,7 @@ fn replies() -> Vec<Reply> {
             ballot: BALLOT,
             voter: voter("b"),
             process: Generation(302),
+            tokens: tokens_with(&[], Token(10)),
             log: Some(snapshot()),
             accepted: Some(proposed()),
         }),
@@ -301,4 +305,14 @@ fn entries_that_a_leaders_snapshot_has_overruled_are_not_kept() {
     log.applied.head.position = position(3, 5);
     assert_eq!(log.head().position, position(3, 5));
     assert!(log.compacted().entries.is_empty());
+}
+
+#[test]
+fn a_paused_voter_keeps_its_vote_and_its_later_entries_when_it_catches_up() {
+    let log = recovered(file()).log.unwrap();
+    let mut committed = snapshot();
+    committed.head.position = position(2, 5);
+    let resumed = log.caught_up(committed.clone()).caught_up(snapshot());
+    assert_eq!(resumed.head().position, position(2, 6));
+    assert_eq!((resumed.vote, resumed.applied), (vote(), committed));
 }

@@ -2,12 +2,10 @@
 
 use std::sync::Arc;
 
-use super::{Holder, Join, MapMember, PartitionMap, Record, Removal, Token};
+use super::{
+    DirectoryToken, Holder, Join, MapMember, PartitionMap, Record, Removal, Token, tokens_with,
+};
 use crate::id::{Generation, NodeId};
-
-/// Maximum number of tokens in a data directory. It has more than two only if processes end before
-/// they have joined.
-pub const TOKENS_MAX: usize = 64;
 
 /// The resources of a process that no other process can use at the same time: its address and its
 /// data directory.
@@ -36,12 +34,12 @@ pub struct Applicant {
     pub process: Generation,
     /// Must be in the data directory before the process joins, or the next process is a new holder.
     pub token: Token,
-    /// The tokens that an intact data directory had, the oldest first. Empty otherwise.
-    pub inherited: Vec<Token>,
+    /// The tokens that the data directory had at startup, oldest first.
+    pub inherited: Vec<DirectoryToken>,
     pub resources: ExclusiveResources,
     pub has_disk: bool,
     pub had_copies: bool,
-    /// The process drains.
+    /// The process is leaving for good.
     pub is_leaving: bool,
     /// The drain is over, and the process asks to be removed.
     pub has_drained: bool,
@@ -94,14 +92,7 @@ impl Applicant {
 
     /// Returns the tokens that the data directory should have: each one that the map may have for
     /// this node.
-    pub fn tokens(&self) -> Vec<Token> {
-        let mut tokens = self.inherited.clone();
-        if tokens.len() >= TOKENS_MAX {
-            // Keep the first token, which is known to have joined, and the newest ones. Those in
-            // between probably never joined.
-            tokens.drain(1..=tokens.len() + 1 - TOKENS_MAX);
-        }
-        tokens.push(self.token);
-        tokens
+    pub fn tokens(&self) -> Vec<DirectoryToken> {
+        tokens_with(&self.inherited, self.token)
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, LazyLock};
 
-use super::{Holder, MapMember, Stamp};
+use super::{DirectoryId, Holder, MapMember, Stamp};
 use crate::id::NodeId;
 use crate::ring::PartitionId;
 use crate::store::{EpochId, Offset, Process};
@@ -22,6 +22,7 @@ pub struct Owner {
 pub struct NamedCopy {
     /// The node of the holder. When the holder is gone, this node may still have most of the copy.
     pub node: NodeId,
+    pub directory: DirectoryId,
     pub holder: Holder,
     /// 0 for an in-sync copy. A stand-in has the operations from this offset on.
     pub first: Offset,
@@ -32,6 +33,20 @@ impl NamedCopy {
     pub fn is_in_sync(&self) -> bool {
         self.first == 0
     }
+
+    fn to_former(&self) -> FormerReplica {
+        FormerReplica {
+            node: self.node.clone(),
+            directory: self.directory,
+        }
+    }
+}
+
+/// A replica that an entry no longer names, but may still need; see [`Entry::former`].
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FormerReplica {
+    pub node: NodeId,
+    pub directory: DirectoryId,
 }
 
 /// A copy that an owner wants its entry to name; see [`NamedCopy`].
@@ -55,8 +70,8 @@ pub struct Entry {
     /// The in-sync copies and the stand-ins. Their holders may be gone.
     pub named: Vec<NamedCopy>,
     /// Nodes that may have the partition although they are not named: those that have left the
-    /// entry while it has a stand-in, and all that a map in doubt has named.
-    pub former: Vec<NodeId>,
+    /// entry while it has a stand-in, and all that may have had it under a map in doubt.
+    pub former: Vec<FormerReplica>,
     /// False until the partition has had its first copy.
     pub has_past: bool,
     /// The last epoch in which the partition has begun again after a loss.
@@ -86,7 +101,21 @@ impl Entry {
 
     /// Returns true if this node may have a copy from which the partition could be rebuilt.
     pub fn mentions(&self, node: &NodeId) -> bool {
-        self.named.iter().any(|copy| copy.node == *node) || self.former.contains(node)
+        self.named.iter().any(|copy| copy.node == *node) || self.has_former(node)
+    }
+
+    /// Returns true if this node has one of the [former replicas](Self::former).
+    pub fn has_former(&self, node: &NodeId) -> bool {
+        self.former.iter().any(|former| former.node == *node)
+    }
+
+    /// Like [`Self::mentions`], for one data directory of a node.
+    pub fn refers_to(&self, directory: DirectoryId) -> bool {
+        self.named.iter().any(|copy| copy.directory == directory)
+            || self
+                .former
+                .iter()
+                .any(|former| former.directory == directory)
     }
 
     /// Returns the change that is meant for this very state of the entry.
@@ -148,6 +177,7 @@ pub(super) struct MapContext<'a> {
     /// The stamp of the map with this record.
     pub stamp: Stamp,
     pub members: &'a BTreeMap<NodeId, MapMember>,
+    pub missing: &'a [(NodeId, MapMember)],
     /// A holder that is gone may still run under its lease.
     pub awaits_leases: bool,
 }
@@ -159,6 +189,16 @@ impl<'a> MapContext<'a> {
 
     fn is_gone(&self, copy: &NamedCopy) -> bool {
         self.member(copy.holder).is_none()
+    }
+
+    fn missing(&self) -> impl Iterator<Item = DirectoryId> {
+        self.missing.iter().map(|(_, member)| member.directory)
+    }
+
+    /// Returns true unless the directory was given up, or was the memory of a process that exited.
+    fn may_exist(&self, directory: DirectoryId) -> bool {
+        let present = self.members.values().map(|member| member.directory);
+        present.chain(self.missing()).any(|id| id == directory)
     }
 }
 
@@ -203,14 +243,16 @@ impl Entries {
 
     /// Returns the entries with which a later generation begins. Every partition needs a new
     /// election, because its owner may have an open proposal that only the old generation knew. A
-    /// map that is not exact may name the wrong copies, so it names none.
-    pub(super) fn refounded(&self, stamp: Stamp, is_exact: bool) -> Self {
+    /// map that is not exact may name the wrong copies, so it names none, and any of the `disks`
+    /// may have the newest one.
+    pub(super) fn refounded(&self, stamp: Stamp, is_exact: bool, disks: &[FormerReplica]) -> Self {
         let refounded = |old: &Arc<Entry>| {
             let mut entry = Entry::clone(old);
             (entry.owner, entry.version) = (None, stamp.index);
             if !is_exact {
                 let named = std::mem::take(&mut entry.named);
-                entry.former.extend(named.into_iter().map(|copy| copy.node));
+                entry.former.extend(named.iter().map(NamedCopy::to_former));
+                entry.former.extend_from_slice(disks);
                 entry.former.sort();
                 entry.former.dedup();
                 entry.has_past = true;
@@ -249,8 +291,10 @@ fn changed(
         EntryChangeKind::Name(copies) => {
             let owner = old.owner?.holder;
             let named = |copy: &ProposedCopy| {
+                let (node, member) = map.member(copy.holder)?;
                 Some(NamedCopy {
-                    node: map.member(copy.holder)?.0.clone(),
+                    node: node.clone(),
+                    directory: member.directory,
                     holder: copy.holder,
                     first: copy.first,
                 })
@@ -262,27 +306,33 @@ fn changed(
             }
             // While there is a stand-in, remember the nodes that were in sync before (rule 8).
             let has_stand_in = new.stand_ins().next().is_some();
-            let before = old.in_sync().map(|copy| &copy.node).chain(&old.former);
-            let has_left = |node: &&NodeId| !new.in_sync().any(|copy| copy.node == **node);
-            let former = before.filter(|node| has_stand_in && map.members.contains_key(*node));
-            let mut former: Vec<NodeId> = former.filter(has_left).cloned().collect();
+            let mut former = old.former.clone();
+            former.extend(old.in_sync().map(NamedCopy::to_former));
+            former.retain(|former| {
+                let is_back = new.in_sync().any(|copy| copy.directory == former.directory);
+                has_stand_in && !is_back && map.may_exist(former.directory)
+            });
             former.sort();
             former.dedup();
             new.former = former;
         }
         EntryChangeKind::Rebuilt { is_loss } => {
             let holder = old.owner?.holder;
-            // A loss needs all in-sync copies gone, and their leases over (rules 10 and 11).
+            // A loss needs all in-sync copies gone, their leases over, and no missing directory
+            // that could have more data (rules 10 and 11).
             // Without a loss the partition must be new, or a stand-in must have had the last
             // operations (rule 9).
             let is_allowed = if *is_loss {
-                old.in_sync().all(|copy| map.is_gone(copy)) && !map.awaits_leases
+                old.in_sync().all(|copy| map.is_gone(copy))
+                    && !map.awaits_leases
+                    && !map.missing().any(|directory| old.refers_to(directory))
             } else {
                 !old.has_past || old.stand_ins().any(|copy| !map.is_gone(copy))
             };
-            let (node, _) = map.member(holder).filter(|_| is_allowed)?;
+            let (node, member) = map.member(holder).filter(|_| is_allowed)?;
             new.named = vec![NamedCopy {
                 node: node.clone(),
+                directory: member.directory,
                 holder,
                 first: 0,
             }];

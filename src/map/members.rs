@@ -6,11 +6,29 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{ExclusiveResources, Holder, MapMember, PartitionMap, Stamp, Token};
+use super::{
+    Coverage, DirectoryId, DirectoryToken, ExclusiveResources, Holder, MapMember, PartitionMap,
+    Provenance, Stamp, Token, tokens_with,
+};
 use crate::id::{Generation, NodeId};
 
 /// Maximum number of members of a map. A further node cannot join until one is removed.
 pub const MEMBERS_MAX: usize = 1024;
+/// Number of accepted losses that a map remembers. The directory of an older one can rejoin.
+pub const LOSSES_MAX: usize = 64;
+
+/// A member or a missing directory that an operator has given up.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AcceptedLoss {
+    pub node: NodeId,
+    /// Its last record, by which the directory is recognized if it returns.
+    pub member: MapMember,
+    /// The generation of the map at that time.
+    pub generation: u32,
+    pub unix_ms: u64,
+    /// Number of partitions that still counted on it for a replica.
+    pub partitions: usize,
+}
 
 /// The request of a process to be the member with its `--id`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,9 +36,8 @@ pub struct Join {
     pub node: NodeId,
     pub process: Generation,
     pub token: Token,
-    /// The tokens of the earlier processes of this data directory, if this process has all their
-    /// copies.
-    pub inherited: Vec<Token>,
+    /// The tokens of the earlier processes of this data directory.
+    pub inherited: Vec<DirectoryToken>,
     pub resources: ExclusiveResources,
     pub has_disk: bool,
     pub had_copies: bool,
@@ -48,7 +65,7 @@ pub enum MapMemberChange {
     Rejoined,
     /// A later process has joined as the same holder.
     Restarted,
-    /// A process has joined as a new holder, so this one is gone.
+    /// A process has joined as a new holder, in place of this one.
     Replaced {
         gone: Holder,
     },
@@ -57,6 +74,8 @@ pub enum MapMemberChange {
         gone: Holder,
         reason: Removal,
     },
+    /// An operator has given up the member, or one of its missing directories.
+    Lost,
     /// The member has been absent for so long.
     Absent(Duration),
     /// The member is no longer absent.
@@ -77,13 +96,33 @@ impl fmt::Display for MapMemberChange {
                 Removal::Ordered => "is removed by an operator",
             },
             Self::Absent(time) => return write!(f, "has been absent for {}s", time.as_secs()),
+            Self::Lost => "was given up by an operator, who accepts the loss of its data",
             Self::Back => "is back",
         })
     }
 }
 
-/// Applies a [`Join`]. The process keeps the member's holder only if it has all of that holder's
-/// copies.
+/// Returns the last member record of the directory that a joining process runs on, or `None` if the
+/// map does not know the directory.
+fn recognize<'a>(
+    map: &'a PartitionMap,
+    node: &'a NodeId,
+    provenance: Provenance<'_>,
+) -> Option<&'a MapMember> {
+    let current = map.members.get(node);
+    let mut known = map.directories_of(node);
+    let same = known.find(|known| provenance.is_directory_of(known));
+    let replaced = if provenance.is_restored() {
+        map.missing_of(node).next().or(current)
+    } else {
+        // After a whole cluster was restored from snapshots, the bootstrap has already counted them
+        // in place of their originals.
+        current.filter(|member| !member.has_joined && provenance.coverage(member).is_some())
+    };
+    same.or(replaced)
+}
+
+/// Applies a [`Join`]. The process keeps an earlier holder only if it has all of that holder's data.
 pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MapMemberChange> {
     let (before, index) = (map.members.get(&join.node), map.stamp.index);
     // A late record would bring back a process that has since been replaced or removed.
@@ -91,51 +130,62 @@ pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MapMemberChang
     if join.seen.map != map.stamp.map || join.seen.index < version {
         return None;
     }
+    let provenance = Provenance {
+        tokens: &tokens_with(&join.inherited, join.token),
+        voter_tag: join.resources.directory,
+    };
+    let same_process = before.filter(|member| member.token == join.token);
+    let is_duplicate =
+        same_process.is_some_and(|member| member.has_joined && member.process >= join.process);
+    let is_full = before.is_none() && map.members.len() >= MEMBERS_MAX;
+    if is_duplicate || is_full || map.loss_of(&join.node, provenance).is_some() {
+        return None;
+    }
+    let known = recognize(map, &join.node, provenance);
+    let intact = known.filter(|known| provenance.coverage(known) == Some(Coverage::Complete));
     // The index is a part of the number, so that a holder that is gone never returns, even if its
     // process does.
-    let new_holder = Holder(xxh3_64_with_seed(&index.to_le_bytes(), join.token.0));
-    let (holder, change) = match before {
-        None if map.members.len() >= MEMBERS_MAX => return None,
-        None => (new_holder, MapMemberChange::Added),
-        Some(member) if member.token == join.token => {
-            if member.has_joined && member.process >= join.process {
-                return None;
-            }
-            (member.holder, MapMemberChange::Rejoined)
-        }
-        // The token proves that this process is the later one, even if the clock was set back.
-        Some(member) if join.inherited.contains(&member.token) => {
-            (member.holder, MapMemberChange::Restarted)
-        }
-        // A process with an earlier start is refused, unless it has the member's address or
-        // directory. That also proves that it is the later one.
-        Some(member)
-            if join.process < member.process && !join.resources.excludes(&member.resources) =>
-        {
-            return None;
-        }
-        Some(member) => {
-            // The old process may still run somewhere else, under its lease (rule 11).
-            if !join.resources.excludes(&member.resources) {
-                map.awaits_leases = Some(index);
-            }
-            let gone = member.holder;
-            (new_holder, MapMemberChange::Replaced { gone })
-        }
-    };
+    let new_id = xxh3_64_with_seed(&index.to_le_bytes(), join.token.0);
+    let is_restored = intact.is_none()
+        && known.is_some_and(|known| {
+            !known.has_joined && known.resources.directory != join.resources.directory
+        });
     let member = MapMember {
         process: join.process,
-        holder,
+        holder: intact.map_or(Holder(new_id), |intact| intact.holder),
+        directory: known.map_or(DirectoryId(new_id), |known| known.directory),
+        restored_in: is_restored
+            .then_some(map.stamp.map.generation)
+            .or(before.and_then(|before| before.restored_in)),
         has_disk: join.has_disk,
         had_copies: join.had_copies,
-        is_leaving: before.is_some_and(|member| member.token == join.token && member.is_leaving),
+        is_leaving: same_process.is_some_and(|member| member.is_leaving),
         has_joined: true,
         token: join.token,
         resources: join.resources.clone(),
         absent: Duration::ZERO,
         version: index,
     };
-    map.members.insert(join.node.clone(), member);
+    let change = match before {
+        None => MapMemberChange::Added,
+        Some(_) if same_process.is_some() => MapMemberChange::Rejoined,
+        Some(before) if before.holder == member.holder => MapMemberChange::Restarted,
+        Some(before) => {
+            // The old process may still run somewhere else, under its lease (rule 11).
+            if !join.resources.excludes(&before.resources) {
+                map.awaits_leases = Some(index);
+            }
+            MapMemberChange::Replaced {
+                gone: before.holder,
+            }
+        }
+    };
+    let directory = member.directory;
+    let before = map.members.insert(join.node.clone(), member);
+    map.missing
+        .extend(before.map(|before| (join.node.clone(), before)));
+    map.missing
+        .retain(|(_, missing)| missing.directory != directory);
     Some(change)
 }
 
@@ -176,9 +226,36 @@ pub(super) fn remove(
         // may it while an entry still names its copies.
         return None;
     }
-    map.members.remove(node);
+    map.missing.extend(map.members.remove_entry(node));
     map.last_removal = map.stamp.index;
     Some(MapMemberChange::Removed { gone, reason })
+}
+
+/// Gives up the member or the missing directory of a node that has this version.
+pub(super) fn accept_loss(
+    map: &mut PartitionMap,
+    node: &NodeId,
+    version: u64,
+    unix_ms: u64,
+) -> Option<MapMemberChange> {
+    remove(map, node, version, Removal::Ordered);
+    let mut missing = map.missing.iter();
+    let position = missing.position(|(id, member)| id == node && member.version == version)?;
+    let (node, member) = map.missing.remove(position);
+    let entries = map.entries.all.iter();
+    if map.losses.len() >= LOSSES_MAX {
+        map.losses.remove(0);
+    }
+    map.losses.push(AcceptedLoss {
+        node,
+        generation: map.stamp.map.generation,
+        unix_ms,
+        partitions: entries
+            .filter(|entry| entry.refers_to(member.directory))
+            .count(),
+        member,
+    });
+    Some(MapMemberChange::Lost)
 }
 
 /// Records for how long a member has been absent.

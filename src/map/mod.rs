@@ -9,6 +9,8 @@
 //! | | |
 //! | --- | --- |
 //! | `members` | the records about members, and what they do to the map |
+//! | `directory` | how the map recognizes a data directory |
+//! | `identity` | the cluster ID, and which peers a node rejects |
 //! | `entries` | what the map says about each partition, and how that changes |
 //! | `applicant` | which of these records a process submits about itself |
 //! | `coordinator`, `elections` | which records the coordinator submits |
@@ -17,11 +19,13 @@
 
 mod applicant;
 mod coordinator;
+mod directory;
 mod elections;
 mod entries;
 #[cfg(test)]
 pub(crate) mod fixture;
 pub mod founding;
+pub mod identity;
 mod members;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -32,13 +36,16 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use self::applicant::{Applicant, ExclusiveResources, TOKENS_MAX};
+pub use self::applicant::{Applicant, ExclusiveResources};
 pub use self::coordinator::{Coordinator, LEASE, LEASES_OVER};
-pub use self::entries::{
-    Entries, EntriesSummary, Entry, EntryChange, EntryChangeKind, EntryChanges, NamedCopy, Owner,
-    ProposedCopy, Reason,
+pub use self::directory::{
+    Coverage, DirectoryId, DirectoryToken, Provenance, TOKENS_MAX, tokens_with,
 };
-pub use self::members::{Join, MEMBERS_MAX, MapMemberChange, Removal};
+pub use self::entries::{
+    Entries, EntriesSummary, Entry, EntryChange, EntryChangeKind, EntryChanges, FormerReplica,
+    NamedCopy, Owner, ProposedCopy, Reason,
+};
+pub use self::members::{AcceptedLoss, Join, LOSSES_MAX, MEMBERS_MAX, MapMemberChange, Removal};
 use crate::id::{Generation, NodeId};
 
 /// Names one generation of the map. Each founding begins one.
@@ -75,10 +82,13 @@ pub struct MapMember {
     /// The start of the last process that has joined, as gossip has it.
     pub process: Generation,
     pub holder: Holder,
+    pub directory: DirectoryId,
+    /// The generation in which a copy of the directory took the place of the original, if one did.
+    pub restored_in: Option<u32>,
     pub has_disk: bool,
     /// The process had copies of partitions when it joined.
     pub had_copies: bool,
-    /// The process drains, and no longer counts for `--min-copies auto`.
+    /// The process is leaving for good, and no longer counts for `--min-copies auto`.
     pub is_leaving: bool,
     /// The process has joined this generation of the map, and not only an earlier one.
     pub has_joined: bool,
@@ -97,14 +107,23 @@ pub struct MapMember {
 pub enum Record {
     /// A process becomes the member with its `--id`.
     Join(Join),
-    /// A member has begun to drain.
+    /// A member has begun to leave for good. A restart needs no record.
     Leaving { node: NodeId, version: u64 },
-    /// A member no longer belongs to the cluster, and its holder is gone.
+    /// A member no longer belongs to the cluster. Partitions that need its directory keep waiting.
     Remove {
         node: NodeId,
         version: u64,
         reason: Removal,
     },
+    /// An operator gives up the member or the missing directory with this version, and accepts the
+    /// loss of whatever only it has.
+    AcceptLoss {
+        node: NodeId,
+        version: u64,
+        unix_ms: u64,
+    },
+    /// The cluster has accepted its first write.
+    Established,
     /// A member has been absent for so long, or is back if the time is zero. The next coordinator
     /// counts on from there.
     Absence {
@@ -127,6 +146,7 @@ pub enum MapChange {
         change: MapMemberChange,
     },
     LeasesOver,
+    Established,
     Entries(EntriesSummary),
 }
 
@@ -135,6 +155,7 @@ impl fmt::Display for MapChange {
         match self {
             Self::Member { node, change } => write!(f, "{node} {change}"),
             Self::Entries(summary) => summary.fmt(f),
+            Self::Established => f.write_str("the cluster has accepted its first write"),
             Self::LeasesOver => f.write_str("the leases of all former holders have ended"),
         }
     }
@@ -144,10 +165,17 @@ impl fmt::Display for MapChange {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PartitionMap {
     pub stamp: Stamp,
-    /// The name of the first generation. All generations that descend from it have the same one.
+    /// The cluster ID: a random number from the first bootstrap.
     pub cluster: u64,
-    /// A holder that no member has is *gone*.
+    /// The cluster has accepted a write, so it never dissolves.
+    pub is_established: bool,
+    /// A holder that is neither here nor in `missing` is *gone*.
     pub members: BTreeMap<NodeId, MapMember>,
+    /// Data directories whose node was removed or came back with another one, as their last member
+    /// records. Each stays until it returns, no entry refers to it, or an operator gives it up.
+    pub missing: Vec<(NodeId, MapMember)>,
+    /// The last [`LOSSES_MAX`] losses that operators accepted, oldest first.
+    pub losses: Vec<AcceptedLoss>,
     /// The index of the last record that has ended a holder which may still have a lease. `None`
     /// when all such leases are over.
     pub awaits_leases: Option<u64>,
@@ -181,7 +209,19 @@ impl PartitionMap {
         for member in map.members.values_mut() {
             (member.has_joined, member.version) = (false, index);
         }
-        map.entries = self.entries.refounded(map.stamp, is_exact);
+        let missing = self.missing.iter().map(|(node, member)| (node, member));
+        let disks = self
+            .members
+            .iter()
+            .chain(missing)
+            .filter(|(_, member)| member.has_disk);
+        let disks: Vec<_> = disks
+            .map(|(node, member)| FormerReplica {
+                node: node.clone(),
+                directory: member.directory,
+            })
+            .collect();
+        map.entries = self.entries.refounded(map.stamp, is_exact, &disks);
         if !is_exact && self.members.len() > 1 {
             // The missing records may have named holders that this map does not know, and those may
             // still have leases. That cannot happen with a single member: its last process must
@@ -195,6 +235,18 @@ impl PartitionMap {
     /// nothing but the index.
     pub fn apply(&mut self, record: &Record) -> Option<MapChange> {
         self.stamp.index += 1;
+        let change = self.change(record);
+        let entries = &self.entries.all;
+        self.missing.retain(|(_, member)| {
+            member.has_disk
+                && entries
+                    .iter()
+                    .any(|entry| entry.refers_to(member.directory))
+        });
+        change
+    }
+
+    fn change(&mut self, record: &Record) -> Option<MapChange> {
         let (node, change) = match record {
             Record::Join(join) => (&join.node, members::join(self, join)),
             Record::Leaving { node, version } => (node, members::leave(self, node, *version)),
@@ -208,10 +260,20 @@ impl PartitionMap {
                 version,
                 absent,
             } => (node, members::note_absence(self, node, *version, *absent)),
+            Record::AcceptLoss {
+                node,
+                version,
+                unix_ms,
+            } => (node, members::accept_loss(self, node, *version, *unix_ms)),
+            Record::Established => {
+                let was_established = std::mem::replace(&mut self.is_established, true);
+                return (!was_established).then_some(MapChange::Established);
+            }
             Record::Entries(changes) => {
                 let context = entries::MapContext {
                     stamp: self.stamp,
                     members: &self.members,
+                    missing: &self.missing,
                     awaits_leases: self.awaits_leases.is_some(),
                 };
                 let summary = self.entries.apply(context, changes);
@@ -261,6 +323,37 @@ impl PartitionMap {
         })
     }
 
+    /// Returns the records that give up the missing directories of a node, and the member itself
+    /// unless it `stays`.
+    pub fn loss_acceptances(&self, node: &NodeId, stays: bool, unix_ms: u64) -> Vec<Record> {
+        let member = self.members.get(node).filter(|_| !stays);
+        let record = |lost: &MapMember| Record::AcceptLoss {
+            node: node.clone(),
+            version: lost.version,
+            unix_ms,
+        };
+        self.missing_of(node).chain(member).map(record).collect()
+    }
+
+    /// Returns the missing directories of a node, oldest first.
+    pub fn missing_of(&self, node: &NodeId) -> impl Iterator<Item = &MapMember> {
+        let missing = self.missing.iter().filter(move |(id, _)| id == node);
+        missing.map(|(_, member)| member)
+    }
+
+    /// Returns the current directory of a node, and then its missing ones.
+    pub fn directories_of(&self, node: &NodeId) -> impl Iterator<Item = &MapMember> {
+        let current = self.members.get(node).into_iter();
+        current.chain(self.missing_of(node))
+    }
+
+    /// Returns the accepted loss by which a data directory was forced out, if it was.
+    fn loss_of(&self, node: &NodeId, provenance: Provenance<'_>) -> Option<&AcceptedLoss> {
+        self.losses.iter().find(|loss| {
+            loss.node == *node && loss.member.has_disk && provenance.is_directory_of(&loss.member)
+        })
+    }
+
     /// Returns true if the cluster goes on without `node`: another member has joined, and does not
     /// drain.
     pub fn goes_on_without(&self, node: &NodeId) -> bool {
@@ -285,4 +378,36 @@ pub struct Standing {
     /// copies that it had before belong to another history. [`PartitionMap::cluster`] does not
     /// always show that, because two rival maps may have a common ancestor.
     pub maps_given_up: u32,
+    pub obstacles: Obstacles,
+}
+
+impl Standing {
+    /// Compares everything but the map and the lease.
+    pub fn has_same_role(&self, other: &Self) -> bool {
+        self.holder == other.holder
+            && self.coordinator == other.coordinator
+            && self.voters == other.voters
+            && self.maps_given_up == other.maps_given_up
+            && self.obstacles == other.obstacles
+    }
+}
+
+/// What keeps a node from bootstrapping or voting, for operators.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Obstacles {
+    /// Before the first bootstrap: the seed addresses that have not responded.
+    pub missing_seeds: Vec<String>,
+    /// Before the first bootstrap: how many more nodes `--min-members` requires.
+    pub missing_members: usize,
+    /// Without a quorum: the members that are running without their data directories.
+    pub without_directory: Vec<NodeId>,
+    /// This node cannot write its Raft log, so it does not vote.
+    pub has_failed_log: bool,
+}
+
+impl Obstacles {
+    /// Returns true if the first bootstrap is waiting for other nodes.
+    pub fn awaits_bootstrap(&self) -> bool {
+        !self.missing_seeds.is_empty() || self.missing_members > 0
+    }
 }

@@ -102,7 +102,6 @@ fn a_holder_stays_only_with_a_directory_that_has_the_last_token() {
     let replaced = MapMemberChange::Replaced { gone: holder };
     assert_eq!(step(&mut map, &old_copy), Some(replaced));
     assert_ne!(old_copy.holder(&map), Some(holder));
-    assert_eq!(step(&mut map, &last), None, "an older process");
 }
 
 #[test]

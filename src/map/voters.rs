@@ -85,6 +85,8 @@ pub enum Health {
     Answering,
     /// It has not answered lately, but may only be slow.
     Late,
+    /// A voter that is down or cannot write, but is expected back with its log.
+    Away,
     Dead,
 }
 
@@ -103,8 +105,8 @@ pub enum Eligibility {
 /// Returns the next voters, or `None` if the `present` ones should stay. `candidates` has all of
 /// these, too.
 ///
-/// A new set has only nodes that have just answered, because a change cannot be taken back until
-/// its set has committed it.
+/// A majority of the new set has just responded, because a change cannot be undone until that set
+/// has committed it.
 pub fn choose_voters(
     present: &BTreeSet<Voter>,
     candidates: &[Candidate],
@@ -118,9 +120,18 @@ pub fn choose_voters(
     if order.iter().any(|voter| voter.health == Health::Late) {
         return None;
     }
-    // The voters come first, so that a learner replaces one only if that is better for the zones.
-    order.extend((learners.iter()).filter(|learner| learner.eligibility == Eligibility::Stays));
-    order.retain(|candidate| candidate.health == Health::Answering);
+    // Current voters come first, so that a learner replaces one only if that is better for the
+    // zones. That includes one voter that is away, so a restart moves no vote. Further ones yield
+    // to learners, or the next failure would cost the quorum.
+    let is_away = |candidate: &&Candidate| candidate.health == Health::Away;
+    let is_answering = |candidate: &&Candidate| candidate.health == Health::Answering;
+    let away: Vec<_> = order.iter().copied().filter(is_away).collect();
+    order.retain(is_answering);
+    order.extend(away.first());
+    let staying = learners
+        .into_iter()
+        .filter(|learner| learner.eligibility == Eligibility::Stays);
+    order.extend(staying.filter(is_answering));
     let mut in_zone = Vec::new();
     // `spread` takes cubic time, so shorten its input. No zone can get more than `VOTERS_MAX`
     // votes.
@@ -130,7 +141,11 @@ pub fn choose_voters(
         same.count() <= VOTERS_MAX
     });
     spread(&mut order, 0, |candidate| candidate.zone.as_ref());
+    order.extend(away.iter().skip(1));
     order.truncate(VOTERS_MAX);
+    while 2 * order.iter().copied().filter(is_answering).count() <= order.len() {
+        order.remove(order.iter().rposition(is_away)?);
+    }
     let is_new = |candidate: &&Candidate| !present.contains(&candidate.voter);
     // Do not remove a dead voter until another node can replace it. It does no harm, and it may
     // come back.
@@ -145,8 +160,8 @@ pub fn choose_voters(
 mod tests {
     use super::*;
 
-    /// A name begins with its zone, or with `n`. After it, `?` is late, `+` dead, `~` uncertain and
-    /// `!` retires.
+    /// A name begins with its zone, or with `n`. After it, `?` is late, `-` away, `+` dead, `~`
+    /// uncertain and `!` retires.
     fn candidate(text: &str) -> Candidate {
         Candidate {
             voter: Voter {
@@ -157,6 +172,7 @@ mod tests {
             zone: (!text.starts_with('n')).then(|| ZoneName::new(&text[..1]).unwrap()),
             health: match text {
                 _ if text.contains('?') => Health::Late,
+                _ if text.contains('-') => Health::Away,
                 _ if text.contains('+') => Health::Dead,
                 _ => Health::Answering,
             },
@@ -188,6 +204,14 @@ mod tests {
         assert_eq!(next("n1 n2 n3+", ""), "");
         assert_eq!(next("n1 n2 n3+", "n4"), "n1 n2 n4");
         assert_eq!(next("n1 n2 n3?", "n4"), "");
+    }
+
+    #[test]
+    fn a_voter_that_is_away_keeps_its_vote_unless_that_endangers_the_quorum() {
+        assert_eq!(next("n1 n2 n3 n4 n5-", "n6"), "");
+        assert_eq!(next("n1 n2 n3-", "n4"), "n1 n2 n3 n4");
+        assert_eq!(next("n1 n2 n3 n4- n5-", "n6 n7"), "n1 n2 n3 n4 n6");
+        assert_eq!(next("n1 n2! n3-", ""), "n1");
     }
 
     #[test]

@@ -83,6 +83,16 @@ readings! {
         gauge min_copies: usize,
         /// 1 while this node has a lease, which a coordinator gives only with a majority of the voters.
         gauge has_majority: bool,
+        /// Peers rejected in the last 30 seconds for another cluster ID or a forced removal.
+        gauge cluster_conflicts: usize,
+        /// 1 while the first bootstrap is waiting for seeds or for --min-members.
+        gauge awaits_bootstrap: bool,
+        /// Running nodes whose previous data directory the cluster is waiting for.
+        gauge missing_directories: usize,
+        /// Nodes or data directories whose loss an operator accepted in the last hour.
+        gauge recent_accepted_losses: usize,
+        /// 1 while this node's disk is full, hung or failing.
+        gauge disk_failed: bool,
         /// 1 if this node is the coordinator of the partition map.
         gauge is_coordinator: bool,
         /// Partitions of the whole cluster that have no live owner with an in-sync copy, as this node sees it.

@@ -76,9 +76,12 @@ impl DiskWatch {
             probation,
             commands,
         } = self;
-        let Some(state) = router.disk_state() else {
+        let Some(mut state) = router.disk_state() else {
             return;
         };
+        if state == DiskState::Working && router.topology().standing.obstacles.has_failed_log {
+            state = DiskState::Failed;
+        }
         let (now, before) = (router.clock().since_start(), probation.announced);
         let state = probation.update(now, state, !router.cluster.others_can_store());
         match (before, state) {

@@ -322,7 +322,7 @@ impl Node {
         tasks.spawn_essential("two voters", telling);
         if let Some(webhooks) = &self.parts.webhooks {
             for queue in 0..QUEUES {
-                let sending = Arc::clone(webhooks).send(queue);
+                let sending = Arc::clone(webhooks).send(Arc::clone(router), queue);
                 tasks.spawn_essential("webhooks", sending);
                 let sending = Arc::clone(webhooks).send_feed(Arc::clone(router), queue);
                 tasks.spawn_essential("feed", sending);
@@ -355,11 +355,17 @@ impl Node {
         let router = &self.parts.router;
         let database = Arc::new(Database::new(login, Arc::clone(router)));
         if let Some(requests) = locked(&self.parts.archive_requests).take() {
-            let archive = Archive::new(Arc::clone(&database), Arc::clone(router));
             let saved = (router.config.node.data_dir.clone()).map(|directory| {
                 Arc::new(ArchiveFile::new(directory, Arc::clone(router.counters()))) as _
             });
-            (self.tasks).spawn_essential("archive", archive.run(requests, saved));
+            let (database, router) = (Arc::clone(&database), Arc::clone(router));
+            self.tasks.spawn_essential("archive", async move {
+                // The archive knows a writer by its generation, which gossip may raise on joining.
+                while !router.cluster.has_joined() {
+                    tokio::time::sleep(TICK).await;
+                }
+                Archive::new(database, router).run(requests, saved).await;
+            });
         }
         if !router.config.node.postgres.outbox {
             return;
@@ -594,7 +600,9 @@ impl Node {
         let drain = self.drain.get_or_init(|| Drain::begin(Arc::clone(router)));
         let restarts = drain.restarts;
         tracing::info!(node = %self.ready.id, ?timeout, expected_back = restarts, "draining");
-        self.map.begin_drain();
+        if !drain.stays_member {
+            self.map.begin_leaving();
+        }
         let tell = async |input| drop(self.commands.send(Command::Input(input)).await);
         let left_the_ring = async {
             tell(Input::Drain {
@@ -627,7 +635,7 @@ impl Node {
             // would still count this node for their majority.
             let until = sessions_until.max(Instant::now() + step_timeout);
             tokio::select! {
-                () = self.map.leave(began, until, restarts) => break,
+                () = self.map.leave(began, until) => break,
                 () = drain.needed_again(sessions_until) => {}
             }
         }
@@ -658,6 +666,10 @@ impl MapWriter for MapHandle {
     fn force_out(&self, node: NodeId) {
         self.force_removal([node].into());
     }
+
+    fn bootstrap(&self) {
+        self.proceed_with_bootstrap();
+    }
 }
 
 /// Logs that two voters cannot survive a failure, each time that the cluster settles at two. Never returns.
@@ -667,7 +679,7 @@ async fn log_two_voters(node: NodeId, mut standings: watch::Receiver<Standing>) 
         tokio::time::sleep(TWO_VOTERS_GRACE).await;
         if has_two(&standings.borrow()) {
             tracing::info!(%node,
-                "a cluster of two stops storing when one node dies, until that is back or removed: it takes three to go on");
+                "a cluster of two accepts no writes while either node is down: it takes three to survive that");
         }
         drop(standings.wait_for(|standing| !has_two(standing)).await);
     }
@@ -689,9 +701,8 @@ fn start_map(
         views: gossip.views.subscribe(),
         seeds: gossip.seed_addresses(),
         directory: journal.map(|journal| Directory {
-            is_intact: journal.is_intact,
+            coverage: journal.coverage,
             had_copies: journal.had_copies,
-            set_aside: journal.set_aside(),
         }),
     };
     let _inside = thread.handle.enter();

@@ -63,8 +63,7 @@ impl Parts {
         let router = Router::new(view, settings, first_session, Arc::new(SystemClock));
 
         let (counters, gauges) = (router.counters(), Arc::<Gauges>::default());
-        let webhooks =
-            Webhooks::new(config, router.generation(), trust, counters, &gauges).map(Arc::new);
+        let webhooks = Webhooks::new(config, trust, counters, &gauges).map(Arc::new);
         let access_backend = AccessBackend::new(config, trust, counters).map(Arc::new);
         let relay = Arc::new(CommandRelay::new(config.limits.peer_queue_bytes_max));
         let router = router.with_hooks(Hooks {

@@ -1,12 +1,12 @@
 //! How many partitions are unavailable or being copied. One node computes this for operators, from
 //! its map and its view alone.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::placement::Placement;
 use super::step::HolderStatus;
 use crate::id::NodeId;
-use crate::map::{Entries, Entry};
+use crate::map::{Entry, PartitionMap};
 use crate::ring::view::View;
 
 /// Numbers of partitions.
@@ -15,8 +15,8 @@ pub struct Availability {
     pub total: usize,
     /// Those without a live owner that is in sync.
     pub unavailable: usize,
-    /// For each member that is absent, the number of unavailable partitions that wait for it. A
-    /// partition may wait for several members.
+    /// For each node, the number of unavailable partitions that wait for it or for its missing data
+    /// directory. A partition may wait for several nodes.
     pub waiting_for: BTreeMap<NodeId, usize>,
     /// For each live member, the number of available partitions of which the ring gives it a copy
     /// that is not in sync yet.
@@ -24,18 +24,17 @@ pub struct Availability {
 }
 
 impl Availability {
-    /// Counts the partitions. `placement` must be that of this view and of the map with these
-    /// entries.
-    pub fn new(view: &View, placement: &Placement, entries: &Entries) -> Self {
+    /// Counts the partitions. `placement` must be that of this view and this map.
+    pub fn new(view: &View, placement: &Placement, map: &PartitionMap) -> Self {
         let mut counts = Self::default();
         let members = &placement.holders;
         for partition in view.partitions.all() {
-            let entry = entries.of(partition);
+            let entry = map.entries.of(partition);
             counts.total += 1;
             if !is_served(entry, members) {
                 counts.unavailable += 1;
-                for member in awaited(entry, members) {
-                    *counts.waiting_for.entry(member.node.clone()).or_default() += 1;
+                for node in awaited(entry, members, map) {
+                    *counts.waiting_for.entry(node.clone()).or_default() += 1;
                 }
                 continue;
             }
@@ -59,21 +58,26 @@ fn is_served(entry: &Entry, members: &[HolderStatus]) -> bool {
     })
 }
 
-/// Returns the members for which an unavailable partition waits. There are none if it only waits
-/// for an election.
-fn awaited<'a>(entry: &Entry, members: &'a [HolderStatus]) -> Vec<&'a HolderStatus> {
-    let (live, away): (Vec<&HolderStatus>, Vec<&HolderStatus>) = (members.iter())
-        .filter(|member| entry.is_in_sync(member.holder))
-        .partition(|member| member.is_live);
-    if !live.is_empty() {
-        return Vec::new();
+/// Returns the nodes for which an unavailable partition waits. There are none if it only waits for
+/// an election.
+fn awaited<'a>(
+    entry: &Entry,
+    members: &'a [HolderStatus],
+    map: &'a PartitionMap,
+) -> BTreeSet<&'a NodeId> {
+    if members
+        .iter()
+        .any(|member| member.is_live && entry.is_in_sync(member.holder))
+    {
+        return BTreeSet::new();
     }
-    if !away.is_empty() {
-        return away;
-    }
-    // All in-sync copies are gone. The partition begins again once each node that may have a part
-    // of it has answered.
-    (members.iter())
-        .filter(|member| !member.is_live && entry.mentions(&member.node))
-        .collect()
+    let absent = members
+        .iter()
+        .filter(|member| !member.is_live && entry.mentions(&member.node));
+    let missing = map
+        .missing
+        .iter()
+        .filter(|(_, member)| entry.refers_to(member.directory));
+    let absent = absent.map(|member| &member.node);
+    absent.chain(missing.map(|(node, _)| node)).collect()
 }

@@ -110,7 +110,7 @@ impl<'a> Context<'a> {
 
     /// Returns true if a partition is unavailable and a failover will not help. That is so if this
     /// node has lost its majority, if the in-sync copies are absent, or if they are gone and a
-    /// member that may have a copy is absent.
+    /// member or a directory that may have a copy is absent.
     pub fn is_waiting(&self, partition: PartitionId) -> bool {
         let (entry, holders) = (self.map.entries.of(partition), &self.placement.holders);
         let in_sync = || {
@@ -122,7 +122,10 @@ impl<'a> Context<'a> {
             (self.view.member(&member.node)).is_none_or(|seen| seen.state == MemberState::Down)
         };
         let is_awaited = |member: &HolderStatus| entry.mentions(&member.node) && is_dead(member);
-        self.is_cut_off || (in_sync().all(is_dead) && holders.iter().any(is_awaited))
+        let mut missing = self.placement.missing.iter();
+        let awaits_directory = missing.any(|missing| entry.refers_to(*missing));
+        self.is_cut_off
+            || (in_sync().all(is_dead) && (awaits_directory || holders.iter().any(is_awaited)))
     }
 
     /// Returns the limits of a stream: those of the configuration, unless a rule gives it others.

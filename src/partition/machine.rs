@@ -476,6 +476,21 @@ impl<T> Partition<T> {
         self.tick(step);
     }
 
+    /// Continues under a new generation of this process. To the map that looks like a restart, so
+    /// the partition gets a new election.
+    pub(super) fn set_process(&mut self, step: &mut Step<'_, T>, me: Process) {
+        self.stop_owning(step);
+        self.me = me;
+    }
+
+    /// Drops the replicas, because this node joins another cluster, whose epochs must never be
+    /// compared with theirs. A node with a disk does that only if they are empty.
+    pub(super) fn leave_cluster(&mut self, step: &mut Step<'_, T>) {
+        self.stop_owning(step);
+        self.replica.stop_following();
+        (self.replica.copy, self.replica.former) = (None, None);
+    }
+
     /// Does the work that is due. Call it every 250 ms, unless the partition [is
     /// settled](Self::is_settled).
     pub fn tick(&mut self, step: &mut Step<'_, T>) {

@@ -736,7 +736,7 @@ impl<T> Owner<T> {
             .find(|member| member.holder == follower.holder);
         let if_behind = if self.awaited.contains(&follower.holder) {
             IfBehind::Refuse
-        } else if member.is_some_and(|member| entry.former.contains(&member.node)) {
+        } else if member.is_some_and(|member| entry.has_former(&member.node)) {
             IfBehind::KeepFormer
         } else {
             IfBehind::Fill

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::step::HolderStatus;
 use crate::config::MinCopies;
 use crate::id::ZoneName;
-use crate::map::{Holder, Standing};
+use crate::map::{DirectoryId, Holder, Standing};
 use crate::ring::view::{Intent, Member, MemberState, View};
 use crate::ring::{PartitionId, Partitions};
 use crate::store::Process;
@@ -61,6 +61,11 @@ pub struct Placement {
     pub(super) me: Option<Holder>,
     /// The members of the map.
     pub(super) holders: Vec<HolderStatus>,
+    pub(super) missing: Vec<DirectoryId>,
+    /// This process. Gossip raises its generation if the clock was set back since the last start.
+    pub(super) process: Option<Process>,
+    /// See [`Standing::maps_given_up`].
+    pub(super) maps_given_up: u32,
     /// The live members that are off the ring but still keep their copies, because they drain or
     /// cannot be replaced.
     draining: Vec<Process>,
@@ -94,6 +99,13 @@ impl Placement {
             replicas: 1,
             map: map.stamp.map.name,
             me: standing.holder,
+            missing: map
+                .missing
+                .iter()
+                .map(|(_, member)| member.directory)
+                .collect(),
+            process: view.me().map(Process::from),
+            maps_given_up: standing.maps_given_up,
             staying: map
                 .members
                 .values()

@@ -297,7 +297,14 @@ impl Rebuild {
             |member: &HolderStatus| entry.is_in_sync(member.holder) || is_awaited(member);
         let best = found.max_by_key(|found| (found.extent.rank(), is_own(found), !found.is_former));
         let is_loss = entry.has_past || best.is_some();
-        if members.holders.iter().any(may_return) || (is_loss && members.awaits_leases) {
+        let awaits_directory = members
+            .missing
+            .iter()
+            .any(|missing| entry.refers_to(*missing));
+        if awaits_directory
+            || members.holders.iter().any(may_return)
+            || (is_loss && members.awaits_leases)
+        {
             return Decision::Wait;
         }
         decision(best, is_loss)

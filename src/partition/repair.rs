@@ -77,7 +77,7 @@ fn expected_back<'a>(members: &Members<'a>, entry: &Entry) -> Vec<&'a HolderStat
     let is_awaited =
         entry.named.iter().any(leaves) || members.eligible_owners(entry).next().is_none();
     // Also fetch at once if this node is itself one that has come back, because it lacks little.
-    if is_awaited || entry.former.contains(&me.node) {
+    if is_awaited || entry.has_former(&me.node) {
         return Vec::new();
     }
     // If the ring does not want this node, it stands in for a live node that is too slow or still

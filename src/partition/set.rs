@@ -173,6 +173,8 @@ enum DiskWait {
 #[derive(Debug)]
 pub struct PartitionSet<T> {
     me: Process,
+    /// The value of [`crate::map::Standing::maps_given_up`] that the replicas belong to.
+    maps_given_up: u32,
     partitions: Partitions,
     /// This shard has the partitions `first`, `first + step`, and so on.
     first: usize,
@@ -235,6 +237,7 @@ impl<T> PartitionSet<T> {
         let all = ids.map(|id| Partition::new(id, me, Arc::clone(budget)));
         Self {
             me,
+            maps_given_up: 0,
             partitions,
             first,
             step,
@@ -488,7 +491,24 @@ impl<T> PartitionSet<T> {
         !Arc::ptr_eq(self.of(id).entry(), ctx.map.entries.of(id))
     }
 
+    /// Applies a change of this node's own identity to all partitions.
+    fn update_identity(&mut self, ctx: &Context<'_>) {
+        if let Some(me) = ctx.placement.process.filter(|me| *me != self.me) {
+            self.me = me;
+            for id in self.ids() {
+                self.change(ctx, id, |machine, step| machine.set_process(step, me));
+            }
+        }
+        if self.maps_given_up < ctx.placement.maps_given_up {
+            self.maps_given_up = ctx.placement.maps_given_up;
+            for id in self.ids() {
+                self.change(ctx, id, Partition::leave_cluster);
+            }
+        }
+    }
+
     fn update_partition(&mut self, ctx: &Context<'_>, id: PartitionId) {
+        self.update_identity(ctx);
         let (old, new) = (self.of(id).entry(), ctx.map.entries.of(id));
         let has_moved = (old.epoch, old.owner) != (new.epoch, new.owner);
         let owner = new.owner.map(|owner| owner.process);
@@ -666,6 +686,7 @@ fn members<'a>(
         map: ctx.placement.map,
         me: ctx.placement.me,
         holders: &ctx.placement.holders,
+        missing: &ctx.placement.missing,
         has_majority: ctx.has_majority,
         awaits_leases: ctx.placement.awaits_leases,
         preference,

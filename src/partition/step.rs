@@ -4,7 +4,7 @@ use super::message::{Attempt, ReplicaMessage};
 use super::transfers::ChunkPriority;
 use crate::error::Outcome;
 use crate::id::{NodeId, StreamKey, ZoneName};
-use crate::map::{Entry, EntryChange, Holder};
+use crate::map::{DirectoryId, Entry, EntryChange, Holder};
 use crate::ring::view::Intent;
 use crate::ring::zones::spread;
 use crate::store::{FeedFilter, Millis, Offset, Position, Process, Version};
@@ -50,8 +50,10 @@ pub struct Members<'a> {
     pub map: u64,
     /// This node's holder, once it has joined that generation.
     pub me: Option<Holder>,
-    /// All members of the map, this node included. Any other holder is gone.
+    /// All members of the map, this node included.
     pub holders: &'a [HolderStatus],
+    /// The data directories that may return; see [`crate::map::PartitionMap::missing`].
+    pub missing: &'a [DirectoryId],
     /// This node has a lease, and sees a majority of the voters. Otherwise it commits and confirms
     /// nothing.
     pub has_majority: bool,

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::stream::{self, StreamExt as _};
+use prost::Message as _;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -32,7 +33,7 @@ use crate::service::Readiness;
 use crate::util::lock::locked;
 use crate::wire::GossipCodec;
 use crate::wire::proto::peer_client::PeerClient;
-use crate::wire::proto::{GossipPacket, MemberList};
+use crate::wire::proto::{Caller, GossipPacket, MemberList};
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time that a node gets to send its last packets before it ends.
@@ -175,7 +176,10 @@ impl GossipDriver {
             self.pool.gate.refuse(&caller.peer, &reason);
             return Err(Status::new(CLOCKS_DIFFER, reason));
         }
-        Ok(self.membership.exchange_asked(now, asked).into())
+        Ok(MemberList {
+            caller: Some(self.pool.gate.caller()),
+            ..self.membership.exchange_asked(now, asked).into()
+        })
     }
 
     /// Logs if `other` is an older process with this node's id. That process ends as soon as it learns of this one.
@@ -223,11 +227,12 @@ impl GossipDriver {
         let mut request = MemberList::from(exchange);
         request.unix_ms = SystemClock.unix_ms();
         request.caller = Some(self.pool.gate.caller());
+        let is_seed = matches!(target, Target::Seed(_));
         let (pool, commands) = (Arc::clone(&self.pool), self.commands.clone());
         tokio::spawn(async move {
             // Returns the node that has answered.
             let ask = async |address: String| {
-                let answer = pool.exchange(&address, request.clone()).await?;
+                let answer = pool.exchange(&address, request.clone(), is_seed).await?;
                 let answer = decode(&pool.gate, answer)?;
                 let node = answer.from.id().id.clone();
                 let answered = Command::Input(Input::ExchangeAnswered(answer));
@@ -466,14 +471,32 @@ impl GossipPool {
     }
 
     /// Sends this node's member list to a peer, and returns the peer's list.
-    pub async fn exchange(&self, address: &str, request: MemberList) -> Result<MemberList, Status> {
+    pub async fn exchange(
+        &self,
+        address: &str,
+        request: MemberList,
+        is_seed: bool,
+    ) -> Result<MemberList, Status> {
         let mut peer = self.peer(address, |peer| peer.clone())?;
         let Ok(answer) = timeout(EXCHANGE_TIMEOUT, peer.client.exchange(request)).await else {
             locked(&self.peers).remove(address);
             return Err(Status::deadline_exceeded("no answer"));
         };
+        let answer = answer.inspect_err(|rejection| {
+            if let Ok(sender) = Caller::decode(rejection.details())
+                && peer.connector.is_certified_as(&sender.node)
+            {
+                // Records the conflict on this side, too.
+                let _ = self.gate.check_identity(&address, &sender, is_seed);
+            }
+        });
         let answer = answer?.into_inner();
         if (answer.sender()).is_ok_and(|sender| peer.connector.is_certified_as(sender.as_str())) {
+            let sender = answer
+                .caller
+                .as_ref()
+                .ok_or_else(|| Status::invalid_argument("no sender"))?;
+            self.gate.check_identity(&address, sender, is_seed)?;
             return Ok(answer);
         }
         let reason = "its certificate is not for the node that it says it is";

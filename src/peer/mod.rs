@@ -29,9 +29,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ipnet::IpNet;
+use prost::Message as _;
 use tokio::sync::Semaphore;
-use tonic::Status;
 use tonic::transport::Endpoint;
+use tonic::{Code, Status};
 
 use self::connection::PeerInfo;
 pub(crate) use self::gossip::{Command, FINAL_PACKETS_TIME, GossipDriver};
@@ -45,12 +46,15 @@ use crate::config::Config;
 use crate::credentials::PeerTls;
 use crate::id::{Generation, NodeId, Quoted};
 use crate::link::PeerId;
+use crate::map::identity::{Contact, Rejection, Relation};
 use crate::ring::Partitions;
+use crate::ring::view::MemberState;
 use crate::router::Router;
 use crate::runtime::log_throttle::LogThrottle;
 use crate::util::lock::locked;
-use crate::wire::PROTOCOL_VERSION;
+use crate::wire::field::optional;
 use crate::wire::proto::Caller;
+use crate::wire::{PROTOCOL_VERSION, Wire};
 
 /// Maximum number of characters of a peer's text in the log.
 const REASON_CHARS_MAX: usize = 300;
@@ -111,7 +115,10 @@ impl PeerGate {
 
     /// Returns the description of this node that goes with each of its calls.
     fn caller(&self) -> Caller {
+        let now = self.router.clock().since_start();
+        let identity = self.router.cluster.peer_filter().identity(now).cloned();
         Caller {
+            identity: identity.map(Wire::into_proto),
             cluster: self.cluster.clone(),
             protocol_version: PROTOCOL_VERSION,
             node: self.router.me().as_str().to_owned(),
@@ -152,13 +159,61 @@ impl PeerGate {
         } else if let Some(author) = author.filter(|author| author.as_str() != caller.node) {
             Status::permission_denied(format!("node {node} speaks as node {author:?}"))
         } else {
-            let generation = Generation(caller.generation);
-            let node = NodeId::new(&caller.node)
-                .map_err(|error| Status::invalid_argument(format!("the caller's id: {error}")))?;
-            return Ok(PeerId { node, generation });
+            return self.check_identity(&info.remote.ip(), caller, false);
         };
         self.refuse(info.remote, refused.message());
         Err(refused)
+    }
+
+    /// Checks that a peer belongs to this node's cluster. `is_seed` means that it has responded at
+    /// one of this node's seed addresses.
+    fn check_identity(
+        &self,
+        address: &dyn Display,
+        peer: &Caller,
+        is_seed: bool,
+    ) -> Result<PeerId, Status> {
+        let invalid =
+            |error: &dyn Display| Status::invalid_argument(format!("the caller's id: {error}"));
+        let node = NodeId::new(&peer.node).map_err(|error| invalid(&error))?;
+        let identity = optional(peer.identity.clone()).map_err(|error| invalid(&error))?;
+        let generation = Generation(peer.generation);
+        let is_member = self
+            .router
+            .topology()
+            .view
+            .member(&node)
+            .is_some_and(|member| {
+                member.generation == generation && member.state != MemberState::Down
+            });
+        let contact = Contact {
+            node: &node,
+            address,
+            relation: match (is_seed, is_member) {
+                (true, _) => Relation::Seed,
+                (false, true) => Relation::Member,
+                (false, false) => Relation::Stranger,
+            },
+            identity: identity.as_ref(),
+        };
+        let now = self.router.clock().since_start();
+        let checked = self.router.cluster.peer_filter().check(now, contact);
+        match checked {
+            Ok(()) => Ok(PeerId { node, generation }),
+            Err(rejection @ Rejection::NotJoined) => {
+                Err(Status::unavailable(rejection.to_string()))
+            }
+            Err(Rejection::Conflict(conflict)) => {
+                self.refuse(format_args!("{node} at {address}"), conflict);
+                // With this node's identity, the peer can report the conflict, too.
+                let details = self.caller().encode_to_vec().into();
+                Err(Status::with_details(
+                    Code::FailedPrecondition,
+                    conflict.to_string(),
+                    details,
+                ))
+            }
+        }
     }
 
     /// Counts a peer that was refused or not called, and logs some of them.

@@ -1,4 +1,4 @@
-//! The addresses that the seeds stand for, and the nodes there. A majority of them may found a partition map.
+//! The addresses that the seeds stand for, and the nodes there. The first bootstrap waits for them.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -35,16 +35,18 @@ impl SeedAddresses {
         self.0.insert(seed.to_owned(), addresses.clone()) != Some(addresses)
     }
 
-    /// Returns the node at each address, or `None` where it is unknown. A seed that is not resolved yet counts as one address.
-    pub fn nodes(&self, view: &View) -> Vec<Option<NodeId>> {
+    /// Returns each address with its node, or with `None` where that is unknown. A seed that
+    /// is not resolved yet counts as one address.
+    pub fn nodes(&self, view: &View) -> Vec<(String, Option<NodeId>)> {
         // Gossip asks a seed again only after a while, but may have met its node meanwhile.
         let advertises = |address: &str| {
             let member = view.members.iter().find(|member| *member.peer == *address);
             member.map(|member| member.id.clone())
         };
         let node = |one: &SeedAddress| {
-            let answered = one.node.clone();
-            answered.or_else(|| advertises(&one.address.to_string()))
+            let address = one.address.to_string();
+            let node = one.node.clone().or_else(|| advertises(&address));
+            (address, node)
         };
         let of_seed = |(seed, addresses): (&String, &Vec<SeedAddress>)| {
             // A host with an IPv4 and an IPv6 address is one node, and may listen on only one
@@ -55,10 +57,16 @@ impl SeedAddresses {
                     .filter(|one| one.address.is_ipv4() == is_v4);
                 same.map(node).collect()
             };
-            let rank = |nodes: &Vec<Option<NodeId>>| (nodes.iter().flatten().count(), nodes.len());
+            let rank = |nodes: &Vec<(String, Option<NodeId>)>| {
+                let known = nodes.iter().filter(|(_, node)| node.is_some());
+                (known.count(), nodes.len())
+            };
             match std::cmp::max_by_key(family(false), family(true), rank) {
                 nodes if nodes.len() > 1 => nodes,
-                mut nodes => vec![nodes.pop().flatten().or_else(|| advertises(seed))],
+                mut nodes => {
+                    let node = nodes.pop().and_then(|(_, node)| node);
+                    vec![(seed.clone(), node.or_else(|| advertises(seed)))]
+                }
             }
         };
         self.0.iter().flat_map(of_seed).collect()
@@ -86,6 +94,14 @@ mod tests {
         });
         assert!(seeds.note("all:1", addresses.to_vec()));
         assert!(!seeds.note("all:1", addresses.to_vec()));
-        assert_eq!(seeds.nodes(&view(&["n1"])), [None, n2, None]);
+        let expected = [
+            ("10.0.0.1:1", None),
+            ("10.0.0.2:1", n2),
+            ("unknown:1", None),
+        ];
+        assert_eq!(
+            seeds.nodes(&view(&["n1"])),
+            expected.map(|(address, node)| (address.to_owned(), node))
+        );
     }
 }

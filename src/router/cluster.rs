@@ -1,7 +1,7 @@
 //! This node's place in its cluster: the members and the links to them, its majority, and how far it has joined or left.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
@@ -20,6 +20,7 @@ use crate::feed::LostNodes;
 use crate::id::NodeId;
 use crate::link::missed::Missed;
 use crate::link::{HOPS_MAX, Link, PeerId, Request, Routing};
+use crate::map::identity::PeerFilter;
 use crate::map::{EntryChange, EntryChanges, Record, Standing};
 use crate::metrics::counters::Counters;
 use crate::partition::{Owners, Registered, Shortfall};
@@ -50,11 +51,11 @@ pub struct Cluster {
     /// Orders to repeat to lost members when they return.
     missed: Mutex<Missed>,
     lost_nodes: Mutex<LostNodes>,
+    peer_filter: Mutex<PeerFilter>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct ClusterSettings {
-    min_members: usize,
     min_copies: MinCopies,
     request_timeout: Duration,
     peer_window: usize,
@@ -79,8 +80,11 @@ impl Cluster {
         let (owners, limits) = (Arc::new(Owners::new(view.partitions)), &config.node.limits);
         Self {
             me: view.me.clone(),
+            peer_filter: Mutex::new(PeerFilter::new(
+                view.me.clone(),
+                config.node.data_dir.is_some(),
+            )),
             settings: ClusterSettings {
-                min_members: config.node.min_members.into(),
                 min_copies: config.streams.min_copies,
                 request_timeout: limits.request_timeout,
                 peer_window: limits.peer_window,
@@ -111,11 +115,16 @@ impl Cluster {
     /// Returns the topology that follows from a new view. It has a new link to each member that has come or has restarted.
     pub(super) fn with_view(&self, view: Arc<View>) -> Arc<Topology> {
         let old = self.topology();
+        // A link carries the generations of both its ends, so it is replaced if either changes.
+        let generation = |view: &View| view.me().map(|me| me.generation);
+        let is_same_process = generation(&old.view) == generation(&view);
         let link_to = |member: &Member| {
             if member.id == self.me || member.state == MemberState::Down {
                 return None;
             }
-            let known = old.link(&member.id).filter(|link| link.is_for(member));
+            let known = old
+                .link(&member.id)
+                .filter(|link| is_same_process && link.is_for(member));
             Some(known.cloned().unwrap_or_else(|| {
                 let link = Link::new(
                     self.settings.peer_window,
@@ -134,16 +143,8 @@ impl Cluster {
     pub(super) fn with_standing(&self, standing: Standing) -> Option<Arc<Topology>> {
         self.majority.set_lease(standing.lease_until);
         let old = self.topology();
-        let Standing {
-            map,
-            holder,
-            coordinator,
-            voters,
-            ..
-        } = &old.standing;
-        let is_same = Arc::ptr_eq(map, &standing.map)
-            && (holder, coordinator, voters)
-                == (&standing.holder, &standing.coordinator, &standing.voters);
+        let is_same =
+            Arc::ptr_eq(&old.standing.map, &standing.map) && old.standing.has_same_role(&standing);
         (!is_same).then(|| {
             Arc::new(Topology {
                 links: old.links.clone(),
@@ -332,7 +333,7 @@ impl Cluster {
         self.takeover.has_joined()
     }
 
-    /// Returns whether there was a moment, since the node joined, with enough members and all its partitions taken over.
+    /// Returns whether there was a moment, since the node joined, with all its partitions taken over.
     pub(crate) fn has_taken_over(&self) -> bool {
         self.takeover.is_complete()
     }
@@ -346,12 +347,9 @@ impl Cluster {
         self.is_draining.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether enough members are alive for this node to become ready.
-    pub(crate) fn has_min_members(&self) -> bool {
-        let topology = self.topology();
-        let alive =
-            (topology.view.members.iter()).filter(|member| member.state == MemberState::Alive);
-        alive.count() >= self.settings.min_members
+    /// Locks the filter that decides which peers belong to this cluster.
+    pub(crate) fn peer_filter(&self) -> MutexGuard<'_, PeerFilter> {
+        locked(&self.peer_filter)
     }
 
     /// Returns the number of copies that a message needs now.
@@ -465,7 +463,7 @@ impl Cluster {
 
     /// Reports this node's under-replicated streams on a ring to the other nodes, if that is due.
     pub(super) fn report_shortfall(&self, ring: Digest, shortfall: Shortfall) {
-        if shortfall.has_taken_over && self.has_joined() && self.has_min_members() {
+        if shortfall.has_taken_over && self.has_joined() {
             self.takeover.complete();
         }
         let streams = shortfall.under_replicated();

@@ -354,7 +354,9 @@ impl Shard {
         let request = request.map(|awaited| in_shard(self.index, awaited));
         if request.to == self.me.node {
             let then = request.then.unwrap_or(Continuation::NOBODY);
-            self.handle(ctx, &self.me.clone(), request.request, then);
+            // Gossip raises the generation if the clock was set back since the last start.
+            let me = ctx.view.me().map_or_else(|| self.me.clone(), PeerId::from);
+            self.handle(ctx, &me, request.request, then);
         } else {
             self.outputs.push(Output::Request(request));
         }

@@ -20,7 +20,7 @@ impl Takeover {
         self.has_joined.load(Ordering::Acquire)
     }
 
-    /// Records a moment with enough members at which the node had the copies that the ring gives it.
+    /// Records a moment at which the node had the copies that the ring gives it.
     pub fn complete(&self) {
         self.is_complete.store(true, Ordering::Relaxed);
     }

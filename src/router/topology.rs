@@ -1,11 +1,12 @@
 //! An immutable snapshot of the members, the ring, the partition map and the links.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
 use super::peer_link::PeerLink;
 use crate::id::NodeId;
 use crate::link::Routing;
-use crate::map::Standing;
+use crate::map::{Entry, Standing};
 use crate::partition::{Availability, Owners, Placement};
 use crate::ring::PartitionId;
 use crate::ring::view::{Member, MemberState, View};
@@ -41,8 +42,49 @@ impl Topology {
 
     /// Returns how many partitions are unavailable, and how many are being copied.
     pub(crate) fn availability(&self) -> &Availability {
-        let count = || Availability::new(&self.view, &self.placement, &self.standing.map.entries);
+        let count = || Availability::new(&self.view, &self.placement, &self.standing.map);
         self.availability.get_or_init(count)
+    }
+
+    /// Returns true if gossip takes a node for running, whether it has joined the map or not.
+    pub(crate) fn is_running(&self, node: &NodeId) -> bool {
+        let member = self.view.member(node);
+        member.is_some_and(|member| member.state != MemberState::Down)
+    }
+
+    /// Returns the nodes with a missing directory that some partition is waiting for.
+    pub(crate) fn needed_directories(&self) -> impl Iterator<Item = &NodeId> {
+        let map = &self.standing.map;
+        let needed = map.missing.iter().filter(|(_, member)| {
+            let mut entries = map.entries.all.iter();
+            entries
+                .any(|entry| entry.refers_to(member.directory) && !self.has_present_replica(entry))
+        });
+        needed.map(|(node, _)| node)
+    }
+
+    /// Returns the running nodes whose previous data directory the quorum or a partition needs.
+    pub(crate) fn missing_directories(&self) -> BTreeSet<&NodeId> {
+        let running = self
+            .needed_directories()
+            .filter(|node| self.is_running(node));
+        running
+            .chain(&self.standing.obstacles.without_directory)
+            .collect()
+    }
+
+    /// Returns true if a member is running on the directory that the map has for it, as far as this
+    /// node knows.
+    pub(crate) fn is_present(&self, node: &NodeId) -> bool {
+        self.is_running(node) && !self.standing.obstacles.without_directory.contains(node)
+    }
+
+    /// Returns true if an in-sync replica of a partition is on a [present](Self::is_present) node.
+    pub(crate) fn has_present_replica(&self, entry: &Entry) -> bool {
+        entry.in_sync().any(|copy| {
+            let member = self.standing.map.members.get(&copy.node);
+            member.is_some_and(|member| member.holder == copy.holder) && self.is_present(&copy.node)
+        })
     }
 
     /// Returns whether each partition has an owner, and all links are connected.

@@ -379,6 +379,8 @@ impl BackupService {
                 NotReady::NoMajority
                 | NotReady::TooFewCopies
                 | NotReady::TooFewMembers
+                | NotReady::MissingSeeds
+                | NotReady::ForcedOut
                 | NotReady::DiskFails,
             ) => Ok(()),
             Some(why) => Err(BackupError::NotReady(why.as_str())),

@@ -20,6 +20,8 @@ pub(super) enum NotReady {
     NoMajority,
     TooFewCopies,
     TooFewMembers,
+    MissingSeeds,
+    ForcedOut,
     TakesOver,
 }
 
@@ -37,6 +39,8 @@ impl NotReady {
             Self::NoMajority => "no majority of the voters is in reach",
             Self::TooFewCopies => "fewer members are alive than --min-copies",
             Self::TooFewMembers => "fewer members are alive than --min-members",
+            Self::MissingSeeds => "the first bootstrap is waiting for seeds",
+            Self::ForcedOut => "this data directory was forced out of the cluster",
             Self::TakesOver => "streams are being taken over",
         }
     }
@@ -80,10 +84,13 @@ impl Readiness {
     /// Like [`Self::why_not_ready`], for a caller that tells the reasons apart.
     pub(super) fn not_ready(&self) -> Option<NotReady> {
         let router = &self.router;
+        let obstacles = &router.topology().standing.obstacles;
         if let Some(why) = self.liveness.why_not_healthy() {
             Some(NotReady::Unhealthy(why))
         } else if router.cluster.is_draining() {
             Some(NotReady::Draining)
+        } else if router.cluster.peer_filter().is_forced_out() {
+            Some(NotReady::ForcedOut)
         } else if self.has_wrong_clock() {
             Some(NotReady::WrongClock)
         } else if !router.cluster.has_joined() {
@@ -92,8 +99,10 @@ impl Readiness {
             && !router.cluster.others_can_store()
         {
             Some(NotReady::DiskFails)
-        } else if !router.cluster.has_taken_over() && !router.cluster.has_min_members() {
+        } else if obstacles.missing_members > 0 {
             Some(NotReady::TooFewMembers)
+        } else if obstacles.awaits_bootstrap() && router.disk_state().is_some() {
+            Some(NotReady::MissingSeeds)
         } else if router.cluster.is_cut_off() {
             Some(NotReady::NoMajority)
         } else if !router.cluster.has_min_copies() {

@@ -21,7 +21,7 @@ use super::data_dir::{self, Lock};
 use super::manifest::{self, COMPLETE, FileName, Files, GROUPS, MANIFEST, RESTORED, group_of};
 use super::record::RecordWriter;
 use super::recovery::RecoveredDirectory;
-use super::set_aside::{self, SetAside};
+use super::set_aside::SetAside;
 use crate::ring::PartitionId;
 use crate::router::Compactions;
 use crate::store::{Journal, JournalRecord};
@@ -294,43 +294,6 @@ impl Disk {
         self.mark_complete()
     }
 
-    /// Makes a data directory with the present copies inside this one, and returns its path. Its
-    /// files are hard links, so it takes space only when this directory moves on.
-    pub fn keep_aside(&mut self, source: &impl Source) -> io::Result<PathBuf> {
-        self.cut_journal(source).inspect_err(|_| self.fail())?;
-        let aside = set_aside::create_given_up(&self.settings.directory, unix_s(source))?;
-        let mut files = self.files.clone();
-        files.retain(|name, bytes| bytes.is_some() && self.path(&name.to_string()).exists());
-        for name in files.keys().map(FileName::to_string) {
-            std::fs::hard_link(self.path(&name), aside.join(name))?;
-        }
-        manifest::write(&aside, &self.settings.header, &files, self.is_compacting)?;
-        Ok(aside)
-    }
-
-    /// Writes all waiting changes, and begins a new journal. The files with the present copies then
-    /// no longer change.
-    fn cut_journal(&mut self, source: &impl Source) -> io::Result<()> {
-        self.commit(source)?;
-        // After a failure the journal lacks changes, and only the checkpoints of the repair have
-        // them.
-        while self.needs_repair && self.compaction.is_some() {
-            self.compact(source)?;
-        }
-        let count = self.settings.journal.count();
-        let is_short =
-            |commit: Commit| commit.has_more && commit.written.is_some_and(|end| end < count);
-        while is_short(self.commit(source)?) {}
-        // A compaction ends by deleting all journals but the last, so it must have begun with that
-        // one.
-        let request = self
-            .compaction
-            .as_ref()
-            .and_then(|compaction| compaction.request);
-        self.abandon_compaction();
-        self.begin_compaction(source, request)
-    }
-
     fn path(&self, name: &str) -> PathBuf {
         self.settings.directory.join(name)
     }
@@ -504,7 +467,6 @@ impl Disk {
         self.write_manifest(source)?;
         if request.is_some() {
             self.set_aside.delete(|_| true)?;
-            set_aside::delete_given_up(&self.settings.directory)?;
         }
         data_dir::sync(&self.settings.directory)?;
         self.needs_repair = false;

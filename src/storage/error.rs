@@ -5,9 +5,8 @@ use std::path::PathBuf;
 
 use crate::wire::WireError;
 
-/// The format of `proto/ringpost/disk/v1`. A node refuses a directory with another one. A version that raises
-/// it must go on reading this one, which is that of 0.3.0.
-pub(super) const FORMAT: u32 = 9;
+/// The format of `proto/ringpost/disk/v1`. A node refuses a directory with another one.
+pub(super) const FORMAT: u32 = 10;
 
 /// Why a node must not use a directory. The node has not changed its files, and only the operator
 /// can help. A full disk and damaged files are not among the reasons: the node starts in spite of

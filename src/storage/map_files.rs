@@ -1,5 +1,4 @@
-//! The files `map` and `tokens`: this node's log of the partition map, and the processes whose
-//! copies the directory has.
+//! The files `map` and `tokens`: this node's Raft log, and the identity of the directory.
 //!
 //! `proto/ringpost/map/v1/consensus.proto` describes them. Each write is synced, whatever `--sync`
 //! says.
@@ -12,8 +11,9 @@ use prost::Message as _;
 use super::data_dir;
 use super::record::{RecordReader, RecordWriter};
 use super::recovery::LossReason;
+use super::reserve::{self, RESERVE};
 use crate::config::{Config, read_file};
-use crate::map::{TOKENS_MAX, Token};
+use crate::map::{Coverage, DirectoryToken, TOKENS_MAX};
 use crate::ring::Partitions;
 use crate::wire::Wire as _;
 use crate::wire::field::at_most;
@@ -28,24 +28,62 @@ const DOUBTED_MAP: &str = "map.old";
 const TOKENS: &str = "tokens";
 const NEW_TOKENS: &str = "tokens.new";
 const TOKENS_BYTES_MAX: u64 = 4096;
+/// The names that the file `tokens` can have, each with the most that its tokens can cover.
+const TOKEN_FILES: [(&str, Coverage); 4] = [
+    (TOKENS, Coverage::Complete),
+    ("tokens.partial", Coverage::Partial),
+    ("tokens.restored", Coverage::Restored),
+    ("tokens.snapshot", Coverage::Snapshot),
+];
 
-/// Records that a directory has had a loss: deletes its tokens, so that the node becomes a new
-/// holder, and marks its log as doubted if it may be an old one. This must come before the
-/// journal's repair, after which the next process would see no sign of the loss. It only deletes
-/// and renames, which works on a full disk.
-pub(super) fn note_loss(directory: &Path, loss: Option<LossReason>) -> io::Result<()> {
+/// Returns the coverage of a token after a startup that has `found` this coverage.
+fn lowered(before: Coverage, found: Coverage) -> Coverage {
+    // An operator's declaration also applies to a directory that was first taken for a snapshot.
+    if found == Coverage::Restored {
+        found
+    } else {
+        before.min(found)
+    }
+}
+
+fn find_tokens(directory: &Path) -> Option<(PathBuf, Coverage)> {
+    let files = TOKEN_FILES.map(|(name, coverage)| (directory.join(name), coverage));
+    files.into_iter().find(|(path, _)| path.exists())
+}
+
+/// Records what a directory has lost: lowers the coverage of its tokens, and marks its log as
+/// doubted if it may be an old one. This must precede the journal's repair, which removes every
+/// other sign of the loss. It only renames files, which works on a full disk.
+pub(super) fn note_loss(
+    directory: &Path,
+    loss: Option<LossReason>,
+    found: Coverage,
+) -> io::Result<()> {
+    let rename = |from: &Path, to| {
+        fs::rename(from, directory.join(to))?;
+        data_dir::sync(directory)
+    };
     // A damaged directory may be a copy, too: the manifest that would show it may be unreadable.
     let may_be_old = matches!(loss, Some(LossReason::Restored | LossReason::Damage));
-    let (map, tokens) = (directory.join(MAP), directory.join(TOKENS));
-    let doubts_map = may_be_old && map.exists();
-    if doubts_map {
-        fs::rename(map, directory.join(DOUBTED_MAP))?;
+    if may_be_old && directory.join(MAP).exists() {
+        rename(&directory.join(MAP), DOUBTED_MAP)?;
     }
-    if doubts_map || tokens.exists() {
-        data_dir::remove(&tokens)?;
-        data_dir::sync(directory)?;
+    if let Some((path, before)) = find_tokens(directory) {
+        for (name, coverage) in TOKEN_FILES {
+            if coverage == lowered(before, found) && coverage != before {
+                rename(&path, name)?;
+            }
+        }
     }
     Ok(())
+}
+
+/// The content of the file `tokens`.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct DirectoryIdentity {
+    /// The cluster ID. It is also in the log, so it survives damage to either file.
+    pub cluster: Option<u64>,
+    pub tokens: Vec<DirectoryToken>,
 }
 
 /// The records of the file `map`, up to its first flaw.
@@ -77,7 +115,7 @@ pub(crate) struct MapFiles {
 impl MapFiles {
     /// Makes the files private, in case they were copied with other permissions. Reads nothing yet.
     pub fn new(directory: &Path, config: &Config) -> Self {
-        for name in [MAP, NEW_MAP, DOUBTED_MAP, TOKENS, NEW_TOKENS] {
+        for name in [MAP, NEW_MAP, DOUBTED_MAP, TOKENS, NEW_TOKENS, RESERVE] {
             data_dir::restrict(&directory.join(name));
         }
         Self {
@@ -87,24 +125,43 @@ impl MapFiles {
         }
     }
 
-    /// Returns the tokens, or none if the file is missing or damaged.
-    pub fn read_tokens(&self) -> Vec<Token> {
+    /// Returns the directory's identity, which is blank if the file is missing or damaged. `found`
+    /// is the result of the journal's recovery, in case [`note_loss`] could not record it.
+    pub fn read_identity(&self, found: Coverage) -> DirectoryIdentity {
         let read = || {
-            let bytes = read_file(&self.directory.join(TOKENS), TOKENS_BYTES_MAX).ok()?;
+            let (path, noted) = find_tokens(&self.directory)?;
+            let bytes = read_file(&path, TOKENS_BYTES_MAX).ok()?;
             let file = proto::Tokens::decode(data_dir::checked(&bytes)?).ok()?;
-            at_most(TOKENS_MAX, file.tokens).ok()
+            let mut tokens: Vec<DirectoryToken> = at_most(TOKENS_MAX, file.tokens).ok()?;
+            for token in &mut tokens {
+                token.coverage = lowered(token.coverage, lowered(noted, found));
+            }
+            Some(DirectoryIdentity {
+                cluster: file.cluster,
+                tokens,
+            })
         };
         read().unwrap_or_default()
     }
 
-    /// Replaces the tokens. If that fails, tries to delete them: the next process is then a new
-    /// holder.
-    pub fn write_tokens(&self, tokens: Vec<Token>) -> io::Result<()> {
-        let tokens = tokens.into_proto();
-        let content = proto::Tokens { tokens }.encode_to_vec();
-        data_dir::replace(&self.directory, TOKENS, &content).inspect_err(|_| {
-            let _ = data_dir::remove(&self.directory.join(TOKENS));
-        })
+    /// Replaces the directory's identity.
+    pub fn write_identity(&self, identity: DirectoryIdentity) -> io::Result<()> {
+        let file = proto::Tokens {
+            tokens: identity.tokens.into_proto(),
+            cluster: identity.cluster,
+        };
+        reserve::make_room(&self.directory, TOKENS_BYTES_MAX, true);
+        data_dir::replace(&self.directory, TOKENS, &file.encode_to_vec())?;
+        let mut outdated = TOKEN_FILES[1..].iter();
+        outdated.try_for_each(|(name, _)| data_dir::remove(&self.directory.join(name)))
+    }
+
+    /// Fails if one of the files was deleted. Writes to a deleted file would still succeed.
+    pub fn check(&self) -> io::Result<()> {
+        let mut paths = [MAP, TOKENS]
+            .map(|name| self.directory.join(name))
+            .into_iter();
+        paths.try_for_each(|path| path.metadata().map(drop))
     }
 
     /// Reads the log. It has no records if there is no file.
@@ -150,11 +207,13 @@ impl MapFiles {
     pub fn replace_log(&mut self, records: &[proto::Saved]) -> io::Result<()> {
         self.log = None;
         let new = self.directory.join(NEW_MAP);
+        reserve::make_room(&self.directory, size(records), true);
         let mut log = RecordWriter::create(&new, 0, &self.header)?;
         write(&mut log, records)?;
         fs::rename(new, self.directory.join(MAP))?;
         data_dir::remove(&self.directory.join(DOUBTED_MAP))?;
         data_dir::sync(&self.directory)?;
+        reserve::refill(&self.directory);
         self.log = Some(log);
         Ok(())
     }
@@ -163,10 +222,19 @@ impl MapFiles {
     pub fn append(&mut self, records: &[proto::Saved]) -> io::Result<()> {
         let failed = || io::Error::other("an earlier write has failed");
         let mut log = self.log.take().ok_or_else(failed)?;
+        reserve::make_room(&self.directory, size(records), false);
         write(&mut log, records)?;
+        self.check()?;
         self.log = Some(log);
         Ok(())
     }
+}
+
+fn size(records: &[proto::Saved]) -> u64 {
+    records
+        .iter()
+        .map(|record| record.encoded_len() as u64)
+        .sum()
 }
 
 fn write(log: &mut RecordWriter, records: &[proto::Saved]) -> io::Result<()> {
@@ -178,6 +246,7 @@ fn write(log: &mut RecordWriter, records: &[proto::Saved]) -> io::Result<()> {
 mod tests {
     use super::*;
     use crate::id::NodeId;
+    use crate::map::Token;
 
     /// A directory with a log of three records and one token. It is deleted with this value.
     struct Directory(MapFiles);
@@ -188,9 +257,9 @@ mod tests {
             let path = std::env::temp_dir().join(name);
             fs::create_dir(&path).unwrap();
             let mut files = MapFiles::new(&path, &Config::new(NodeId::new("n1").unwrap()));
+            files.write_identity(identity(Coverage::Complete)).unwrap();
             files.replace_log(&records()[..2]).unwrap();
             files.append(&records()[2..]).unwrap();
-            files.write_tokens(vec![Token(7)]).unwrap();
             Self(files)
         }
     }
@@ -198,6 +267,14 @@ mod tests {
     impl Drop for Directory {
         fn drop(&mut self) {
             let _ = fs::remove_dir_all(&self.0.directory);
+        }
+    }
+
+    fn identity(coverage: Coverage) -> DirectoryIdentity {
+        let token = Token(7);
+        DirectoryIdentity {
+            cluster: Some(1),
+            tokens: vec![DirectoryToken { token, coverage }],
         }
     }
 
@@ -230,17 +307,17 @@ mod tests {
     }
 
     #[test]
-    fn any_loss_costs_the_tokens_and_a_restore_also_the_vote() {
-        for (loss, condition) in [
-            (LossReason::Unfinished, Condition::Whole),
-            (LossReason::Restored, Condition::Doubted),
+    fn a_loss_is_remembered_across_a_later_clean_start() {
+        for (loss, coverage, condition) in [
+            (LossReason::Unfinished, Coverage::Partial, Condition::Whole),
+            (LossReason::Restored, Coverage::Snapshot, Condition::Doubted),
         ] {
             let Directory(files) = &mut Directory::new();
-            assert_eq!(files.read_tokens(), [Token(7)]);
-            note_loss(&files.directory, Some(loss)).unwrap();
+            note_loss(&files.directory, Some(loss), coverage).unwrap();
+            note_loss(&files.directory, None, Coverage::Complete).unwrap();
             let log = files.read_log();
             assert_eq!((log.records, log.condition), (records(), condition));
-            assert_eq!(files.read_tokens(), []);
+            assert_eq!(files.read_identity(Coverage::Complete), identity(coverage));
             files.replace_log(&records()).unwrap();
             assert_eq!(files.read_log().condition, Condition::Whole);
         }

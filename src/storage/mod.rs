@@ -10,7 +10,7 @@
 //! | `record`, `manifest` | files of checksummed records, and the list of those that count |
 //! | `recovery`, `set_aside` | reading at the start: what is damaged or missing, and where a damaged file goes |
 //! | `disk` | appending to the journal, compaction, and the repair after a failure |
-//! | `map_files` | the log of the partition map, and the tokens of the last processes |
+//! | `map_files`, `reserve` | the Raft log and the space reserved for it; the cluster ID and tokens |
 //! | `keys` | the files with the last keys of identity providers |
 //! | `archive` | the file with the counts of the archive's writers |
 //! | `writer` | the task that drives `disk`, and tells the router what is written |
@@ -25,6 +25,7 @@ mod manifest;
 pub(crate) mod map_files;
 mod record;
 mod recovery;
+mod reserve;
 mod set_aside;
 mod writer;
 
@@ -37,7 +38,7 @@ use self::disk::{Disk, Settings};
 pub(crate) use self::error::OpenError;
 use self::error::{FORMAT, Unusable, is_fault_of_disk};
 use self::recovery::RecoveredDirectory;
-pub(crate) use self::writer::{JournalWriter, SetAsideHandle};
+pub(crate) use self::writer::{JournalWriter, SLOW};
 use crate::config::{Config, DiskSync};
 use crate::ring::Partitions;
 use crate::router::{JournalHandle, Router};
@@ -116,14 +117,10 @@ fn open_directory(router: Router, config: &Config, path: &Path) -> Result<Journa
     let had_copies = !copies.is_empty();
     let router = router.with_journal(handle, copies);
     let is_new = found.files.is_empty();
-    let noted = if is_new || found.loss.is_some() {
-        map_files::note_loss(path, found.loss)
-    } else {
-        Ok(())
-    };
+    let noted = map_files::note_loss(path, found.loss, found.coverage());
     let writer = JournalWriter {
         had_copies,
-        is_intact: !is_new && found.loss.is_none(),
+        coverage: found.coverage(),
         router: Arc::new(router),
         journal,
         urgent,

@@ -9,6 +9,7 @@ use prost::Message as _;
 use super::error::{Unusable, is_fault_of_disk};
 use super::manifest::{self, COMPLETE, FileName, Files, MANIFEST, RESTORED, group_of};
 use super::record::{Flaw, RecordReader};
+use crate::map::Coverage;
 use crate::store::{JournalRecord, Replay};
 use crate::wire::proto::{FileHeader, Manifest};
 use crate::wire::{Wire as _, WireError};
@@ -54,6 +55,8 @@ pub(super) struct RecoveredDirectory {
     /// The names of damaged files.
     pub damaged: Vec<(String, Damage)>,
     pub loss: Option<LossReason>,
+    /// Set if the directory is a copy that may be older than its original.
+    copy: Option<Coverage>,
     /// The groups of partitions that have changes in a journal.
     pub changed: BTreeSet<usize>,
     /// True if the files may have content that is gone from the copies.
@@ -79,8 +82,15 @@ pub(super) fn read(
     let is_complete = directory.join(COMPLETE).exists();
     let mut is_restored = directory.join(RESTORED).exists();
     let mut found = RecoveredDirectory::default();
+    if is_restored {
+        found.copy = Some(Coverage::Restored);
+    }
     let listed = match manifest {
         Ok(listing) => {
+            // Only a clean stop seals the journal, and a copy taken after that has everything.
+            if listing.is_copy && listing.files.values().any(Option::is_none) {
+                found.copy.get_or_insert(Coverage::Snapshot);
+            }
             is_restored |= listing.is_copy;
             found.has_erased = listing.is_compacting;
             listing.files
@@ -124,6 +134,16 @@ pub(super) fn read(
 }
 
 impl RecoveredDirectory {
+    /// Returns how much of the last process's data the directory has.
+    pub fn coverage(&self) -> Coverage {
+        let is_intact = !self.files.is_empty() && self.loss.is_none();
+        self.copy.unwrap_or(if is_intact {
+            Coverage::Complete
+        } else {
+            Coverage::Partial
+        })
+    }
+
     /// Reads a file that should have so many bytes, or was still growing. Returns its first damage.
     fn read_file(
         &mut self,

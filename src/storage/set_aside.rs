@@ -1,6 +1,5 @@
-//! Files that are kept for an operator: damaged ones, and those of a cluster that was given up.
-//! They have the text of messages, so damaged files are soon deleted, and a compaction that an
-//! operator requests deletes both kinds.
+//! Damaged files that are kept for an operator to examine. They contain message text, so they are
+//! deleted soon, or by a compaction that an operator requests.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -11,27 +10,6 @@ use super::data_dir;
 const PREFIX: &str = "damaged-";
 /// Maximum number of files that are set aside. Beyond it the oldest ones are deleted.
 const FILES_MAX: usize = 8;
-
-/// Begins the name of a directory with the files of a cluster that this node has given up. The Unix
-/// time in seconds follows.
-const GIVEN_UP: &str = "given-up-";
-
-/// Creates the directory for the files of a cluster that this node gives up, and returns its path.
-pub(super) fn create_given_up(directory: &Path, now_s: u64) -> io::Result<PathBuf> {
-    let path = directory.join(format!("{GIVEN_UP}{now_s}"));
-    data_dir::create(&path).map(|()| path)
-}
-
-/// Deletes the files of all clusters that this node has given up.
-pub(super) fn delete_given_up(directory: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(directory)? {
-        let entry = entry?;
-        if entry.file_name().to_string_lossy().starts_with(GIVEN_UP) {
-            fs::remove_dir_all(entry.path())?;
-        }
-    }
-    Ok(())
-}
 
 /// The damaged files of a directory that are set aside.
 #[derive(Debug, Default)]

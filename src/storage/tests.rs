@@ -121,7 +121,10 @@ async fn a_node_that_stops_reports_and_replaces_a_deleted_file() {
     journal_writer.unwrap().run(stop).await;
     assert_eq!(first.counters().disk_errors.get(), 1);
     let (_, journal_writer) = open(node(&config), &config).unwrap();
-    assert!(journal_writer.unwrap().is_intact);
+    assert_eq!(
+        journal_writer.unwrap().coverage,
+        crate::map::Coverage::Complete
+    );
 }
 
 #[test]

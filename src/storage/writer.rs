@@ -2,7 +2,6 @@
 //! a disk that fails.
 
 use std::io;
-use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::disk::{Commit, Disk, Source};
 use crate::config::DiskSync;
+use crate::map::Coverage;
 use crate::ring::PartitionId;
 use crate::router::Router;
 use crate::runtime::supervisor::propagate_panic;
@@ -22,7 +22,7 @@ use crate::util::lock::locked;
 /// Time between two attempts to use a disk that has failed.
 const RETRY: Duration = Duration::from_secs(5);
 /// A write that takes longer counts as a failure until it is done.
-pub(super) const SLOW: Duration = Duration::from_secs(5);
+pub(crate) const SLOW: Duration = Duration::from_secs(5);
 /// While the disk has failed, whatever waits for it is released at this interval, and the node goes
 /// on from memory. That does not apply if the node refuses messages.
 const RELEASE: Duration = Duration::from_millis(50);
@@ -51,38 +51,13 @@ pub(crate) struct JournalWriter {
     /// Notified when something must be written at once.
     pub(super) urgent: Arc<Notify>,
     pub(super) disk: Arc<Mutex<Disk>>,
-    /// When the node started, the directory had files, with all that the last process has
-    /// confirmed.
-    pub is_intact: bool,
+    /// How much of the last process's data the directory had at startup.
+    pub coverage: Coverage,
     /// It had copies of partitions, whole or not.
     pub had_copies: bool,
 }
 
-/// Keeps the copies of a node aside, before it gives up its cluster for another one.
-#[derive(Clone)]
-pub(crate) struct SetAsideHandle {
-    router: Arc<Router>,
-    disk: Arc<Mutex<Disk>>,
-}
-
-impl SetAsideHandle {
-    /// Returns the path of a data directory that has the present copies.
-    pub async fn keep_aside(&self) -> io::Result<PathBuf> {
-        let Self { router, disk } = self.clone();
-        let done = tokio::task::spawn_blocking(move || locked(&disk).keep_aside(&*router));
-        propagate_panic(timeout(SLOW, done).await?).map_err(io::Error::other)?
-    }
-}
-
 impl JournalWriter {
-    /// Returns a handle that can set this node's copies aside.
-    pub fn set_aside(&self) -> SetAsideHandle {
-        SetAsideHandle {
-            router: Arc::clone(&self.router),
-            disk: Arc::clone(&self.disk),
-        }
-    }
-
     /// Ends after the last write, when the node has stopped.
     pub async fn run(self, stop: CancellationToken) {
         let config = &self.router.config.node;

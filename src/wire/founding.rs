@@ -8,12 +8,12 @@ use super::proto::map as proto;
 use super::proto::map::{answer, question};
 use super::{Wire, WireError};
 use crate::id::{Generation, NodeId};
-use crate::map::MEMBERS_MAX;
 use crate::map::founding::{
     ANCESTORS_MAX, Answer, Ballot, Head, KnownMap, Lineage, LogPosition, MapSnapshot, Plan, Pledge,
     Promise, Proposed, Question, Report,
 };
 use crate::map::voters::{Electorate, VOTERS_MAX, Voter};
+use crate::map::{MEMBERS_MAX, TOKENS_MAX};
 
 /// Maximum number of sets of voters. During a change of voters there are two (Raft's joint consensus).
 const SETS_MAX: usize = 8;
@@ -232,6 +232,8 @@ impl Wire for Report {
             leads: self.leads,
             has_coordinator: self.has_coordinator,
             is_stalled: self.is_stalled,
+            tokens: self.tokens.into_proto(),
+            awaits_nodes: self.awaits_nodes,
         }
     }
 
@@ -246,6 +248,8 @@ impl Wire for Report {
             leads: proto.leads,
             has_coordinator: proto.has_coordinator,
             is_stalled: proto.is_stalled,
+            tokens: at_most(TOKENS_MAX, proto.tokens)?,
+            awaits_nodes: proto.awaits_nodes,
         })
     }
 }
@@ -300,6 +304,7 @@ impl Wire for Answer {
                 ballot: Some(promise.ballot.into_proto()),
                 voter: Some(promise.voter.into_proto()),
                 process: promise.process.0,
+                tokens: promise.tokens.into_proto(),
                 log: promise.log.map(Wire::into_proto),
                 accepted: promise.accepted.map(Wire::into_proto),
             }),
@@ -323,6 +328,7 @@ impl Wire for Answer {
                 ballot: required(promise.ballot)?,
                 voter: required(promise.voter)?,
                 process: Generation(number(promise.process)?),
+                tokens: at_most(TOKENS_MAX, promise.tokens)?,
                 log: optional(promise.log)?,
                 accepted: optional(promise.accepted)?,
             }),

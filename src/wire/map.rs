@@ -6,12 +6,16 @@ use std::time::Duration;
 
 use super::field::{at_most, ensure, number, optional, required};
 use super::proto::map as proto;
+use super::proto::map::directory_token::Coverage as WireCoverage;
 use super::proto::map::record::remove::Reason;
 use super::proto::map::record::{self, Kind};
 use super::{Wire, WireError};
 use crate::id::{Generation, NodeId};
+use crate::map::founding::ANCESTORS_MAX;
+use crate::map::identity::{ClusterIdentity, Exclusion};
 use crate::map::{
-    Entries, Entry, EntryChange, EntryChangeKind, EntryChanges, ExclusiveResources, Holder, Join,
+    AcceptedLoss, Coverage, DirectoryId, DirectoryToken, Entries, Entry, EntryChange,
+    EntryChangeKind, EntryChanges, ExclusiveResources, FormerReplica, Holder, Join, LOSSES_MAX,
     MEMBERS_MAX, MapId, MapMember, NamedCopy, Owner, PartitionMap, ProposedCopy, Record, Removal,
     Stamp, TOKENS_MAX, Token,
 };
@@ -85,6 +89,8 @@ impl Wire for (NodeId, MapMember) {
             process: member.process.0,
             token: member.token.0,
             holder: member.holder.0,
+            directory: member.directory.0,
+            restored_in: member.restored_in,
             place: Some(member.resources.into_proto()),
             has_disk: member.has_disk,
             had_copies: member.had_copies,
@@ -100,6 +106,8 @@ impl Wire for (NodeId, MapMember) {
             process: Generation(number(proto.process)?),
             token: Token(proto.token),
             holder: Holder(proto.holder),
+            directory: DirectoryId(proto.directory),
+            restored_in: proto.restored_in,
             resources: required(proto.place)?,
             has_disk: proto.has_disk,
             had_copies: proto.had_copies,
@@ -119,6 +127,9 @@ impl Wire for PartitionMap {
         proto::PartitionMap {
             stamp: Some(self.stamp.into_proto()),
             cluster: self.cluster,
+            is_established: self.is_established,
+            missing: self.missing.into_proto(),
+            losses: self.losses.into_proto(),
             members: self.members.into_iter().map(Wire::into_proto).collect(),
             awaits_leases: self.awaits_leases,
             last_removal: self.last_removal,
@@ -135,6 +146,9 @@ impl Wire for PartitionMap {
         Ok(Self {
             stamp: required(proto.stamp)?,
             cluster: proto.cluster,
+            is_established: proto.is_established,
+            missing: Vec::from_proto(proto.missing)?,
+            losses: at_most(LOSSES_MAX, proto.losses)?,
             members,
             awaits_leases: proto.awaits_leases.map(number).transpose()?,
             last_removal: number(proto.last_removal)?,
@@ -201,6 +215,7 @@ impl Wire for NamedCopy {
     fn into_proto(self) -> Self::Proto {
         proto::partition_entry::NamedCopy {
             node: self.node.into_proto(),
+            directory: self.directory.0,
             holder: self.holder.0,
             first: self.first,
         }
@@ -209,6 +224,7 @@ impl Wire for NamedCopy {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(Self {
             node: NodeId::from_proto(proto.node)?,
+            directory: DirectoryId(proto.directory),
             holder: Holder(proto.holder),
             first: number(proto.first)?,
         })
@@ -272,15 +288,124 @@ impl Wire for EntryChange {
     }
 }
 
-impl Wire for Token {
-    type Proto = u64;
+impl Wire for DirectoryToken {
+    type Proto = proto::DirectoryToken;
 
-    fn into_proto(self) -> u64 {
-        self.0
+    fn into_proto(self) -> Self::Proto {
+        let coverage = match self.coverage {
+            Coverage::Snapshot => WireCoverage::Snapshot,
+            Coverage::Restored => WireCoverage::Restored,
+            Coverage::Partial => WireCoverage::Partial,
+            Coverage::Complete => WireCoverage::Complete,
+        };
+        proto::DirectoryToken {
+            token: self.token.0,
+            coverage: coverage.into(),
+        }
     }
 
-    fn from_proto(proto: u64) -> Result<Self, WireError> {
-        Ok(Self(proto))
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let coverage = match proto.coverage() {
+            WireCoverage::Snapshot => Coverage::Snapshot,
+            WireCoverage::Restored => Coverage::Restored,
+            WireCoverage::Partial => Coverage::Partial,
+            WireCoverage::Complete => Coverage::Complete,
+            WireCoverage::Unspecified => return Err(WireError::UnknownKind("coverage")),
+        };
+        Ok(Self {
+            token: Token(proto.token),
+            coverage,
+        })
+    }
+}
+
+impl Wire for FormerReplica {
+    type Proto = proto::partition_entry::FormerReplica;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::partition_entry::FormerReplica {
+            node: self.node.into_proto(),
+            directory: self.directory.0,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            node: NodeId::from_proto(proto.node)?,
+            directory: DirectoryId(proto.directory),
+        })
+    }
+}
+
+impl Wire for AcceptedLoss {
+    type Proto = proto::AcceptedLoss;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::AcceptedLoss {
+            member: Some((self.node, self.member).into_proto()),
+            generation: self.generation,
+            unix_ms: self.unix_ms,
+            partitions: self.partitions as u64,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let (node, member) = required(proto.member)?;
+        Ok(Self {
+            node,
+            member,
+            generation: proto.generation,
+            unix_ms: number(proto.unix_ms)?,
+            partitions: number(proto.partitions)?,
+        })
+    }
+}
+
+impl Wire for Exclusion {
+    type Proto = proto::cluster_identity::Exclusion;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::cluster_identity::Exclusion {
+            node: self.node.into_proto(),
+            directory: self.directory.map(|directory| directory.0),
+            generation: self.generation,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            node: NodeId::from_proto(proto.node)?,
+            directory: proto.directory.map(DirectoryId),
+            generation: proto.generation,
+        })
+    }
+}
+
+impl Wire for ClusterIdentity {
+    type Proto = proto::ClusterIdentity;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::ClusterIdentity {
+            cluster: self.cluster,
+            founded_ms: self.founded_ms,
+            generations: self.generations.into_proto(),
+            is_durable: self.is_durable,
+            is_established: self.is_established,
+            directory: self.directory.map(|directory| directory.0),
+            exclusions: self.exclusions.into_proto(),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            cluster: proto.cluster,
+            founded_ms: number(proto.founded_ms)?,
+            generations: at_most(ANCESTORS_MAX + 1, proto.generations)?,
+            is_durable: proto.is_durable,
+            is_established: proto.is_established,
+            directory: proto.directory.map(DirectoryId),
+            exclusions: at_most(LOSSES_MAX + MEMBERS_MAX, proto.exclusions)?,
+        })
     }
 }
 
@@ -363,6 +488,16 @@ impl Wire for Record {
                 version,
                 absent_seconds: seconds(absent),
             }),
+            Self::AcceptLoss {
+                node,
+                version,
+                unix_ms,
+            } => Kind::AcceptLoss(record::AcceptLoss {
+                node: node.into_proto(),
+                version,
+                unix_ms,
+            }),
+            Self::Established => Kind::Established(super::proto::Empty {}),
             Self::LeasesOver { index } => Kind::LeasesOver(index),
             Self::Entries(changes) => Kind::Entries(record::Entries {
                 unix_us: changes.unix_us,
@@ -393,6 +528,12 @@ impl Wire for Record {
                 unix_us: changes.unix_us,
                 all: at_most(Partitions::DEFAULT.count().into(), changes.all)?,
             }),
+            Kind::AcceptLoss(loss) => Self::AcceptLoss {
+                node: NodeId::from_proto(loss.node)?,
+                version: number(loss.version)?,
+                unix_ms: number(loss.unix_ms)?,
+            },
+            Kind::Established(_) => Self::Established,
             Kind::LeasesOver(index) => Self::LeasesOver {
                 index: number(index)?,
             },

@@ -47,7 +47,7 @@ pub mod proto {
     pub mod map {
         pub use self::v1::*;
 
-        mod v1 {
+        pub mod v1 {
             tonic::include_proto!("ringpost.map.v1");
         }
     }
@@ -77,7 +77,7 @@ pub mod proto {
 
 /// The version of the protocol between nodes. A node refuses peers with another one, so raising it would end
 /// rolling upgrades. CONTRIBUTING.md says how to extend the messages without that.
-pub const PROTOCOL_VERSION: u32 = 36;
+pub const PROTOCOL_VERSION: u32 = 37;
 
 /// Why a value from a peer or from the disk is refused. Nothing of it was used, and the same bytes would be refused again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

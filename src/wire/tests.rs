@@ -198,7 +198,7 @@ fn the_encoding_of_all_messages_is_unchanged() {
 
 #[test]
 fn the_nodes_of_version_0_3_0_are_accepted_as_peers() {
-    assert_eq!(super::PROTOCOL_VERSION, 36);
+    assert_eq!(super::PROTOCOL_VERSION, 37);
 }
 
 #[test]

@@ -1,18 +1,17 @@
-//! This build reads what released versions have written. If a test here fails, users cannot upgrade.
+//! This build restores the backups of earlier versions. If a test here fails, users cannot upgrade.
 //!
 //! `tests/data/record` has written the files with the program of each release, and nothing writes them again.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::support::node::{run, runner_with_late_clock};
-use crate::support::{Cluster, Node, PATIENCE, skipped, wait_until};
+use crate::support::{Cluster, Node, PATIENCE, wait_until};
 
 /// The folders in `tests/data`.
 const RELEASES: [&str; 1] = ["0.3.0"];
@@ -66,28 +65,6 @@ fn includes(found: &Value, recorded: &Value, ignored: &[&str]) -> bool {
                 && (found.iter().zip(recorded)).all(|(new, old)| includes(new, old, ignored))
         }
         _ => found == recorded,
-    }
-}
-
-#[test]
-fn a_node_starts_on_the_data_directory_of_each_release() {
-    if cfg!(debug_assertions) {
-        return skipped("a debug build has fewer partitions than a release; use --profile checked");
-    }
-    for release in RELEASES {
-        let recording = Recording::of(release);
-        let Some(cluster) = recording.reserve_node() else {
-            return;
-        };
-        let mut tar = Command::new("tar");
-        tar.arg("-xzf").arg(file(release, "directory.tar.gz"));
-        let unpacked = tar.current_dir(&cluster.directory).status();
-        assert!(unpacked.expect("tar starts").success());
-        let cluster = cluster.with_disks("always").started();
-        let node = &cluster.nodes[0];
-        // A node that finds its directory copied begins a new epoch.
-        recording.await_answers(node, &["epoch"]);
-        assert_eq!(node.metric("ringpost_disk_errors_total"), 0);
     }
 }
 

@@ -17,7 +17,7 @@ use crate::support::client::Client;
 use crate::support::cluster::{Cluster, embedded_configs, log_directory};
 use crate::support::node::Signal;
 use crate::support::stored::Position;
-use crate::support::wait::{PATIENCE, Turn, promised, turn, wait_until, within};
+use crate::support::wait::{PATIENCE, Turn, holds_for, promised, turn, wait_until, within};
 
 /// Nodes in this process, whose standings can be read. Dropping a node is its crash.
 struct Nodes {
@@ -265,15 +265,27 @@ fn restored_directories_found_their_map_again_in_doubt() {
 }
 
 #[test]
-fn a_log_that_cannot_be_written_does_not_stop_its_node() {
-    let mut nodes = Nodes::new(2).with_disks();
-    nodes.start(0..2);
+fn a_voter_that_cannot_write_its_log_follows_the_map_and_votes_again_when_it_can() {
+    let mut nodes = Nodes::new(3).with_disks();
+    nodes.start(0..3);
     let before = nodes.settled();
-    nodes.crash([1]);
-    fs::create_dir(nodes.directory.join("n2/map.new")).unwrap();
-    nodes.start([1]);
+    nodes.crash([0]);
+    let obstacle = nodes.directory.join("n1/map.new");
+    fs::create_dir(&obstacle).unwrap();
+    nodes.start([0]);
+    assert!(nodes.settled().obstacles.has_failed_log);
+
+    nodes.crash([2]);
+    let has_no_coordinator = || nodes.standings()[1].coordinator.is_none();
+    wait_until(promised(PATIENCE), "n2 has no quorum", has_no_coordinator);
+    holds_for(
+        Duration::from_secs(3),
+        "n1 does not vote",
+        has_no_coordinator,
+    );
+    fs::remove_dir(&obstacle).unwrap();
     let after = nodes.settled();
-    assert_eq!((generation(&after), after.map.awaits_leases), (2, None));
+    assert_eq!(after.map.stamp.map, before.map.stamp.map);
     assert_eq!(holders(&after), holders(&before));
 }
 

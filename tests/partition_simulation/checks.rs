@@ -27,7 +27,8 @@ impl World {
         for named in &map.entries.of(partition).named {
             let machine = machine_of(&named.node);
             let is_there = map.members.get(&named.node).is_some_and(|member| {
-                member.holder == named.holder && self.disks[machine].tokens.contains(&member.token)
+                let mut tokens = self.disks[machine].tokens.iter();
+                member.holder == named.holder && tokens.any(|own| own.token == member.token)
             });
             let Some(node) = self.cluster.nodes[machine].as_ref().filter(|_| is_there) else {
                 continue;
@@ -74,7 +75,13 @@ impl World {
     pub fn check_entry(&mut self, partition: PartitionId, old: &Entry, map: &PartitionMap) {
         let new = map.entries.of(partition);
         self.log(|| format!("{partition:?} ENTRY {new:?}"));
-        let is_gone = |holder| map.members.values().all(|member| member.holder != holder);
+        let missing = || map.missing.iter().map(|(_, member)| member);
+        let is_gone = |holder| {
+            map.members
+                .values()
+                .chain(missing())
+                .all(|member| member.holder != holder)
+        };
         let was_rebuilding = old.owner.is_some_and(|owner| !old.is_in_sync(owner.holder));
         if new.loss != old.loss {
             assert!(

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use ringpost::map::Token;
+use ringpost::map::DirectoryToken;
 use ringpost::partition::ReplicaMessage;
 use ringpost::ring::PartitionId;
 use ringpost::store::{Journal, JournalRecord, Millis, Position, Process, Replay};
@@ -51,9 +51,11 @@ pub struct Disk {
     pub number: u64,
     records: Vec<JournalRecord>,
     /// The processes whose copies the machine has completely. Without a disk that is only the running one.
-    pub tokens: Vec<Token>,
+    pub tokens: Vec<DirectoryToken>,
     /// An earlier state of the records.
     backup: Vec<JournalRecord>,
+    /// The machine's real directory, while this one is only its empty mount point.
+    pub unmounted: Option<Box<Self>>,
 }
 
 impl Disk {

@@ -134,13 +134,14 @@ impl World {
     /// Stops, pauses or cuts off the process of a machine.
     pub fn strike(&mut self, machine: usize) {
         let time = self.duration();
-        match self.rng.below(16) {
+        match self.rng.below(18) {
             0..6 => self.restart(machine, Ending::Crash),
             6 => self.restart(machine, Ending::Clean),
             7 => self.restart(machine, Ending::Damage),
             8 => self.restart(machine, Ending::Wipe),
             9 => self.restart(machine, Ending::Restore),
             10..14 => self.pause(machine, time),
+            14 | 15 if self.setup.storage != Storage::Memory => self.unmount(machine, time),
             _ => {
                 for other in (0..self.setup.machines).filter(|other| *other != machine) {
                     self.block(machine, other, time);
@@ -174,7 +175,40 @@ impl World {
         self.after(delay, Event::Start(machine));
     }
 
-    /// Removes a member as an operator does. If it runs, it joins again as a new holder.
+    /// Restarts a node on an empty directory, and gives it the real one back after some time.
+    fn unmount(&mut self, machine: usize, time: Millis) {
+        let ending = self.rng.choose(&[Ending::Clean, Ending::Crash]);
+        self.stop(machine, ending);
+        let disk = &mut self.disks[machine];
+        if self.cluster.nodes[machine].is_none() && disk.unmounted.is_none() {
+            let real = std::mem::take(disk);
+            let directory = real.number.wrapping_add(machine as u64);
+            self.agreed.unmounted.insert(node_id(machine), directory);
+            (disk.number, disk.unmounted) = (self.rng.next(), Some(Box::new(real)));
+            self.log(|| format!("n{machine} is UNMOUNTED for {time} ms"));
+            self.after(time, Event::Remount(machine));
+        }
+        self.start(machine);
+    }
+
+    pub fn remount(&mut self, machine: usize) {
+        if self.disks[machine].unmounted.is_none() {
+            return;
+        }
+        self.stop(machine, Ending::Clean);
+        if self.cluster.nodes[machine].is_some() {
+            return self.after(1, Event::Remount(machine));
+        }
+        self.disks[machine] = *self.disks[machine]
+            .unmounted
+            .take()
+            .expect("it was checked");
+        self.agreed.unmounted.remove(&node_id(machine));
+        self.count("late volumes");
+        self.start(machine);
+    }
+
+    /// Removes a member as an operator does. If it runs, it joins again.
     pub fn remove(&mut self, machine: usize) {
         let record = self
             .agreed
@@ -230,6 +264,7 @@ impl World {
                 }
             }
             self.pause(from, 0);
+            self.remount(from);
         }
         let is_draining = |world: &Self| {
             let mut nodes = world.cluster.nodes.iter().flatten();
@@ -243,7 +278,7 @@ impl World {
         let is_expected = |machine: &usize| {
             let node = node_id(*machine);
             !can_shrink
-                || map.members.contains_key(&node)
+                || map.directories_of(&node).next().is_some()
                 || self.agreed.voters().any(|voter| *voter == node)
         };
         for machine in (0..machines).filter(is_expected).collect::<Vec<_>>() {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
 use ringpost::id::{Generation, NodeId};
-use ringpost::map::{Holder, Standing};
+use ringpost::map::{DirectoryId, Holder, Standing};
 use ringpost::partition::{
     ChunkPriority, HolderStatus, Members, Partition, ReplicaMessage, Transfers,
 };
@@ -103,6 +103,7 @@ pub struct Placement {
     map: u64,
     pub me: Option<Holder>,
     pub holders: Vec<HolderStatus>,
+    missing: Vec<DirectoryId>,
     /// By partition.
     preferences: Vec<Vec<Process>>,
     sees_majority: bool,
@@ -150,6 +151,11 @@ impl Placement {
         Self {
             map: map.stamp.map.name,
             me: node.standing.holder,
+            missing: map
+                .missing
+                .iter()
+                .map(|(_, member)| member.directory)
+                .collect(),
             preferences: PARTITIONS.all().map(preference).collect(),
             holders,
             sees_majority: 2 * voters.iter().filter(is_live).count() > voters.len(),
@@ -168,6 +174,7 @@ impl Placement {
             map: self.map,
             me: self.me,
             holders: &self.holders,
+            missing: &self.missing,
             has_majority: moment.has_majority,
             awaits_leases: self.awaits_leases,
             preference: (self.preferences.get(partition.get())).map_or(&[], Vec::as_slice),

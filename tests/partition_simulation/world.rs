@@ -71,6 +71,8 @@ pub enum Event {
     /// A fault hits this machine.
     Strike(usize),
     Start(usize),
+    /// The operator mounts a machine's volume, and restarts its node.
+    Remount(usize),
     Reconnect(usize, usize),
 }
 
@@ -220,6 +222,7 @@ impl World {
             Event::Strike(machine) if self.has_faults => self.strike(machine),
             Event::Use | Event::Fault | Event::Strike(_) => {}
             Event::Start(machine) => self.start(machine),
+            Event::Remount(machine) => self.remount(machine),
             Event::Reconnect(one, other) => self.reconnect(one, other),
         }
     }
@@ -298,7 +301,7 @@ impl World {
             self.agreed
                 .applicant_mut(&node.id)
                 .expect("it runs")
-                .is_leaving = true;
+                .is_leaving = !node.restarts;
             return;
         }
         let is_member = self.agreed.map().members.contains_key(&node.id);
@@ -490,9 +493,7 @@ impl World {
                 .applicant_mut(&node.id)
                 .expect("it runs")
                 .has_drained = !node.restarts;
-            if self.agreed.has_left(&node.id)
-                || (node.restarts && self.agreed.has_resigned(&node.id))
-            {
+            if self.agreed.has_left(&node.id) || node.restarts {
                 self.end_phase(machine, Phase::Leaving);
             }
         }

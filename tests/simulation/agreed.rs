@@ -6,7 +6,10 @@
 //! A simulation includes this file by `#[path]`. It reports each start and end of a process, passes on what nodes submit, calls
 //! [`Agreed::step`] every 10 to 50 ms, and then gives each node its [`Agreed::standing`]. All times are those of the simulation.
 //!
-//! Left out: two processes with one `--id`, two clusters with one name, forced removals, and the zones of voters.
+//! The model includes an operator, who accepts the loss of a missing directory once it no longer exists.
+//!
+//! Left out: two processes with one `--id`, two clusters with one name, the zones of voters, and a
+//! bootstrap that waits for directories. `tests/operator` covers these on real processes.
 
 #![allow(dead_code, reason = "each simulation uses only a part")]
 
@@ -140,6 +143,10 @@ pub struct Agreed {
     pub max_absence: Option<Duration>,
     /// A new cluster is founded when so many nodes have met.
     pub min_members: usize,
+    /// The data directories that still exist although their nodes have started on other ones.
+    pub unmounted: BTreeMap<NodeId, u64>,
+    /// The directory on which each node has last started.
+    mounted: BTreeMap<NodeId, u64>,
     random: u64,
     /// The result of all committed records.
     map: Arc<PartitionMap>,
@@ -162,6 +169,8 @@ impl Agreed {
             is_unreliable: false,
             max_absence: None,
             min_members: 1,
+            unmounted: BTreeMap::new(),
+            mounted: BTreeMap::new(),
             random: mix(seed),
             map: Arc::default(),
             voters: Vec::new(),
@@ -181,8 +190,12 @@ impl Agreed {
         let node = applicant.node.clone();
         self.stop(&node);
         let log = applicant.resources.directory.unwrap_or(applicant.token.0);
+        self.mounted.insert(node.clone(), log);
+        let unmounted = self.unmounted.get(&node);
         let voter = Voter { node, log };
-        (self.logs).retain(|old, _| old.node != voter.node || *old == voter);
+        self.logs.retain(|old, _| {
+            old.node != voter.node || *old == voter || Some(&old.log) == unmounted
+        });
         let node = Node {
             applicant,
             voter,
@@ -207,7 +220,7 @@ impl Agreed {
         Some(stopped.applicant)
     }
 
-    /// Returns the applicant of a running process. A drain sets `is_leaving`, and later `has_drained`.
+    /// Returns the applicant of a running process. A node that leaves for good sets `is_leaving`, and later `has_drained`.
     pub fn applicant_mut(&mut self, node: &NodeId) -> Option<&mut Applicant> {
         self.nodes.get_mut(node).map(|node| &mut node.applicant)
     }
@@ -275,11 +288,6 @@ impl Agreed {
         self.nodes.get(node).is_some_and(|node| {
             node.applicant.has_drained && node.applicant.next_record(&node.standing.map).is_none()
         })
-    }
-
-    /// Returns true if a node that drains has given up its vote, or has nobody to leave it to.
-    pub fn has_resigned(&self, node: &NodeId) -> bool {
-        !self.map.goes_on_without(node) || self.voters().all(|voter| voter != node)
     }
 
     // ---- time ------------------------------------------------------------------------------------
@@ -498,7 +506,18 @@ impl Agreed {
             return None;
         }
         let has_lease = |node: &NodeId| leader.leases.get(node).is_some_and(|end| now < *end);
-        let records = (leader.coordinator).decide(now, unix_us, &self.map, &view, has_lease);
+        let mut records = leader
+            .coordinator
+            .decide(now, unix_us, &self.map, &view, has_lease);
+        let destroyed = self.map.missing.iter().filter(|(node, missing)| {
+            let existing = [self.mounted.get(node), self.unmounted.get(node)];
+            !existing.contains(&missing.resources.directory.as_ref())
+        });
+        records.extend(destroyed.map(|(node, missing)| Record::AcceptLoss {
+            node: node.clone(),
+            version: missing.version,
+            unix_ms: unix_us / 1000,
+        }));
         leader.decided = Some((now, index, view));
         let news = (!records.is_empty()).then(|| News::Decided(leader.node.clone()));
         let due = now + self.delay();

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rand::RngExt as _;
-use ringpost::map::Token;
+use ringpost::map::DirectoryToken;
 use ringpost::router::{JournalHandle, Router};
 use ringpost::store::{Journal, JournalRecord};
 
@@ -18,7 +18,7 @@ const DARK: u64 = 2 * SECOND;
 pub struct Disk {
     records: Vec<JournalRecord>,
     /// The tokens of the last process. Empty unless the directory is intact.
-    pub tokens: Vec<Token>,
+    pub tokens: Vec<DirectoryToken>,
     /// Counts how often the directory was lost or put back.
     pub number: u64,
 }

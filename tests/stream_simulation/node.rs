@@ -419,9 +419,6 @@ impl World {
         };
         process.restart = restart;
         process.router.start_draining();
-        if let Some(applicant) = self.agreement.log.applicant_mut(&node_id(pid.machine)) {
-            applicant.is_leaving = true;
-        }
         self.announce_drain(pid, false);
         self.after(200 * MS, Event::Drained(pid));
     }
@@ -429,6 +426,9 @@ impl World {
     fn announce_drain(&mut self, pid: Pid, leaving: bool) {
         // As after SIGTERM. The nodes of every third machine leave for good instead, as after `ringpost remove`.
         let restarts = self.rings.has_disks && !pid.machine.is_multiple_of(3);
+        if let Some(applicant) = self.agreement.log.applicant_mut(&node_id(pid.machine)) {
+            applicant.is_leaving = !restarts;
+        }
         let Some(process) = self.process_mut(pid) else {
             return;
         };
@@ -509,7 +509,7 @@ impl World {
             applicant.has_drained = is_done && !restarts;
         }
         let log = &self.agreement.log;
-        if !(log.has_left(&node) || (is_done && restarts && log.has_resigned(&node))) {
+        if !(log.has_left(&node) || (is_done && restarts)) {
             return self.after(100 * MS, Event::Drained(pid));
         }
         let Some(process) = self.process_mut(pid) else {

@@ -1,44 +1,30 @@
-//! The calls that show the members of the cluster, and take one out.
+//! `GET /v1/cluster`: the state of the cluster, as one node sees it.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::extract::State;
 use axum::response::Response;
-use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
+use serde::Serialize;
+use utoipa::ToSchema;
 
-use super::extract::{AdminState, NodePath, Query};
-use crate::admin::Admin;
-use crate::admin::response::{Answer, encoded_json, json};
-use crate::error::ErrorCode;
+use super::extract::AdminState;
+use crate::admin::response::json;
 use crate::id::{NodeId, ZoneName};
-use crate::inspect::Inspection;
-use crate::map::{PartitionMap, Record, Removal};
-use crate::partition::Availability;
-use crate::protocol::api::Fault;
-use crate::protocol::api::query::Flag;
-use crate::ring::view::{MemberState, View};
-use crate::runtime::tasks::wait_until;
-use crate::util::json::to_vec;
-
-/// Longest time for which a call waits until the member is gone.
-const WAIT_MAX: Duration = Duration::from_secs(2);
-
-/// How the admin address changes the partition map. Neither method waits, and either request may get lost.
-pub(crate) trait MapWriter: Send + Sync {
-    /// Sends a record to the coordinator.
-    fn write(&self, record: Record);
-
-    /// Takes an operator's word that a member is gone for good, which also counts without a majority.
-    fn force_out(&self, node: NodeId);
-}
+use crate::map::identity::{Conflict, ConflictKind};
+use crate::ring::view::{DiskState, MemberState};
+use crate::router::Topology;
 
 #[derive(Serialize, ToSchema)]
 struct Cluster<'a> {
     /// The node that answers.
     node: &'a str,
+    /// The cluster ID, as 16 hex digits. Absent until this node belongs to a cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster_id: Option<String>,
+    /// What the first bootstrap is waiting for. Absent if it is not waiting.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(inline)]
+    bootstrap: Option<AwaitedNodes<'a>>,
     /// A fingerprint of the ring. Nodes with equal digests agree about every user.
     digest: String,
     sessions: u64,
@@ -51,8 +37,20 @@ struct Cluster<'a> {
     voters: Vec<&'a str>,
     /// Whether this node has a majority of the voters. Without one it stores nothing.
     majority: bool,
-    /// The members of the partition map that are not live.
+    /// The members of the partition map that are not live, and removed ones that a partition still needs.
     absent: Vec<&'a str>,
+    /// Running nodes whose previous data directory the cluster is waiting for. Absent if there is none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    missing_directories: Vec<&'a str>,
+    /// Peers that were rejected in the last 30 s. Absent if there is none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    conflicts: Vec<ClusterConflict>,
+    /// `true` if the cluster has continued without this node's data directory. Absent otherwise.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    forced_out: bool,
+    /// The last 64 losses that operators accepted, oldest first. Absent if there is none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    accepted_losses: Vec<AcceptedLoss<'a>>,
     partitions: Partitions<'a>,
     members: Vec<Member<'a>>,
     /// Seeds that do not answer this node. Absent if there is none.
@@ -64,10 +62,65 @@ struct Cluster<'a> {
 }
 
 #[derive(Serialize, ToSchema)]
+struct AwaitedNodes<'a> {
+    /// The seed addresses that have not responded.
+    missing_seeds: &'a [String],
+    /// How many more nodes `--min-members` requires.
+    missing_members: usize,
+}
+
+#[derive(Serialize, ToSchema)]
+struct ClusterConflict {
+    node: String,
+    /// Its peer address, or only its IP address if it was the caller.
+    address: String,
+    cluster_id: String,
+    /// `diverged`: both sides have continued the same cluster separately. `forced_out`: the cluster
+    /// has continued without the data directory of that node, or of this one.
+    #[schema(inline)]
+    reason: ConflictReason,
+}
+
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum ConflictReason {
+    OtherCluster,
+    Diverged,
+    ForcedOut,
+}
+
+impl From<&Conflict> for ClusterConflict {
+    fn from(conflict: &Conflict) -> Self {
+        Self {
+            node: conflict.node.to_string(),
+            address: conflict.address.clone(),
+            cluster_id: format!("{:016x}", conflict.cluster),
+            reason: match conflict.kind {
+                ConflictKind::OtherCluster => ConflictReason::OtherCluster,
+                ConflictKind::Diverged => ConflictReason::Diverged,
+                ConflictKind::ForcedOut => ConflictReason::ForcedOut,
+            },
+        }
+    }
+}
+
+#[derive(Serialize, ToSchema)]
+struct AcceptedLoss<'a> {
+    node: &'a str,
+    /// When it was accepted, in milliseconds since the Unix epoch.
+    ts: u64,
+    /// The partitions that may have had a replica there.
+    partitions: usize,
+}
+
+#[derive(Serialize, ToSchema)]
 struct Partitions<'a> {
     total: usize,
     /// Partitions without a live owner that is in sync.
     unavailable: usize,
+    /// Partitions without an in-sync replica on a running node. They can lose data if the absent
+    /// nodes and the missing directories are given up.
+    at_risk: usize,
     /// For each member, the unavailable partitions that wait for it. A partition may wait for one of several.
     waiting_for: BTreeMap<&'a str, usize>,
     /// For each live member, the partitions that it should hold and in which it is not in sync yet.
@@ -75,13 +128,18 @@ struct Partitions<'a> {
 }
 
 impl<'a> Partitions<'a> {
-    fn new(counts: &'a Availability) -> Self {
+    fn new(topology: &'a Topology) -> Self {
+        let counts = topology.availability();
+        let entries = topology.standing.map.entries.all.iter();
         let by_name = |counts: &'a BTreeMap<NodeId, usize>| -> BTreeMap<&'a str, usize> {
             (counts.iter().map(|(node, count)| (node.as_str(), *count))).collect()
         };
         Self {
             total: counts.total,
             unavailable: counts.unavailable,
+            at_risk: entries
+                .filter(|entry| entry.has_past && !topology.has_present_replica(entry))
+                .count(),
             waiting_for: by_name(&counts.waiting_for),
             copying: by_name(&counts.copying),
         }
@@ -103,6 +161,17 @@ struct Member<'a> {
     zone: Option<&'a str>,
     share: f64,
     under_replicated: u64,
+    /// `failed` if the disk is full, hung or reports errors. Absent without a data directory.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(inline)]
+    disk: Option<Disk>,
+}
+
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+enum Disk {
+    Ok,
+    Failed,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -118,6 +187,12 @@ enum Liveness {
     Alive,
     Suspect,
     Down,
+}
+
+/// Returns the cluster ID as the API shows it, or `None` until the node has a map.
+pub(super) fn cluster_id(topology: &Topology) -> Option<String> {
+    let standing = &topology.standing;
+    (!standing.voters.is_empty()).then(|| format!("{:016x}", standing.map.cluster))
 }
 
 /// Returns the members of the cluster, as this node sees them
@@ -140,6 +215,10 @@ pub(super) async fn cluster(State(admin): AdminState) -> Response {
         zone: member.zone.as_ref().map(ZoneName::as_str),
         share: topology.view.share(&member.id),
         under_replicated: router.under_replicated_at(&member.id),
+        disk: member.disk.map(|disk| match disk.state {
+            DiskState::Working => Disk::Ok,
+            DiskState::Failed | DiskState::Refusing => Disk::Failed,
+        }),
     });
     let failed_seeds = admin
         .readiness
@@ -163,12 +242,41 @@ pub(super) async fn cluster(State(admin): AdminState) -> Response {
     });
     let warnings = uneven_zones.iter().map(ToString::to_string).chain(unsteady);
     let standing = &topology.standing;
-    let absent = standing.map.members.keys().filter(|node| {
-        let seen = topology.view.member(node);
-        seen.is_none_or(|seen| seen.state == MemberState::Down)
+    let expected: BTreeSet<_> = standing
+        .map
+        .members
+        .keys()
+        .chain(topology.needed_directories())
+        .collect();
+    let absent = expected
+        .into_iter()
+        .filter(|node| !topology.is_running(node));
+    let (conflicts, forced_out) = {
+        let filter = router.cluster.peer_filter();
+        let conflicts = filter.conflicts(router.clock().since_start());
+        (conflicts.map(Into::into).collect(), filter.is_forced_out())
+    };
+    let losses = standing.map.losses.iter().map(|loss| AcceptedLoss {
+        node: loss.node.as_str(),
+        ts: loss.unix_ms,
+        partitions: loss.partitions,
     });
+    let obstacles = &standing.obstacles;
     json(&Cluster {
         node: topology.view.me.as_str(),
+        cluster_id: cluster_id(&topology),
+        bootstrap: obstacles.awaits_bootstrap().then_some(AwaitedNodes {
+            missing_seeds: &obstacles.missing_seeds,
+            missing_members: obstacles.missing_members,
+        }),
+        missing_directories: topology
+            .missing_directories()
+            .into_iter()
+            .map(NodeId::as_str)
+            .collect(),
+        conflicts,
+        forced_out,
+        accepted_losses: losses.collect(),
         digest: topology.view.ring.digest.to_string(),
         sessions,
         guests,
@@ -176,194 +284,9 @@ pub(super) async fn cluster(State(admin): AdminState) -> Response {
         voters: standing.voters.iter().map(NodeId::as_str).collect(),
         majority: router.cluster.has_majority(),
         absent: absent.map(NodeId::as_str).collect(),
-        partitions: Partitions::new(topology.availability()),
+        partitions: Partitions::new(&topology),
         members: members.collect(),
         failed_seeds,
         warnings: warnings.collect(),
     })
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema)]
-#[serde(rename_all = "lowercase")]
-enum RemovalState {
-    Live,
-    Leaving,
-    Absent,
-    /// The node is no member.
-    Gone,
-}
-
-/// A member, and the numbers of partitions that depend on it.
-#[derive(Debug, Serialize, ToSchema)]
-struct NodeRemoval<'a> {
-    member: &'a str,
-    /// `gone`: the node is no member, or has never been one.
-    #[schema(inline)]
-    state: RemovalState,
-    /// That of the member's last process. Absent if it is gone.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    generation: Option<u64>,
-    /// The partitions of which it has a copy.
-    copies: usize,
-    /// Those of which no other member has an in-sync copy.
-    only_copies: usize,
-    /// Those whose other in-sync copies are all on absent members.
-    shared_with_absent: usize,
-}
-
-impl<'a> NodeRemoval<'a> {
-    fn new(view: &View, map: &PartitionMap, node: &'a NodeId) -> Self {
-        let live = |node: &NodeId| {
-            let seen = view.member(node);
-            seen.filter(|seen| seen.state != MemberState::Down)
-        };
-        let member = map.members.get(node);
-        let mut report = Self {
-            member: node.as_str(),
-            state: match (member, live(node)) {
-                (None, _) => RemovalState::Gone,
-                (Some(_), None) => RemovalState::Absent,
-                (Some(_), Some(seen)) if seen.draining => RemovalState::Leaving,
-                (Some(_), Some(_)) => RemovalState::Live,
-            },
-            generation: member.map(|member| member.process.0),
-            copies: 0,
-            only_copies: 0,
-            shared_with_absent: 0,
-        };
-        let Some(member) = member else {
-            return report;
-        };
-        for entry in map.entries.all.iter().filter(|entry| entry.mentions(node)) {
-            let others = entry.in_sync().filter(|copy| {
-                let other = map.members.get(&copy.node);
-                copy.node != *node && other.is_some_and(|other| other.holder == copy.holder)
-            });
-            let are_live: Vec<bool> = others.map(|copy| live(&copy.node).is_some()).collect();
-            report.copies += usize::from(entry.names(member.holder) || are_live.is_empty());
-            if are_live.is_empty() {
-                report.only_copies += 1;
-            } else if entry.is_in_sync(member.holder) && !are_live.contains(&true) {
-                report.shared_with_absent += 1;
-            }
-        }
-        report
-    }
-}
-
-#[derive(Deserialize, IntoParams)]
-#[into_params(parameter_in = Query)]
-pub(super) struct RemovalQuery {
-    /// Only report, and change nothing.
-    #[param(value_type = Option<bool>)]
-    dry_run: Option<Flag>,
-    /// Remove an absent member although it has the only in-sync copies of some partitions.
-    #[param(value_type = Option<bool>)]
-    accept_loss: Option<Flag>,
-    /// Remove an absent member also without a majority. Includes `accept_loss`. Only for a node that has ended.
-    #[param(value_type = Option<bool>)]
-    force: Option<Flag>,
-}
-
-/// Takes a node out of the cluster
-///
-/// A live member drains and stops. An absent one is removed from the partition map. The call waits for up to 2 s; repeat it until
-/// `state` is `gone`.
-#[utoipa::path(
-    delete,
-    path = "/v1/cluster/members/{member}",
-    operation_id = "removeNode",
-    params(NodePath, RemovalQuery),
-    responses(
-        (status = 200, body = NodeRemoval, description = "The node is no member, or this was a dry run"),
-        (status = 202, body = NodeRemoval, description = "The removal has begun, and is not finished"),
-        (status = 409,
-            description = "`not_allowed`: the removal needs `accept_loss` or `force`, or no other member stays; nothing has changed"),
-        (status = 501, description = "`unsupported`: the program that runs the member takes no order to stop"),
-        (status = 503, description = "`unreachable`: this node has no partition map yet"),
-        (status = 504, description = "`unknown`: the member has not answered, and is not known to be down; repeat the call"),
-    ),
-)]
-pub(super) async fn remove_node(
-    State(admin): AdminState,
-    NodePath(node): NodePath,
-    Query(query): Query<RemovalQuery>,
-) -> Answer {
-    let is_forced = query.force == Some(Flag(true));
-    let accepts_loss = query.accept_loss == Some(Flag(true)) || is_forced;
-    let is_dry_run = query.dry_run == Some(Flag(true));
-    let topology = Arc::clone(&admin.router.topology());
-    let map = &topology.standing.map;
-    if topology.standing.voters.is_empty() {
-        let message = "this node has no partition map yet: try another, or again in a second";
-        return Err(Fault::new(ErrorCode::Unreachable, message));
-    }
-    let report = NodeRemoval::new(&topology.view, map, &node);
-    if is_dry_run {
-        return Ok(json(&report));
-    }
-    let has_majority = admin.router.cluster.has_majority();
-    match report.state {
-        RemovalState::Gone | RemovalState::Leaving => {}
-        RemovalState::Live if !has_majority => {
-            return Err(conflict(
-                "there is no majority, and this member lives: start or remove the absent ones first",
-            ));
-        }
-        RemovalState::Live if !map.goes_on_without(&node) => {
-            return Err(conflict("no other member stays to take its copies"));
-        }
-        RemovalState::Live => order_to_leave(&admin, &node).await?,
-        RemovalState::Absent if !has_majority && is_forced => admin.map.force_out(node.clone()),
-        RemovalState::Absent if !has_majority => {
-            return Err(conflict(
-                "there is no majority: start the absent nodes, or use --force (force=true) if they are gone for good",
-            ));
-        }
-        RemovalState::Absent if report.only_copies > 0 && !accepts_loss => {
-            return Err(conflict(format!(
-                "it has the only in-sync copies of {} partitions: start it again, or use --accept-loss (accept_loss=true)",
-                report.only_copies
-            )));
-        }
-        RemovalState::Absent => {
-            if let Some(record) = map.removal(&node, Removal::Ordered) {
-                admin.map.write(record);
-            }
-        }
-    }
-    let is_gone = || !(admin.router.topology().standing.map.members).contains_key(&node);
-    wait_until(Instant::now() + WAIT_MAX, is_gone).await;
-    let topology = Arc::clone(&admin.router.topology());
-    let report = NodeRemoval::new(&topology.view, &topology.standing.map, &node);
-    let status = if report.state == RemovalState::Gone {
-        200
-    } else {
-        202
-    };
-    Ok(encoded_json(status, to_vec(&report)))
-}
-
-/// Makes a live member drain and stop.
-async fn order_to_leave(admin: &Admin, node: &NodeId) -> Result<(), Fault> {
-    let (nodes, order) = (vec![node.clone()], Inspection::Leave);
-    let answers = admin.inspector.survey::<bool>(nodes, &order).await.found;
-    match answers.get(node.as_str()) {
-        Some(true) => Ok(()),
-        Some(false) => {
-            let message =
-                "the program that runs this member takes no order to stop: drain it there";
-            Err(Fault::new(ErrorCode::Unsupported, message))
-        }
-        None => {
-            let message =
-                "the member has not answered, and is not known to be down yet: repeat the call";
-            Err(Fault::new(ErrorCode::Unknown, message))
-        }
-    }
-}
-
-/// Refuses a removal that the state of the cluster does not allow.
-fn conflict(message: impl Into<String>) -> Fault {
-    Fault::with_status(409, ErrorCode::NotAllowed, message)
 }

@@ -8,6 +8,7 @@
 
 mod backup;
 mod cluster;
+mod cluster_changes;
 mod data;
 mod extract;
 mod inspection;
@@ -32,7 +33,7 @@ use utoipa::openapi::path::{Operation, ParameterIn, PathItem};
 use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
 use utoipa_axum::routes;
 
-pub(crate) use self::cluster::MapWriter;
+pub(crate) use self::cluster_changes::MapWriter;
 use super::Admin;
 use super::browsers::refuse_browsers;
 use super::response::{Answer, wrong_method};
@@ -69,7 +70,8 @@ fn calls() -> Vec<UtoipaMethodRouter<Arc<Admin>>> {
         routes!(backup::backup),
         routes!(backup::restore),
         routes!(cluster::cluster),
-        routes!(cluster::remove_node),
+        routes!(cluster_changes::bootstrap),
+        routes!(cluster_changes::remove_node),
         routes!(inspection::tail),
         routes!(inspection::get_stats),
         routes!(inspection::get_config),

@@ -68,6 +68,11 @@ impl Cluster {
         named.map(|copy| (copy.node.as_str(), copy.first)).collect()
     }
 
+    fn former(&self) -> Vec<NodeId> {
+        let former = self.entry().former.iter();
+        former.map(|former| former.node.clone()).collect()
+    }
+
     fn remove(&mut self, name: &str) {
         let removal = self.0.removal(&node(name), Removal::Ordered).unwrap();
         self.0.apply(&removal).unwrap();
@@ -177,7 +182,7 @@ fn an_entry_remembers_who_has_left_it_only_while_it_has_a_stand_in() {
         (&[("a", 0), ("c", 0)], vec![]),
     ] {
         assert!(cluster.name(copies));
-        assert_eq!(cluster.entry().former, former, "{copies:?}");
+        assert_eq!(cluster.former(), former, "{copies:?}");
     }
     cluster.remove("c");
     assert!(cluster.name(&[("a", 0), ("b", 13)]));
@@ -236,7 +241,7 @@ fn under_a_map_in_doubt_a_partition_has_only_former_copies_and_goes_on_as_after_
     cluster.name(&[("a", 0), ("c", 7)]);
     cluster.0 = cluster.0.refounded(NEXT_GENERATION, false);
     assert_eq!(cluster.named(), []);
-    assert_eq!(cluster.entry().former, ["a", "b", "c"].map(node));
+    assert_eq!(cluster.former(), ["a", "b", "c"].map(node));
     cluster.elect("a");
     assert!(!cluster.rebuild(false) && !cluster.rebuild(true));
     cluster.end_leases();

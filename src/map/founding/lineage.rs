@@ -8,8 +8,8 @@ use crate::map::MapId;
 
 /// Maximum number of ancestors that a generation names.
 pub const ANCESTORS_MAX: usize = 32;
-/// For so long, a new cluster may turn out to have been founded by mistake, by a node that has lost
-/// its disk. Gossip finds such a node within seconds.
+/// For so long, a new cluster may turn out to have been founded by mistake, by a diskless node that
+/// has restarted. Gossip finds such a node within seconds.
 const YOUNG_MS: u64 = 60_000;
 
 /// The origin of one generation of the map.
@@ -21,7 +21,7 @@ pub struct Lineage {
     /// True if it has all records that the generation before it has committed, or if it is the
     /// first.
     pub is_exact: bool,
-    /// The name of the first generation.
+    /// The cluster ID.
     pub cluster: u64,
     /// The node that has founded the first generation, and its clock at that time.
     pub founder: NodeId,
@@ -71,7 +71,9 @@ pub enum Succession {
     First,
     /// The other map was founded from its own.
     Descendant,
-    /// Neither map descends from the other, and the other one has the higher rank.
+    /// Neither map descends from the other, neither node has a disk, and the other map has the
+    /// higher rank. Diskless nodes that restart out of reach bootstrap a second cluster, and the
+    /// two have to merge without an operator.
     Rival,
 }
 
@@ -87,10 +89,13 @@ pub(super) fn succession(own: &Report, other: &Report, unix_ms: u64) -> Option<S
     if theirs.descends_from(ours) {
         return Some(Succession::Descendant);
     }
+    if !own.tokens.is_empty() || !other.tokens.is_empty() {
+        return None;
+    }
     let rank = |report: &Report, rival: &Report| {
         let (map, rival) = (report.map.as_ref()?, rival.map.as_ref()?);
         let lineage = &map.lineage;
-        // A node without seeds that has lost its disk founds a new cluster before its old one can
+        // A node without seeds that has restarted founds a new cluster before its old one can
         // reach it. The new cluster has a coordinator, and the old one may lack a majority without
         // this node. The old one must win all the same, because it has the messages.
         let is_mistake = unix_ms < lineage.founded_ms.saturating_add(YOUNG_MS)

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::lineage::Lineage;
 use crate::id::Generation;
 use crate::map::voters::{Electorate, Voter};
-use crate::map::{MapId, PartitionMap};
+use crate::map::{DirectoryToken, MapId, PartitionMap};
 
 /// Names an entry of Raft's log. Of two logs, the one whose last position is greater is the better
 /// one.
@@ -68,10 +68,13 @@ pub struct Pledge {
 
 /// What a node says about itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
 pub struct Report {
     pub voter: Voter,
     /// The start of the process, as gossip has it.
     pub process: Generation,
+    /// The tokens of its data directory. Empty without one.
+    pub tokens: Vec<DirectoryToken>,
     pub map: Option<KnownMap>,
     pub promised: Option<Ballot>,
     /// It is the coordinator, and has lately heard from a majority.
@@ -80,6 +83,8 @@ pub struct Report {
     pub has_coordinator: bool,
     /// No coordinator has confirmed that for longer than an election or a restart takes.
     pub is_stalled: bool,
+    /// It has no map, and still lacks some of its own seeds or of its `--min-members`.
+    pub awaits_nodes: bool,
 }
 
 impl Report {
@@ -135,6 +140,8 @@ pub struct Promise {
     pub ballot: Ballot,
     pub voter: Voter,
     pub process: Generation,
+    /// The tokens of its data directory. Empty without one.
+    pub tokens: Vec<DirectoryToken>,
     /// Its whole log, with the records that are not known to be committed.
     pub log: Option<MapSnapshot>,
     pub accepted: Option<Proposed>,

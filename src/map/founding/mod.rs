@@ -29,8 +29,9 @@ pub use self::messages::{
     Question, Report,
 };
 use self::quorum::{Founder, Participant, Participants, Turnout};
-use super::MapId;
+use super::identity::directory_in;
 use super::voters::Voter;
+use super::{DirectoryToken, MapId, PartitionMap, Provenance};
 use crate::id::{Generation, NodeId};
 
 /// How long a majority waits for the other nodes before it founds a map. A map that has had no
@@ -57,8 +58,8 @@ const ELECTION: Duration = Duration::from_secs(3);
 /// Number of nodes that a searching node greets beside the seeds or the voters: the next ones by
 /// id.
 const NEIGHBOURS: usize = 2;
-/// Time for which a forced removal counts. It must expire, or it could take effect in an unrelated
-/// failure much later.
+/// How long `ringpost remove --force` and `ringpost bootstrap` apply. They must expire, or they
+/// could take effect during an unrelated failure much later.
 const FORCE_LIFE: Duration = Duration::from_secs(30);
 
 /// This node's log of its generation. Each method returns `None` if the node knows no map.
@@ -77,6 +78,11 @@ pub struct Environment<'a> {
     pub now: Duration,
     pub unix_ms: u64,
     pub process: Generation,
+    /// The tokens of this node's data directory. Empty without one.
+    pub tokens: &'a [DirectoryToken],
+    /// The cluster ID, if the node has one. A first bootstrap keeps it, which matters if the Raft
+    /// log was lost to file damage.
+    pub cluster: Option<u64>,
     /// The other nodes that gossip takes for live, sorted.
     pub live: &'a [NodeId],
     /// For each resolved address of a seed, the node there, if that is known.
@@ -105,6 +111,8 @@ pub enum Output {
     /// This node has founded its generation, and a majority runs Raft. An election need not wait
     /// for a timeout.
     Campaign,
+    /// The cluster has continued without this node's data, so the node must not rejoin it.
+    StayOut,
 }
 
 /// A ballot that this node has begun.
@@ -157,6 +165,8 @@ pub struct Founding {
     /// The nodes that an operator has declared to be gone; see [`Self::force`].
     forced: BTreeSet<NodeId>,
     forced_until: Duration,
+    /// Until this time the first bootstrap waits for nobody; see [`Self::bootstrap`].
+    bootstrap_until: Duration,
 }
 
 impl Founding {
@@ -179,6 +189,7 @@ impl Founding {
             attempt: None,
             forced: BTreeSet::new(),
             forced_until: now,
+            bootstrap_until: now,
         }
     }
 
@@ -217,8 +228,8 @@ impl Founding {
         self.attempt = None;
     }
 
-    /// Records that an operator has declared these nodes to be gone for good. In the next ballot
-    /// they count as if their successors had promised, and its map no longer has them as members.
+    /// Records that an operator has given up the directories of these nodes. They count in the next
+    /// ballot, and its map lists them as accepted losses.
     pub fn force(&mut self, now: Duration, nodes: BTreeSet<NodeId>) {
         // The operator names one node in each call, and a majority may need several.
         if now >= self.forced_until {
@@ -226,7 +237,40 @@ impl Founding {
         }
         self.forced.extend(nodes);
         self.forced_until = now + FORCE_LIFE;
-        self.forced.remove(&self.pledge.voter.node);
+    }
+
+    /// Records that an operator wants the first bootstrap to proceed with the nodes that are here.
+    pub fn bootstrap(&mut self, now: Duration) {
+        self.bootstrap_until = now + FORCE_LIFE;
+    }
+
+    /// Forgets the map, so that this node can join another cluster. The caller drops the log.
+    pub fn dissolve(&mut self, unix_ms: u64) {
+        self.become_new_voter(unix_ms);
+        self.pledge.lineage = None;
+        self.has_had_coordinator = false;
+        self.heard.clear();
+    }
+
+    /// Returns the members that are running without their data directories while there is no
+    /// quorum.
+    pub fn without_directory(&self, env: &Environment) -> Vec<NodeId> {
+        let Some(log) = env.log.committed().filter(|_| !env.has_coordinator) else {
+            return Vec::new();
+        };
+        self.participants(&self.report(env))
+            .without_directory(&log.map)
+    }
+
+    /// Returns this node and the others that know the same generation.
+    fn participants<'a>(&'a self, own: &'a Report) -> Participants<'a> {
+        let others = self.same_generation().map(|heard| &heard.report);
+        let all = others.chain([own]).map(|report| Participant {
+            voter: &report.voter,
+            process: report.process,
+            tokens: &report.tokens,
+        });
+        Participants::new(all, &self.forced)
     }
 
     fn map_id(&self) -> Option<MapId> {
@@ -254,9 +298,16 @@ impl Founding {
 
     fn report(&self, env: &Environment) -> Report {
         let map = self.pledge.lineage.clone().zip(env.log.head());
+        let is_present = |seed: &Option<NodeId>| {
+            seed.as_ref()
+                .is_some_and(|node| *node == self.pledge.voter.node || env.live.contains(node))
+        };
+        let lacks_members = env.live.len() + 1 < self.min_members;
         Report {
             voter: self.pledge.voter.clone(),
             process: env.process,
+            tokens: env.tokens.to_vec(),
+            awaits_nodes: map.is_none() && (lacks_members || !env.seeds.iter().all(is_present)),
             map: map.map(|(lineage, head)| KnownMap { lineage, head }),
             promised: self.pledge.promised,
             leads: self.leads(env),
@@ -296,6 +347,7 @@ impl Founding {
                     ballot,
                     voter: self.pledge.voter.clone(),
                     process: env.process,
+                    tokens: env.tokens.to_vec(),
                     log: env.log.whole(),
                     accepted: self.pledge.accepted.clone(),
                 });
@@ -382,6 +434,8 @@ impl Founding {
         (self.settled_at, self.has_had_coordinator) = (env.now, false);
         (self.majority_since, self.due_since) = (None, None);
         self.greeted_at.clear();
+        self.forced.clear();
+        self.bootstrap_until = env.now;
         (self.attempt).take_if(|attempt| attempt.phase != Phase::Begin);
         self.outputs.push(Output::Adopt {
             snapshot,
@@ -397,7 +451,9 @@ impl Founding {
                 self.fetched_at = None;
                 // Either node may have changed since the question.
                 let succession = succession(&self.report(env), &report, env.unix_ms);
-                if let Some((succession, map)) = succession.zip(report.map.clone()) {
+                if self.is_left_behind(env, &committed.map) {
+                    self.outputs.push(Output::StayOut);
+                } else if let Some((succession, map)) = succession.zip(report.map.clone()) {
                     self.adopt(env, map.lineage, committed, succession);
                     let at = env.now;
                     self.heard.insert(node.clone(), LastReport { report, at });
@@ -415,6 +471,24 @@ impl Founding {
             Answer::Accepted(ballot) => self.note(node, ballot, Phase::Accept),
             Answer::Begun(ballot) => self.note(node, ballot, Phase::Begin),
         }
+    }
+
+    /// Returns true if a later map was forced into use without knowing this node's directory. The
+    /// nodes that were forced out may have admitted the directory and stored data in it.
+    fn is_left_behind(&self, env: &Environment, later: &PartitionMap) -> bool {
+        let Some(own) = env.log.committed().filter(|_| !env.tokens.is_empty()) else {
+            return false;
+        };
+        let voter = &self.pledge.voter;
+        let provenance = Provenance {
+            tokens: env.tokens,
+            voter_tag: Some(voter.tag),
+        };
+        let knows = |map| directory_in(map, &voter.node, provenance).is_some();
+        let mut losses = later.losses.iter();
+        losses.any(|loss| loss.generation > own.map.stamp.map.generation)
+            && knows(&own.map)
+            && !knows(later)
     }
 
     /// Notes that a node has answered in a phase of this node's ballot.
@@ -508,28 +582,46 @@ impl Founding {
         if reports().any(|report| report.leads) {
             return Turnout::TooFew;
         }
-        let all = reports().map(|report| Participant {
-            voter: &report.voter,
-            process: report.process,
-        });
-        let participants = Participants::new(all, &self.forced);
+        let participants = self.participants(&own);
         // No map is known, so this would be the first generation. It must not be founded if any
         // node within reach has a map.
-        let Some(Head { electorate, .. }) = self.best_head(env) else {
+        let Some(Head {
+            electorate,
+            position,
+        }) = self.best_head(env)
+        else {
             let has_met = env.live.len() + 1 >= self.min_members;
             let has_asked = (self.neighbours(env)).all(|node| self.heard.contains_key(node));
             let knows_map = self.heard.values().any(|heard| heard.report.map.is_some());
-            if !has_met || !has_asked || knows_map {
-                return Turnout::TooFew;
-            }
-            return participants.among_seeds(env.seeds);
+            // The seed lists may differ, and each node's has to be complete.
+            let is_awaited =
+                participants.have_disks() && reports().any(|report| report.awaits_nodes);
+            return if !has_asked || knows_map {
+                Turnout::TooFew
+            } else if env.now < self.bootstrap_until {
+                Turnout::All
+            } else if !has_met || is_awaited {
+                Turnout::TooFew
+            } else {
+                participants.among_seeds(env.seeds)
+            };
         };
         let still_votes = |voter: &Voter| {
             reports().any(|report| report.voter == *voter && report.promised.is_none())
         };
-        match participants.among_voters(&electorate) {
+        if electorate.has_majority(still_votes) {
             // Raft will elect a coordinator.
-            _ if electorate.has_majority(still_votes) => Turnout::TooFew,
+            return Turnout::TooFew;
+        }
+        // Only the best log shows which directories are stale, so leave the ballot to a node that
+        // has it. A futile ballot is not harmless: its promises are final.
+        let can_judge = |log: &MapSnapshot| {
+            log.head.position == position || !participants.have_disks() || !self.forced.is_empty()
+        };
+        let Some(log) = env.log.whole().filter(can_judge) else {
+            return Turnout::TooFew;
+        };
+        match participants.among_voters(&electorate, &log.map) {
             // The generation has a coordinator, which this node cannot reach.
             Turnout::Majority if reports().any(|report| report.has_coordinator) => Turnout::TooFew,
             turnout => turnout,
@@ -603,7 +695,12 @@ impl Founding {
                 let founder = Founder {
                     node: &self.pledge.voter.node,
                     parent: self.pledge.lineage.as_ref(),
-                    seeds: env.seeds,
+                    cluster: env.cluster,
+                    seeds: if now < self.bootstrap_until {
+                        &[]
+                    } else {
+                        env.seeds
+                    },
                     forced: &self.forced,
                     unix_ms: env.unix_ms,
                 };

@@ -7,7 +7,7 @@ use super::lineage::Lineage;
 use super::messages::{Head, LogPosition, MapSnapshot, Plan, Promise};
 use crate::id::{Generation, NodeId};
 use crate::map::voters::{Electorate, VOTERS_MAX, Voter};
-use crate::map::{PartitionMap, Removal};
+use crate::map::{DirectoryToken, MapMember, PartitionMap, Provenance};
 
 /// How many of those who count for a ballot take part in it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,6 +28,21 @@ pub(super) struct Participants<'a> {
 pub(super) struct Participant<'a> {
     pub voter: &'a Voter,
     pub process: Generation,
+    /// The tokens of its data directory. Empty without one.
+    pub tokens: &'a [DirectoryToken],
+}
+
+impl Participant<'_> {
+    fn provenance(&self) -> Provenance<'_> {
+        Provenance {
+            tokens: self.tokens,
+            voter_tag: Some(self.voter.tag),
+        }
+    }
+
+    fn has_directory_of(&self, member: &MapMember) -> bool {
+        self.provenance().is_directory_of(member) || self.provenance().is_restored()
+    }
 }
 
 impl<'a> Participants<'a> {
@@ -42,14 +57,28 @@ impl<'a> Participants<'a> {
         (self.by_node.get(&voter.node)).is_some_and(|participant| participant.voter == voter)
     }
 
-    fn has_successor(&self, voter: &Voter) -> bool {
-        let is_later = |participant: &Participant| {
-            participant.voter.since.max(participant.process) > voter.since
-        };
-        self.forced.contains(&voter.node) || self.by_node.get(&voter.node).is_some_and(is_later)
+    /// Returns true if any participant has a data directory.
+    pub fn have_disks(&self) -> bool {
+        let mut all = self.by_node.values();
+        all.any(|participant| !participant.tokens.is_empty())
     }
 
-    /// For the first generation. A node without seeds needs nobody.
+    /// Returns true if a member takes part with the data directory that the map has for it.
+    fn has_directory(&self, node: &NodeId, member: &MapMember) -> bool {
+        let participant = self.by_node.get(node);
+        participant.is_some_and(|participant| participant.has_directory_of(member))
+    }
+
+    /// Returns the members that take part with an empty or stale data directory, or with none.
+    pub fn without_directory(&self, map: &PartitionMap) -> Vec<NodeId> {
+        let members = map.members.iter().filter(|(node, member)| {
+            member.has_disk && self.by_node.contains_key(node) && !self.has_directory(node, member)
+        });
+        members.map(|(node, _)| node.clone()).collect()
+    }
+
+    /// For the first generation. A node without seeds needs nobody. Nodes with disks need all
+    /// seeds, because a missing one may have the data of an existing cluster.
     pub fn among_seeds(&self, seeds: &[Option<NodeId>]) -> Turnout {
         // Two addresses of one node count once.
         let nodes: BTreeSet<&NodeId> = seeds.iter().flatten().collect();
@@ -57,17 +86,45 @@ impl<'a> Participants<'a> {
         let present = nodes.iter().filter(|node| self.by_node.contains_key(*node));
         match present.count() {
             count if count == all => Turnout::All,
-            count if 2 * count > all => Turnout::Majority,
+            count if 2 * count > all && !self.have_disks() => Turnout::Majority,
             _ => Turnout::TooFew,
         }
     }
 
-    /// For a later generation.
-    pub fn among_voters(&self, electorate: &Electorate) -> Turnout {
-        let counts = |voter: &Voter| self.is_survivor(voter) || self.has_successor(voter);
+    /// Returns true if the participants' logs have every committed record. They may not if the
+    /// other voters could have formed a majority.
+    fn is_exact(&self, electorate: &Electorate) -> bool {
+        !electorate.has_majority_of_a_set(|voter| !self.is_survivor(voter))
+    }
+
+    /// For a later generation. A voter counts if it takes part itself, if an operator has given it
+    /// up, or if a successor proves that its log no longer exists.
+    pub fn among_voters(&self, electorate: &Electorate, map: &PartitionMap) -> Turnout {
+        let durable = |voter: &Voter| {
+            map.members
+                .get(&voter.node)
+                .filter(|member| member.has_disk)
+        };
+        // If every voter runs on a snapshot, the operator has restored the whole cluster.
+        let is_full_restore = !electorate.voters().any(|voter| self.is_survivor(voter));
+        let has_successor = |voter: &Voter| match (self.by_node.get(&voter.node), durable(voter)) {
+            (None, _) => false,
+            (Some(successor), None) => successor.voter.since.max(successor.process) > voter.since,
+            (Some(successor), Some(member)) => {
+                successor.has_directory_of(member)
+                    || (is_full_restore && successor.provenance().coverage(member).is_some())
+            }
+        };
+        let counts = |voter: &Voter| {
+            self.is_survivor(voter) || self.forced.contains(&voter.node) || has_successor(voter)
+        };
+        let mut uncounted = electorate.voters().filter(|voter| !counts(voter));
+        // A disk that is not here may have records that no participant has.
+        let needs_consent =
+            !self.is_exact(electorate) && uncounted.any(|voter| durable(voter).is_some());
         if electorate.voters().all(counts) {
             Turnout::All
-        } else if electorate.has_majority(counts) {
+        } else if electorate.has_majority(counts) && (!needs_consent || !self.forced.is_empty()) {
             Turnout::Majority
         } else {
             Turnout::TooFew
@@ -80,6 +137,9 @@ pub(super) struct Founder<'a> {
     pub node: &'a NodeId,
     /// The generation from which the next one is founded.
     pub parent: Option<&'a Lineage>,
+    /// See [`super::Environment::cluster`].
+    pub cluster: Option<u64>,
+    /// The seeds that the first generation has to wait for.
     pub seeds: &'a [Option<NodeId>],
     pub forced: &'a BTreeSet<NodeId>,
     pub unix_ms: u64,
@@ -91,28 +151,32 @@ pub(super) fn plan(founder: &Founder, promises: &[Promise]) -> Option<Arc<Plan>>
     let all = promises.iter().map(|promise| Participant {
         voter: &promise.voter,
         process: promise.process,
+        tokens: &promise.tokens,
     });
     let participants = Participants::new(all, founder.forced);
     let (lineage, map) = if let Some(parent) = founder.parent {
         let logs = promises.iter().filter_map(|promise| promise.log.as_ref());
         let best = logs.max_by_key(|log| &log.head.position)?;
         let electorate = &best.head.electorate;
-        (participants.among_voters(electorate) != Turnout::TooFew).then_some(())?;
-        // If the voters that are not survivors could form a majority, they may have committed
-        // records that no promised log has. The new map is then in doubt.
-        let may_hide = electorate.has_majority_of_a_set(|voter| !participants.is_survivor(voter));
-        let lineage = parent.child(name, !may_hide);
+        (participants.among_voters(electorate, &best.map) != Turnout::TooFew).then_some(())?;
+        let lineage = parent.child(name, participants.is_exact(electorate));
         let mut map = best.map.refounded(lineage.id, lineage.is_exact);
         for node in founder.forced {
-            if let Some(removal) = map.removal(node, Removal::Ordered) {
-                map.apply(&removal);
+            let member = map.members.get(node);
+            let is_back = member.is_some_and(|member| participants.has_directory(node, member));
+            for record in map.loss_acceptances(node, is_back, founder.unix_ms) {
+                map.apply(&record);
             }
         }
         (lineage, map)
     } else {
         (participants.among_seeds(founder.seeds) != Turnout::TooFew).then_some(())?;
-        let lineage = Lineage::first(name, founder.node.clone(), founder.unix_ms);
-        (lineage, PartitionMap::founded(name))
+        let mut lineage = Lineage::first(name, founder.node.clone(), founder.unix_ms);
+        let mut map = PartitionMap::founded(name);
+        if let Some(cluster) = founder.cluster {
+            (lineage.cluster, map.cluster) = (cluster, cluster);
+        }
+        (lineage, map)
     };
     // As in Paxos: an accepted plan may have been decided without this founder's knowledge, so it
     // has to be proposed again.

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use rand::seq::IndexedRandom as _;
 
 use super::*;
-use crate::map::Record;
 use crate::map::tests::{node, process};
+use crate::map::{Applicant, Coverage, Record, Token, tokens_with};
 
 const STEP: Duration = Duration::from_millis(50);
 const SECOND: Duration = Duration::from_secs(1);
@@ -39,6 +39,8 @@ struct TestNode {
     founding: Founding,
     log: TestLog,
     process: Generation,
+    /// Empty unless the node has a data directory.
+    tokens: Vec<DirectoryToken>,
     runs: bool,
     /// Nodes reach each other only on the same side.
     side: u8,
@@ -89,6 +91,7 @@ impl World {
             founding: Founding::new(Duration::ZERO, blank(id(number), 1, 0), 1, 0),
             log: TestLog::default(),
             process: Generation(1),
+            tokens: Vec::new(),
             runs: false,
             side: 0,
             leads: false,
@@ -113,6 +116,28 @@ impl World {
         assert!(world.settles_within(SECOND / 2));
         world.run(70 * SECOND);
         world
+    }
+
+    /// Returns a cluster of three nodes with data directories.
+    fn durable() -> Self {
+        let mut world = Self::new(1, 3, |_| 0..3);
+        (0..3).for_each(|number| world.start_on_empty(number));
+        world.run(10 * SECOND);
+        assert_eq!(world.generations.len(), 1);
+        world
+    }
+
+    fn start_on_empty(&mut self, number: usize) {
+        self.start(number, false);
+        self.nodes[number].tokens = tokens_with(&[], Token(self.rng.random()));
+    }
+
+    /// Restarts a node on a copy of its directory, which makes it a new voter.
+    fn start_on_copy(&mut self, number: usize, coverage: Coverage) {
+        self.start(number, true);
+        let (unix_ms, node) = (self.unix_ms(), &mut self.nodes[number]);
+        node.founding.become_new_voter(unix_ms);
+        node.tokens[0].coverage = coverage;
     }
 
     fn unix_ms(&self) -> u64 {
@@ -164,6 +189,8 @@ impl World {
             now: self.now,
             unix_ms,
             process: node.process,
+            tokens: &node.tokens,
+            cluster: None,
             live: &live,
             seeds: &node.seeds,
             log: &node.log,
@@ -183,6 +210,7 @@ impl World {
                     succession,
                 } => self.adopt(number, snapshot, succession),
                 Output::Campaign => {}
+                Output::StayOut => self.nodes[number].runs = false,
             }
         }
         result
@@ -232,7 +260,15 @@ impl World {
                 }
                 history.log.head.position.index += 1;
                 let map = Arc::make_mut(&mut history.log.map);
-                let join = process(nodes.choose(&mut self.rng).unwrap().id.as_str(), 1);
+                let joining = nodes.choose(&mut self.rng).unwrap();
+                let mut join = process(joining.id.as_str(), 1);
+                if let Some(own) = joining.tokens.last() {
+                    join = Applicant {
+                        token: own.token,
+                        has_disk: true,
+                        ..join
+                    };
+                }
                 map.apply(&(join.next_record(map)).unwrap_or(Record::LeasesOver { index: 0 }));
                 nodes.retain(|_| self.rng.random_bool(0.7));
                 let is_committed = is_majority(&nodes);
@@ -392,6 +428,42 @@ fn a_majority_of_the_seeds_waits_for_the_rest_and_a_minority_for_ever() {
     world.start(1, true);
     assert!(!world.settles_within(PATIENCE));
     assert!(world.settles_within(SECOND));
+}
+
+#[test]
+fn nodes_with_disks_wait_for_every_seed_of_any_of_them_or_for_an_operator() {
+    // Only n1 knows of n0.
+    let mut world = World::new(1, 3, |number| number.saturating_sub(1)..3);
+    (1..3).for_each(|number| world.start_on_empty(number));
+    assert!(!world.settles_within(60 * SECOND));
+    world.nodes[1].founding.bootstrap(world.now);
+    assert!(world.settles_within(SECOND));
+}
+
+#[test]
+fn empty_directories_restore_a_quorum_only_by_force() {
+    let mut world = World::durable();
+    (1..3).for_each(|number| world.start_on_empty(number));
+    assert!(!world.settles_within(60 * SECOND));
+    assert!(world.nodes[0].founding.votes());
+    let lacking = world.call(0, |founding, env| founding.without_directory(env));
+    assert_eq!(lacking, [node("n1"), node("n2")]);
+    world.nodes[0]
+        .founding
+        .force(world.now, lacking.into_iter().collect());
+    assert!(world.settles_within(SECOND));
+    assert_eq!(world.nodes[0].log.whole().unwrap().map.losses.len(), 2);
+}
+
+#[test]
+fn snapshots_replace_their_originals_only_if_the_whole_cluster_is_restored() {
+    let mut world = World::durable();
+    (1..3).for_each(|number| world.start_on_copy(number, Coverage::Snapshot));
+    assert!(!world.settles_within(60 * SECOND));
+    world.nodes[0].runs = false;
+    assert!(!world.settles_within(60 * SECOND));
+    world.start_on_copy(0, Coverage::Snapshot);
+    assert!(world.settles_within(3 * SECOND));
 }
 
 #[test]

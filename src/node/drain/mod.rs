@@ -24,6 +24,9 @@ pub(super) struct Drain {
     /// The node is expected to come back with its copies. So it hands over only the
     /// partitions of which no other node has a complete copy.
     pub restarts: bool,
+    /// The node stays a member and a voter, even if its disk has failed. Only a removal or the lack
+    /// of a data directory ends a membership.
+    pub stays_member: bool,
     live_at_start: Vec<NodeId>,
     /// The last time at which another member was able to take over. Initially the start of the drain.
     had_successor: Mutex<Instant>,
@@ -35,11 +38,13 @@ impl Drain {
         let topology = router.topology();
         let live_at_start = topology.links().map(|link| link.node().clone()).collect();
         router.start_draining();
-        let keeps_copies = router.disk_state() == Some(DiskState::Working);
-        let restarts = keeps_copies && !*router.inspections.is_dismissed.borrow();
+        let stays_member =
+            router.disk_state().is_some() && !*router.inspections.is_dismissed.borrow();
+        let restarts = stays_member && router.disk_state() == Some(DiskState::Working);
         Self {
             router,
             restarts,
+            stays_member,
             live_at_start,
             had_successor: Mutex::new(Instant::now()),
         }
@@ -161,7 +166,9 @@ impl Drain {
 
     /// Returns whether a drain has handed over everything, or nobody is left to take it.
     fn may_stop(&self) -> bool {
-        !self.router.is_needed() || !self.has_successor()
+        // Without a quorum nothing can be handed over, and the disk keeps it all.
+        let is_futile = self.restarts && self.router.cluster.is_cut_off();
+        is_futile || !self.router.is_needed() || !self.has_successor()
     }
 
     fn why_needed(&self) -> &'static str {

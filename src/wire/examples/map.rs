@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use crate::id::{Generation, NodeId};
 use crate::map::{
-    Entry, EntryChange, EntryChangeKind, EntryChanges, ExclusiveResources, Holder, Join, NamedCopy,
-    Owner, PartitionMap, ProposedCopy, Record, Removal, Token,
+    Coverage, DirectoryId, DirectoryToken, Entry, EntryChange, EntryChangeKind, EntryChanges,
+    ExclusiveResources, FormerReplica, Holder, Join, NamedCopy, Owner, PartitionMap, ProposedCopy,
+    Record, Removal, Token,
 };
 use crate::ring::PartitionId;
 use crate::store::{EpochId, Process};
@@ -19,7 +20,17 @@ fn join() -> Record {
         node: node(),
         process: Generation(1_798_000_000_000),
         token: Token(u64::MAX),
-        inherited: vec![Token(5), Token(6)],
+        inherited: [
+            Coverage::Snapshot,
+            Coverage::Restored,
+            Coverage::Partial,
+            Coverage::Complete,
+        ]
+        .map(|coverage| DirectoryToken {
+            token: Token(5),
+            coverage,
+        })
+        .into(),
         resources: ExclusiveResources {
             peer: "host:7101".into(),
             directory: Some(9),
@@ -43,9 +54,13 @@ fn entry() -> Entry {
         named: vec![NamedCopy {
             node: node(),
             holder,
+            directory: DirectoryId(8),
             first: 513,
         }],
-        former: vec![node()],
+        former: vec![FormerReplica {
+            node: node(),
+            directory: DirectoryId(10),
+        }],
         has_past: true,
         loss: Some(EpochId::numbered(2)),
     }
@@ -83,6 +98,12 @@ pub(crate) fn map_records() -> Vec<Record> {
             absent: Duration::from_secs(30),
         },
         Record::LeasesOver { index: 301 },
+        Record::AcceptLoss {
+            node: node(),
+            version: 300,
+            unix_ms: 302,
+        },
+        Record::Established,
         Record::Entries(EntryChanges {
             unix_us: 1_798_000_000_000_000,
             all: entry_changes(),
@@ -96,6 +117,16 @@ pub(crate) fn partition_map() -> PartitionMap {
     for record in map_records() {
         map.apply(&record);
     }
+    let mut member = map.members[&node()].clone();
+    member.restored_in = Some(2);
+    map.missing.push((node(), member.clone()));
+    map.losses.push(crate::map::AcceptedLoss {
+        node: node(),
+        member,
+        generation: 3,
+        unix_ms: 302,
+        partitions: 11,
+    });
     (map.awaits_leases, map.last_removal) = (Some(4), 5);
     (map.entries.all, map.entries.last_election) = (vec![entry().into()], 200);
     map

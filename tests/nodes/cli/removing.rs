@@ -63,17 +63,17 @@ fn a_live_member_gives_its_copies_away_and_stops() {
 
 #[test]
 fn and_higher_removes_the_nodes_that_a_scale_down_has_stopped() {
-    let mut cluster = Cluster::reserve(4).with_disks("100ms").started();
+    let mut cluster = Cluster::reserve(5).with_disks("100ms").started();
     let user = cluster.user_of(3, "bob");
     cluster.nodes[0].post_numbered(&json!({"user": user}), 0..3);
-    for node in cluster.nodes[2..].iter_mut().rev() {
+    for node in cluster.nodes[3..].iter_mut().rev() {
         node.signal(Signal::Terminate);
         assert!(node.wait_exit(promised(3 * PATIENCE)).success());
     }
-    let (code, said, error) = at_first(&cluster, "remove --and-higher n3");
+    let (code, said, error) = at_first(&cluster, "remove --and-higher n4");
     assert_eq!(code, 0, "{said}{error}");
     assert!(
-        said.contains("n4 is removed\n") && said.ends_with("n3 is removed\n"),
+        said.contains("n5 is removed\n") && said.ends_with("n4 is removed\n"),
         "{said}"
     );
     let first = &cluster.nodes[0];
@@ -81,7 +81,7 @@ fn and_higher_removes_the_nodes_that_a_scale_down_has_stopped() {
     let page = first.call_admin("GET", &format!("/v1/users/{user}/messages?limit=5"), "");
     assert_eq!(page["messages"].as_array().map(Vec::len), Some(3), "{page}");
 
-    let (code, said, error) = at_first(&cluster, "remove --and-higher n5");
+    let (code, said, error) = at_first(&cluster, "remove --and-higher n6");
     assert!(code == 0 && said.starts_with("no member"), "{said}{error}");
 }
 
@@ -170,6 +170,7 @@ fn neither_a_stranger_nor_the_last_member_is_removed() {
     for (line, expected, words) in [
         ("remove n9", 1, "no member"),
         ("remove n1", 1, "no other member stays"),
+        ("remove --accept-loss n1", 1, "n1 is running"),
         ("remove n1 n9", 2, "only --force"),
     ] {
         let (code, _, error) = at_first(&cluster, line);

@@ -29,6 +29,7 @@ fn caller(cluster: &str, node: &str) -> proto::Caller {
         node: node.to_owned(),
         generation: 1,
         partitions: Partitions::DEFAULT.count().into(),
+        identity: None,
     }
 }
 

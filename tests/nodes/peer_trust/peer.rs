@@ -171,6 +171,7 @@ impl Caller {
             node: node.to_owned(),
             generation: 1,
             partitions: Partitions::DEFAULT.count().into(),
+            identity: None,
         })
     }
 

@@ -1,0 +1,324 @@
+//! `ringpost status`: the state of a cluster, and what an operator should do about it.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde_json::Value;
+
+use super::args::StatusArgs;
+use super::ask::{show, text};
+use super::outcome::CommandResult;
+use super::output::{printable, table};
+
+/// Prints the cluster as one node sees it.
+pub async fn run(args: StatusArgs) -> CommandResult {
+    let node = args.query.server.node().to_string();
+    show(&args.query, "/v1/cluster", |cluster| shown(cluster, &node)).await
+}
+
+/// Returns a table with these fields of each member.
+fn members_table<const N: usize>(columns: [&str; N], members: &[Value]) -> String {
+    let cell = |column, value: &Value| match (column, value) {
+        ("draining", Value::Bool(true)) => "yes".to_owned(),
+        ("draining", _) => "no".to_owned(),
+        ("zone", Value::Null) => "-".to_owned(),
+        ("share", share) => format!("{:.1}%", 100.0 * share.as_f64().unwrap_or_default()),
+        _ => text(value),
+    };
+    let row = |member: &Value| columns.map(|column| cell(column, &member[column]));
+    table(columns, &members.iter().map(row).collect::<Vec<_>>())
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn names(list: &Value) -> Vec<String> {
+    items(list).map(text).collect()
+}
+
+/// Returns the lines about the quorum and the partitions. A healthy cluster has none.
+fn availability(cluster: &Value) -> Vec<String> {
+    let (absent, partitions) = (names(&cluster["absent"]), &cluster["partitions"]);
+    let counts = |field: &str| partitions[field].as_object().into_iter().flatten();
+    let mut lines = Vec::new();
+    if !absent.is_empty() {
+        lines.push(format!("absent    {}", absent.join(" ")));
+    }
+    for node in names(&cluster["missing_directories"]) {
+        lines.push(format!(
+            "missing   {node} is running without its previous data directory"
+        ));
+    }
+    if cluster["majority"] == false {
+        // The partition counts come from a map that may be long out of date.
+        lines.push("majority  no: this node stores nothing".to_owned());
+        return lines;
+    }
+    if let Some(count @ 1..) = partitions["unavailable"].as_u64() {
+        let total = &partitions["total"];
+        lines.push(format!(
+            "waiting   {count} of {total} partitions are unavailable"
+        ));
+    }
+    for (node, count) in counts("waiting_for") {
+        lines.push(format!("waiting   {count} partitions wait for {node}"));
+    }
+    for (node, count) in counts("copying") {
+        lines.push(format!("copying   {count} partitions to {node}"));
+    }
+    lines
+}
+
+fn failed_disks(cluster: &Value) -> impl Iterator<Item = String> {
+    let failed = items(&cluster["members"])
+        .filter(|member| member["disk"] == "failed" && member["state"] != "down");
+    failed.map(|member| text(&member["id"]))
+}
+
+/// Returns the lines about conflicts, failed disks and accepted losses.
+fn incidents(cluster: &Value) -> Vec<String> {
+    let conflicts = items(&cluster["conflicts"]).map(|conflict| {
+        let [node, address, id] =
+            ["node", "address", "cluster_id"].map(|field| text(&conflict[field]));
+        let problem = match conflict["reason"].as_str() {
+            Some("forced_out") if cluster["forced_out"] == true => {
+                "cannot be joined: this node was forced out"
+            }
+            Some("forced_out") => {
+                "was forced out, and stays out until its data directory is emptied"
+            }
+            Some("diverged") => "has continued this cluster separately",
+            _ => &format!(
+                "belongs to cluster {id}: check the seeds and data directories on both sides"
+            ),
+        };
+        format!("conflict  {node} at {address} {problem}")
+    });
+    let disks = failed_disks(cluster)
+        .map(|node| format!("disk      the disk of {node} is full, hung or failing: see its log"));
+    let losses = items(&cluster["accepted_losses"]).map(|loss| {
+        let time = UNIX_EPOCH + Duration::from_millis(loss["ts"].as_u64().unwrap_or_default());
+        let (node, time) = (text(&loss["node"]), humantime::format_rfc3339_seconds(time));
+        format!("loss      an operator accepted the loss of {node}'s data at {time}")
+    });
+    conflicts.chain(disks).chain(losses).collect()
+}
+
+/// Returns what to do if the cluster is waiting for an operator: the safe action, then the
+/// destructive one and what it would lose. Commands name the admin address `asked`, because the
+/// default may be another cluster.
+fn advice(cluster: &Value, asked: &str) -> Vec<String> {
+    let choice = |safe: &str, destructive: &str, loss: &str| {
+        vec![
+            format!("help      {safe}"),
+            format!("or        {destructive}"),
+            format!("loses     {loss}"),
+        ]
+    };
+    if cluster["forced_out"] == true {
+        return choice(
+            &format!(
+                "this data directory was forced out; to save its data, restart this node and run: ringpost backup --allow-incomplete --to FILE --node {asked}"
+            ),
+            "to rejoin: stop this node, empty its data directory, and start it again",
+            "whatever only this data directory has",
+        );
+    }
+    if let Some(members) = cluster["bootstrap"]["missing_members"].as_u64() {
+        let mut awaited = names(&cluster["bootstrap"]["missing_seeds"]);
+        awaited.extend((members > 0).then(|| format!("{members} more for --min-members")));
+        return choice(
+            &format!(
+                "start the nodes that the first bootstrap is waiting for: {}",
+                awaited.join(", ")
+            ),
+            &format!("only if none of them has data: ringpost bootstrap --node {asked}"),
+            "the data of any cluster that they belong to: this starts a separate, empty one",
+        );
+    }
+    let [voters, mut absent, missing] =
+        ["voters", "absent", "missing_directories"].map(|field| names(&cluster[field]));
+    // A node that has just been removed is no member, but stays a voter until that is committed.
+    let lost_votes = voters.iter().filter(|voter| {
+        absent.contains(voter)
+            || missing.contains(voter)
+            || items(&cluster["members"]).all(|member| member["id"] != **voter)
+    });
+    let lacks_quorum = cluster["majority"] == false && 2 * lost_votes.count() >= voters.len();
+    if cluster["majority"] == false && (!lacks_quorum || absent.len() + missing.len() == 0) {
+        let safe = if failed_disks(cluster).next().is_some() {
+            "free space on the failed disks, or repair them; their nodes then vote again"
+        } else {
+            "if this lasts, run status against the other nodes, and check that they can reach this node's peer address"
+        };
+        return vec![format!("help      {safe}")];
+    }
+    let partitions = &cluster["partitions"];
+    absent.retain(|node| lacks_quorum || partitions["waiting_for"][node].is_number());
+    let steps = [
+        (
+            &absent,
+            "start the absent nodes with their data directories, or restore the network to them",
+        ),
+        (
+            &missing,
+            "mount the previous data directories, and restart their nodes",
+        ),
+    ];
+    let steps = steps.iter().filter(|(nodes, _)| !nodes.is_empty());
+    let steps: Vec<_> = steps
+        .map(|(nodes, step)| format!("{step} ({})", nodes.join(" ")))
+        .collect();
+    if steps.is_empty() {
+        return Vec::new();
+    }
+    let nodes: BTreeSet<&str> = absent.iter().chain(&missing).map(String::as_str).collect();
+    let nodes = Vec::from_iter(nodes).join(" ");
+    let (flag, unknown) = if lacks_quorum {
+        ("--force", ", and anything accepted without this node")
+    } else {
+        ("--accept-loss", "")
+    };
+    choice(
+        &steps.join("; "),
+        &format!(
+            "only if that data is gone for good: ringpost remove {flag} {nodes} --node {asked}"
+        ),
+        &format!(
+            "messages and members in {} of {} partitions{unknown}",
+            partitions["at_risk"], partitions["total"]
+        ),
+    )
+}
+
+fn shown(cluster: &Value, asked: &str) -> String {
+    const COLUMNS: [&str; 9] = [
+        "id",
+        "state",
+        "draining",
+        "generation",
+        "weight",
+        "share",
+        "url",
+        "peer",
+        "zone",
+    ];
+    let list = |name: &str| cluster[name].as_array().cloned().unwrap_or_default();
+    let (members, failed_seeds) = (list("members"), list("failed_seeds"));
+    let table = if members.iter().any(|member| member["zone"].is_string()) {
+        members_table(COLUMNS, &members)
+    } else {
+        let [without_zone @ .., _] = COLUMNS;
+        members_table(without_zone, &members)
+    };
+    let [node, digest, sessions] =
+        ["node", "digest", "sessions"].map(|field| printable(&text(&cluster[field])));
+    let summary = format!("seen by   {node}\ndigest    {digest}\nsessions  {sessions}");
+    let voters: Vec<String> = list("voters").iter().map(text).collect();
+    let map = match cluster["coordinator"].as_str() {
+        _ if voters.is_empty() => "none yet".to_owned(),
+        Some(coordinator) => format!("coordinator {coordinator}, voters {}", voters.join(" ")),
+        None => format!("no coordinator, voters {}", voters.join(" ")),
+    };
+    let mut parts = vec![table, summary, format!("map       {}", printable(&map))];
+    let id = cluster["cluster_id"]
+        .as_str()
+        .map(|id| format!("cluster   {id}"));
+    let note = "note      a cluster of two accepts no writes while either node is down";
+    let lines = id
+        .into_iter()
+        .chain(incidents(cluster))
+        .chain(availability(cluster))
+        .chain(advice(cluster, asked))
+        .chain((voters.len() == 2).then(|| note.to_owned()));
+    parts.extend(lines.map(|line| printable(&line)));
+    for failed in &failed_seeds {
+        let [seed, reason] = ["seed", "reason"].map(|field| printable(&text(&failed[field])));
+        parts.push(format!("no answer {seed}: {reason}"));
+    }
+    for warning in &list("warnings") {
+        parts.push(format!("warning   {}", printable(&text(warning))));
+    }
+    let live = members.iter().filter(|member| member["state"] != "down");
+    if !failed_seeds.is_empty() && live.count() == 1 {
+        parts.push(format!(
+            "{node} is alone, although its seeds name other nodes"
+        ));
+    }
+    parts.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cluster_is_shown_as_a_table_with_digest_and_sessions_below() {
+        let cluster = serde_json::from_str(
+            r#"{"node":"n1","digest":"00ab","sessions":7,"coordinator":"n22","voters":["n1","n22"],"members":[
+                {"id":"n1","generation":1732350000123,"state":"alive","draining":false,
+                 "url":"ws://127.0.0.1:7001","peer":"127.0.0.1:7101","weight":1,"share":0.334,
+                 "under_replicated":0},
+                {"id":"n22","generation":5,"state":"suspect","draining":true,
+                 "url":"ws://a","peer":"b:1","weight":2,"zone":"eu-1a","share":0.666}],
+                "warnings":["the zones are uneven"]}"#,
+        )
+        .unwrap();
+        let text = shown(&cluster, "a:1");
+        let lines: Vec<_> = text.lines().collect();
+        assert_eq!(
+            lines[0],
+            "ID   STATE    DRAINING  GENERATION     WEIGHT  SHARE  URL                  PEER            ZONE"
+        );
+        assert_eq!(
+            lines[1],
+            "n1   alive    no        1732350000123  1       33.4%  ws://127.0.0.1:7001  127.0.0.1:7101  -"
+        );
+        assert_eq!(
+            lines[2],
+            "n22  suspect  yes       5              2       66.6%  ws://a               b:1             eu-1a"
+        );
+        assert_eq!(
+            lines[4..],
+            [
+                "seen by   n1",
+                "digest    00ab",
+                "sessions  7",
+                "map       coordinator n22, voters n1 n22",
+                "note      a cluster of two accepts no writes while either node is down",
+                "warning   the zones are uneven"
+            ]
+        );
+    }
+
+    #[test]
+    fn a_removed_node_that_is_still_a_voter_counts_against_the_majority() {
+        let cluster = serde_json::json!({
+            "members": [{"id": "n1"}, {"id": "n2"}],
+            "voters": ["n1", "n2", "n3"],
+            "absent": ["n2"],
+            "majority": false,
+            "partitions": {"waiting_for": {"n2": 5}},
+        });
+        let lines = advice(&cluster, "a:1");
+        assert!(
+            lines[1].ends_with("remove --force n2 --node a:1"),
+            "{lines:?}"
+        );
+    }
+
+    #[test]
+    fn a_node_that_is_alone_despite_its_seeds_is_reported() {
+        let cluster = serde_json::from_str(
+            r#"{"node":"n1","digest":"00ab","sessions":7,"members":[
+                {"id":"n1","generation":5,"state":"alive","draining":false,
+                 "url":"ws://a","peer":"a:1","weight":1,"share":1.0}],
+                "failed_seeds":[{"seed":"b:1","reason":"refused"}]}"#,
+        )
+        .unwrap();
+        let text = shown(&cluster, "a:1");
+        assert!(text.contains("\nno answer b:1: refused\n"), "{text}");
+        assert!(text.ends_with("n1 is alone, although its seeds name other nodes"));
+    }
+}
