@@ -35,8 +35,8 @@ x-settings: &settings
   RINGPOST_JWT_KEYS: /run/secrets/jwt_key
   # Messages are also kept on disk, so all nodes may be restarted at once.
   RINGPOST_DATA_DIR: /var/lib/ringpost
-  # A node is ready only after it has found another one.
-  RINGPOST_MIN_MEMBERS: "2"
+  # The node count. The first bootstrap waits for all nodes; later starts do not.
+  RINGPOST_MIN_MEMBERS: "3"
   RINGPOST_DRAIN_TIMEOUT: 30s
   RINGPOST_LOG_FORMAT: json
   # Not set, unless postgres.env gives them values.

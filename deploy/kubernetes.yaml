@@ -78,13 +78,13 @@ data:
     drain_timeout = "45s"
     jwt_keys = ["/etc/ringpost/secrets/jwt-key.pem"]
     log_format = "json"
-    min_members = 2
+    min_members = 3
     seeds = ["ringpost-peers:7101"]
 
 ---
 # Source: ringpost/templates/services.yaml
-# Nodes find each other by this name. It includes nodes that are not ready, because a node becomes ready only after it
-# has found another one (min_members).
+# Nodes find each other by this name. It includes pods that are not ready, because a node becomes
+# ready only after it has found the others.
 apiVersion: v1
 kind: Service
 metadata:
@@ -157,7 +157,7 @@ metadata:
 spec:
   serviceName: ringpost-peers
   replicas: 3
-  # All pods start at once. Otherwise the first one would wait for ever for a majority.
+  # All pods start together, because none is ready until the first bootstrap has seen them all.
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
@@ -171,8 +171,9 @@ spec:
         app.kubernetes.io/name: ringpost
         app.kubernetes.io/instance: ringpost
       annotations:
-        # A change of settings restarts the nodes, one after the other.
-        checksum/settings: 045ee9732f262f263fc2827301cbbafc013847d519562e11afda558a39b4a2fc
+        # Changing a setting triggers a rolling restart. min_members is left out: it only affects
+        # the first bootstrap, and a restart during a scale-down could lose the quorum.
+        checksum/settings: f3f393723a8d5a0a608a4124174fec5472bec48a122ddc544de3a895b584bd41
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false

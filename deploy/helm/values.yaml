@@ -1,8 +1,10 @@
 # The settings of this chart. Change them with --set, or in a file of your own: -f my-values.yaml
 
-# Number of nodes. With three, one may crash without loss. Two store nothing while one of them is dead.
-# To change it, use `helm upgrade`, not `kubectl scale`: the Ingress needs a path for each node, and a job of the upgrade
-# takes the nodes that go out of the cluster.
+# Number of nodes. Three tolerate the loss of one. Two accept no writes while either is down or
+# restarting. A new cluster waits until all of its pods are running.
+# Change it with `helm upgrade`, not `kubectl scale`: the Ingress needs a path for each node, and a
+# job removes the surplus nodes from the cluster. To keep the quorum, one upgrade may remove only
+# one node, or two if there are at least five.
 nodes: 3
 
 image:

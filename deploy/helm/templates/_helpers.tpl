@@ -135,6 +135,23 @@ ws://$(POD_NAME).{{ include "ringpost.name" . }}-peers.$(POD_NAMESPACE).svc:7001
 {{ ternary "http" "https" (empty .Values.adminTlsSecret) }}://{{ include "ringpost.name" . }}-admin.{{ .Release.Namespace }}.svc:7201
 {{- end }}
 
+{{/*
+Rejects a scale-down that could lose the quorum. A stopped node with a volume keeps its vote until
+the scale-down job removes it, which itself needs a quorum. Any pod may be one of the five voters.
+*/}}
+{{- define "ringpost.checkScaleDown" -}}
+{{- $set := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "ringpost.name" .) }}
+{{- $current := int (dig "spec" "replicas" 0 $set) }}
+{{- $lowest := sub $current (div (sub (min $current 5) 1) 2) }}
+{{- if and .Values.storage.size (lt (int .Values.nodes) $lowest) }}
+{{- $advice := printf "go to nodes=%d first, and wait for that upgrade to finish" $lowest }}
+{{- if eq $current 2 }}
+{{- $advice = "see \"From two nodes to one\" in deploy/README.md" }}
+{{- end }}
+{{- fail (printf "scaling from %d nodes to %d could stop half of the voters and lose the quorum: %s" $current (int .Values.nodes) $advice) }}
+{{- end }}
+{{- end }}
+
 {{/* The settings that are the same on every node, as TOML. */}}
 {{- define "ringpost.toml" -}}
 {{- $secrets := "/etc/ringpost/secrets" }}
@@ -142,7 +159,7 @@ ws://$(POD_NAME).{{ include "ringpost.name" . }}-peers.$(POD_NAMESPACE).svc:7001
   "seeds" (list (printf "%s-peers:7101" (include "ringpost.name" .)))
   "cluster_secret_file" (printf "%s/cluster" $secrets)
   "api_keys_file" (printf "%s/api-keys" $secrets)
-  "min_members" (min 2 .Values.nodes)
+  "min_members" .Values.nodes
   "drain_timeout" (printf "%ds" (int .Values.drainSeconds))
 }}
 {{- if .Values.storage.size }}

@@ -1,6 +1,6 @@
 {{- $name := include "ringpost.name" . }}
-# Nodes find each other by this name. It includes nodes that are not ready, because a node becomes ready only after it
-# has found another one (min_members).
+# Nodes find each other by this name. It includes pods that are not ready, because a node becomes
+# ready only after it has found the others.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,5 +1,6 @@
 {{- $name := include "ringpost.name" . }}
 {{- $isLookup := eq .Values.zones.source "lookup" }}
+{{- include "ringpost.checkScaleDown" . }}
 # All nodes have the same configuration: the pod gives a node its id and addresses, and the only seed is one name for
 # all nodes.
 apiVersion: apps/v1
@@ -11,7 +12,7 @@ metadata:
 spec:
   serviceName: {{ $name }}-peers
   replicas: {{ .Values.nodes }}
-  # All pods start at once. Otherwise the first one would wait for ever for a majority.
+  # All pods start together, because none is ready until the first bootstrap has seen them all.
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
@@ -23,8 +24,9 @@ spec:
       labels:
         {{- include "ringpost.labels" . | nindent 8 }}
       annotations:
-        # A change of settings restarts the nodes, one after the other.
-        checksum/settings: {{ include "ringpost.toml" . | sha256sum }}
+        # Changing a setting triggers a rolling restart. min_members is left out: it only affects
+        # the first bootstrap, and a restart during a scale-down could lose the quorum.
+        checksum/settings: {{ regexReplaceAll "\nmin_members = .*" (include "ringpost.toml" .) "" | sha256sum }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}

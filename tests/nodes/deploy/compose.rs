@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use serde_yaml_ng::Value;
 
 use super::{
-    Directory, POSTGRES_URL, PUBLIC_KEY, SECRET, Variables, assert_jobs_copy_a_message,
-    assert_outlasts_a_drain, assert_safe, assert_waits_for_another, checked, image, ports, read,
+    Directory, POSTGRES_URL, PUBLIC_KEY, SECRET, Variables, assert_bootstrap_waits_for,
+    assert_jobs_copy_a_message, assert_outlasts_a_drain, assert_safe, checked, image, ports, read,
     seconds,
 };
 
@@ -92,7 +92,7 @@ fn each_node_can_start_has_the_advertised_addresses_and_can_drain() {
             list(&service["healthcheck"]["test"])[2..],
             ["health", "--ready"]
         );
-        assert_waits_for_another(&settings);
+        assert_bootstrap_waits_for(3, &settings);
         let disk = settings["data_dir"].as_str().unwrap();
         assert_eq!(list(&service["volumes"]), [format!("{name}:{disk}")]);
 

@@ -207,8 +207,12 @@ fn invalid_values_are_refused() {
 /// Kinds of objects by API version.
 type Kinds = BTreeMap<String, BTreeSet<String>>;
 
-/// Returns the response of a Kubernetes API that supports only what helm needs to look up a Secret.
-fn answer(path: &str, kinds: &Kinds, secret: &Value) -> Option<Value> {
+/// Returns the response of a minimal Kubernetes API that contains one object.
+fn answer(path: &str, kinds: &Kinds, object: &Value) -> Option<Value> {
+    let kind = object["kind"].as_str()?.to_lowercase();
+    if path.ends_with(&format!("/namespaces/chat/{kind}s/ringpost")) {
+        return Some(object.clone());
+    }
     Some(match path {
         "/version" => json!({"major": "1", "minor": "37", "gitVersion": "v1.37.0"}),
         "/api" => json!({"versions": ["v1"]}),
@@ -221,7 +225,6 @@ fn answer(path: &str, kinds: &Kinds, secret: &Value) -> Option<Value> {
             });
             json!({"groups": groups.collect::<Vec<_>>()})
         }
-        "/api/v1/namespaces/chat/secrets/ringpost" => secret.clone(),
         _ => {
             let version = path.strip_prefix("/apis/").or(path.strip_prefix("/api/"))?;
             let resources = kinds.get(version)?.iter().map(|kind| {
@@ -233,7 +236,7 @@ fn answer(path: &str, kinds: &Kinds, secret: &Value) -> Option<Value> {
     })
 }
 
-fn serve(mut stream: TcpStream, kinds: &Kinds, secret: &Value) -> io::Result<()> {
+fn serve(mut stream: TcpStream, kinds: &Kinds, object: &Value) -> io::Result<()> {
     let mut lines = BufReader::new(&stream).lines();
     let first = lines.next().unwrap_or_else(|| Ok(String::new()))?;
     while lines
@@ -243,7 +246,7 @@ fn serve(mut stream: TcpStream, kinds: &Kinds, secret: &Value) -> io::Result<()>
     {}
     let target = first.split(' ').nth(1).unwrap_or_default();
     let path = target.split('?').next().unwrap_or_default();
-    let (status, body) = match answer(path, kinds, secret) {
+    let (status, body) = match answer(path, kinds, object) {
         Some(body) => ("200 OK", body),
         None => (
             "404 Not Found",
@@ -256,8 +259,8 @@ fn serve(mut stream: TcpStream, kinds: &Kinds, secret: &Value) -> io::Result<()>
     )
 }
 
-#[test]
-fn an_upgrade_keeps_existing_secrets() {
+/// Renders the chart with `--set values` against a cluster where the release already has `object`.
+fn render_over(mut object: Value, values: &str) -> Option<Output> {
     let mut kinds = Kinds::from([("v1".to_owned(), BTreeSet::from(["Secret".to_owned()]))]);
     for object in Objects::parse(&read(PLAIN)).0 {
         let version = kinds.entry(text(&object["apiVersion"]).to_owned());
@@ -265,32 +268,73 @@ fn an_upgrade_keeps_existing_secrets() {
             .or_default()
             .insert(text(&object["kind"]).to_owned());
     }
-    let secret = json!({
-        "apiVersion": "v1",
-        "kind": "Secret",
-        "metadata": {
-            "name": "ringpost",
-            "labels": {"app.kubernetes.io/managed-by": "Helm"},
-            "annotations": {
-                "meta.helm.sh/release-name": "ringpost",
-                "meta.helm.sh/release-namespace": "chat",
-            },
+    object["metadata"] = json!({
+        "name": "ringpost",
+        "labels": {"app.kubernetes.io/managed-by": "Helm"},
+        "annotations": {
+            "meta.helm.sh/release-name": "ringpost",
+            "meta.helm.sh/release-namespace": "chat",
         },
-        "data": {"cluster": "b2xk"},
     });
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     thread::spawn(move || {
         for stream in listener.incoming() {
-            let _ = serve(stream.unwrap(), &kinds, &secret);
+            let _ = serve(stream.unwrap(), &kinds, &object);
         }
     });
     let asking = ["--dry-run=server", "--disable-openapi-validation"];
-    let args = [&asking[..], &["--kube-apiserver", &url]].concat();
-    let Some(yaml) = rendered("nodes: 3", &args) else {
+    let template = ["template", "ringpost", CHART, "--namespace", "chat"];
+    let options = ["--kube-apiserver", &url, "--set", values];
+    run(&[&template[..], &asking[..], &options[..]].concat())
+}
+
+#[test]
+fn a_scale_down_that_could_lose_the_quorum_is_rejected() {
+    for (current, values, advice) in [
+        (1, "nodes=3", None),
+        (2, "nodes=2", None),
+        (3, "nodes=2", None),
+        (5, "nodes=3", None),
+        (5, "nodes=1,storage.size=", None),
+        (2, "nodes=1", Some("From two nodes to one")),
+        (3, "nodes=1", Some("go to nodes=2 first")),
+        (4, "nodes=2", Some("go to nodes=3 first")),
+        (9, "nodes=6", Some("go to nodes=7 first")),
+    ] {
+        let spec = json!({"replicas": current});
+        let set = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "spec": spec});
+        let Some(output) = render_over(set, values) else {
+            return;
+        };
+        let error = String::from_utf8_lossy(&output.stderr);
+        let context = format!("from {current} to {values}: {error}");
+        assert_eq!(output.status.success(), advice.is_none(), "{context}");
+        assert!(error.contains(advice.unwrap_or_default()), "{context}");
+    }
+}
+
+#[test]
+fn changing_the_node_count_restarts_no_pod() {
+    let pod_with = |values: &str| {
+        let objects = Objects::parse(&rendered(values, &[])?);
+        Some(objects.object("StatefulSet", "ringpost")["spec"]["template"].clone())
+    };
+    let Some(pod) = pod_with("nodes: 1") else {
         return;
     };
-    let objects = Objects::parse(&yaml);
+    assert_eq!(pod_with("nodes: 5"), Some(pod.clone()));
+    assert_ne!(pod_with("nodes: 1\nsettings: {room_age: 2h}"), Some(pod));
+}
+
+#[test]
+fn an_upgrade_keeps_existing_secrets() {
+    let secret = json!({"apiVersion": "v1", "kind": "Secret", "data": {"cluster": "b2xk"}});
+    let Some(output) = render_over(secret, "nodes=3") else {
+        return;
+    };
+    assert!(output.status.success(), "{output:?}");
+    let objects = Objects::parse(&String::from_utf8_lossy(&output.stdout));
     let data = &objects.object("Secret", "ringpost")["data"];
     assert_eq!(data["cluster"], "b2xk");
     // If a new version of the chart needs another key, the upgrade generates it.

@@ -13,8 +13,8 @@ use serde::Deserialize as _;
 use serde_yaml_ng::{Deserializer, Value};
 
 use super::{
-    Directory, PUBLIC_KEY, SECRET, Variables, assert_job_ends_a_scale_down,
-    assert_jobs_copy_a_message, assert_outlasts_a_drain, assert_safe, assert_waits_for_another,
+    Directory, PUBLIC_KEY, SECRET, Variables, assert_bootstrap_waits_for,
+    assert_job_ends_a_scale_down, assert_jobs_copy_a_message, assert_outlasts_a_drain, assert_safe,
     checked, helm, image, ports, read, seconds,
 };
 use crate::support::node::BINARY;
@@ -391,12 +391,12 @@ fn pods_do_not_run_as_root_and_have_no_unneeded_privileges() {
 }
 
 #[test]
-fn pods_have_a_memory_limit_and_a_node_alone_is_not_ready() {
+fn pods_have_a_memory_limit_and_the_first_bootstrap_waits_for_all_of_them() {
     for objects in installations() {
         let settings = objects.settings("ringpost-0");
         let memory = &objects.container()["resources"]["limits"]["memory"];
         assert!(memory.is_string());
-        assert_waits_for_another(&settings);
+        assert_bootstrap_waits_for(objects.set()["replicas"].as_i64().unwrap(), &settings);
     }
 }
 

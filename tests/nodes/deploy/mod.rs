@@ -238,10 +238,10 @@ fn ports(settings: &toml::Table) -> [u16; 3] {
     })
 }
 
-/// Asserts that a node needs one other member to be ready. So one of three nodes may be down.
+/// Asserts that the first bootstrap waits for all `nodes`.
 #[track_caller]
-fn assert_waits_for_another(settings: &toml::Table) {
-    assert_eq!(settings["min_members"].as_integer(), Some(2));
+fn assert_bootstrap_waits_for(nodes: i64, settings: &toml::Table) {
+    assert_eq!(settings["min_members"].as_integer(), Some(nodes));
 }
 
 /// Asserts that users, peers and backends have to authenticate.

@@ -1,8 +1,8 @@
 //! The systemd unit, its configuration file and its environment.
 
 use super::{
-    Directory, PUBLIC_KEY, SECRET, Variables, assert_outlasts_a_drain, assert_safe,
-    assert_waits_for_another, checked, ports, read, seconds,
+    Directory, PUBLIC_KEY, SECRET, Variables, assert_bootstrap_waits_for, assert_outlasts_a_drain,
+    assert_safe, checked, ports, read, seconds,
 };
 
 const UNIT: &str = "deploy/systemd/ringpost@.service";
@@ -80,7 +80,7 @@ fn the_unit_starts_a_node_that_can_drain_and_has_enough_files() {
     let connections = settings["max_connections"].as_integer().unwrap();
     assert!(files > connections + 1024, "{files}, {connections}");
     assert_eq!(values("MemoryMax").len(), 1);
-    assert_waits_for_another(&settings);
+    assert_bootstrap_waits_for(3, &settings);
     let state = format!("/var/lib/{}", value("StateDirectory").replace("%i", "n1"));
     assert_eq!(settings["data_dir"].as_str(), Some(&*state));
 }
