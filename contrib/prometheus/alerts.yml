@@ -56,6 +56,45 @@ groups:
           description: "The network is split, or some nodes reach each other in one direction only."
           runbook_url: docs/alerts.md#alert-ringpostviewsdiffer
 
+      - alert: RingpostClusterConflict
+        expr: ringpost_cluster_conflicts > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} rejects a peer because of a cluster conflict"
+          description: "The peer has another cluster ID or a diverged history, or one of the two was forced out."
+          runbook_url: docs/alerts.md#alert-ringpostclusterconflict
+
+      - alert: RingpostBootstrapWaiting
+        expr: ringpost_awaits_bootstrap > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} is waiting for other nodes before the first bootstrap"
+          description: "The node stores nothing until its seeds and --min-members nodes are running."
+          runbook_url: docs/alerts.md#alert-ringpostbootstrapwaiting
+
+      - alert: RingpostDirectoryMissing
+        expr: ringpost_missing_directories > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} reports a missing data directory"
+          description: "A node restarted on an empty or stale directory, and the cluster needs the original."
+          runbook_url: docs/alerts.md#alert-ringpostdirectorymissing
+
+      - alert: RingpostLossAccepted
+        expr: ringpost_recent_accepted_losses > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} reports that an operator accepted a data loss"
+          description: "A node or a data directory was given up with --accept-loss or --force in the last hour."
+          runbook_url: docs/alerts.md#alert-ringpostlossaccepted
+
       - alert: RingpostMembersSuspect
         expr: sum by (job) (increase(ringpost_suspicions_total[2m])) > 0
         for: 5m
@@ -306,6 +345,16 @@ groups:
           summary: "{{ $labels.instance }} cannot accept connections"
           description: "Most often the node has reached its limit of open files."
           runbook_url: docs/alerts.md#alert-ringpostaccepterrors
+
+      - alert: RingpostDiskFailed
+        expr: ringpost_disk_failed > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is full, hung or failing"
+          description: "The node cannot persist messages, and does not vote while it cannot write its Raft log."
+          runbook_url: docs/alerts.md#alert-ringpostdiskfailed
 
       - alert: RingpostDiskErrors
         expr: increase(ringpost_disk_errors_total[10m]) > 0

@@ -176,3 +176,28 @@ tests:
               summary: "Messages between nodes are slow: 1 in 100 takes over 1s"
               description: Nodes or the network between them are overloaded, or a replica is slow.
               runbook_url: docs/alerts.md#alert-ringpostdeliveryslow
+
+  - name: An accepted loss fires immediately, and other incidents only if they persist.
+    interval: 15s
+    input_series:
+      - { series: 'ringpost_cluster_conflicts{job="ringpost",instance="n1"}', values: "1x20 0x20" }
+      - { series: 'ringpost_awaits_bootstrap{job="ringpost",instance="n1"}', values: "1x20 0x20" }
+      - { series: 'ringpost_missing_directories{job="ringpost",instance="n1"}', values: "1x20 0x20" }
+      - { series: 'ringpost_recent_accepted_losses{job="ringpost",instance="n1"}', values: "1x20 0x20" }
+      - { series: 'ringpost_disk_failed{job="ringpost",instance="n1"}', values: "1x20 0x20" }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 45s
+        exp_samples:
+          - { labels: '{alertname="RingpostLossAccepted"}', value: 1 }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - { labels: '{alertname="RingpostClusterConflict"}', value: 1 }
+          - { labels: '{alertname="RingpostBootstrapWaiting"}', value: 1 }
+          - { labels: '{alertname="RingpostDirectoryMissing"}', value: 1 }
+          - { labels: '{alertname="RingpostLossAccepted"}', value: 1 }
+          - { labels: '{alertname="RingpostDiskFailed"}', value: 1 }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 6m
+        exp_samples: []

@@ -114,6 +114,18 @@ rules! {
         ),
             "The nodes of {cluster} do not agree about which nodes are alive",
             "The network is split, or some nodes reach each other in one direction only.";
+        RingpostClusterConflict: critical after 1 min of Above("ringpost_cluster_conflicts", 0.0),
+            "{node} rejects a peer because of a cluster conflict",
+            "The peer has another cluster ID or a diverged history, or one of the two was forced out.";
+        RingpostBootstrapWaiting: warning after 2 min of Above("ringpost_awaits_bootstrap", 0.0),
+            "{node} is waiting for other nodes before the first bootstrap",
+            "The node stores nothing until its seeds and --min-members nodes are running.";
+        RingpostDirectoryMissing: critical after 1 min of Above("ringpost_missing_directories", 0.0),
+            "{node} reports a missing data directory",
+            "A node restarted on an empty or stale directory, and the cluster needs the original.";
+        RingpostLossAccepted: warning after 0 min of Above("ringpost_recent_accepted_losses", 0.0),
+            "{node} reports that an operator accepted a data loss",
+            "A node or a data directory was given up with --accept-loss or --force in the last hour.";
         RingpostMembersSuspect: warning after 5 min of IncreasedInCluster("ringpost_suspicions_total", 2),
             "Some nodes keep missing their health probes",
             "A node is overloaded or paused, or the network loses packets.";
@@ -222,6 +234,9 @@ rules! {
         RingpostAcceptErrors: critical after 5 min of Increased("ringpost_accept_errors_total", 2),
             "{node} cannot accept connections",
             "Most often the node has reached its limit of open files.";
+        RingpostDiskFailed: critical after 1 min of Above("ringpost_disk_failed", 0.0),
+            "The disk of {node} is full, hung or failing",
+            "The node cannot persist messages, and does not vote while it cannot write its Raft log.";
         RingpostDiskErrors: critical after 0 min of Increased("ringpost_disk_errors_total", 10),
             "{node} cannot use its data directory",
             "The disk is full, has failed or is damaged. Messages may not survive a restart of all nodes.";
