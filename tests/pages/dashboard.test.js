@@ -243,6 +243,36 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
     before(async () => (fake = await FakeNode.start(12)));
     after(() => fake?.stop());
 
+    it("shows conflicts, missing directories, accepted losses and failed disks", async (test) => {
+      const original = structuredClone(fake.cluster);
+      test.after(() => (fake.cluster = original));
+      const peer = { address: "10.0.0.9", cluster_id: "00000000000000c2" };
+      const reasons = Object.entries({ a: "other_cluster", b: "diverged", c: "forced_out" });
+      fake.cluster.members[2].disk = "failed";
+      Object.assign(fake.cluster, {
+        conflicts: reasons.map(([node, reason]) => ({ ...peer, node, reason })),
+        missing_directories: ["node-2"],
+        accepted_losses: [{ node: "c", ts: NOW, partitions: 1365 }],
+        bootstrap: { missing_seeds: ["d:7101"], missing_members: 1 },
+      });
+      await page.visit(fake.url);
+      for (const summary of [
+        "a at 10.0.0.9 belongs to cluster 00000000000000c2",
+        "b at 10.0.0.9 has continued this cluster separately",
+        "c at 10.0.0.9 was forced out",
+        "node-2 is running without its previous data directory",
+        "The first bootstrap is waiting for d:7101, 1 more for --min-members",
+      ]) {
+        await page.shows("#attention b", summary);
+      }
+      await page.shows("#map tbody tr", /^c .* 1,365$/);
+      await page.shows("#nodes tbody tr", /^node-3 alive .* failed /);
+
+      fake.cluster.forced_out = true;
+      await page.shows("#attention b", "node-1 was forced out");
+      assert.ok(!(await page.texts("#attention b")).includes("c at 10.0.0.9 was forced out"));
+    });
+
     it("adds up the nodes, and groups them by zone", async () => {
       await page.visit(fake.url);
       await page.shows("#totals dd", ["10 of 12", "2,000", "100/s", "200/s", "10.8 ms", "12/s", "2.5 GiB", "5"]);
@@ -250,7 +280,7 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
       await page.shows(legend("Refusals"), ["offline 10/s", "too_large 2/s"]);
       await page.shows(legend("Memory"), ["cluster 25 %", "fullest node 25 %"]);
       await page.shows(legend("Feed lag"), ["webhook 1.5 s", "archive 0 ms"]);
-      await page.shows("#map tbody tr", "node-2 node-1, node-2, node-3 yes node-10 7 of 4,096, 7 wait for node-10 30 to node-2");
+      await page.shows("#map tbody tr", "00000000000000c1 node-2 node-1, node-2, node-3 yes node-10 7 of 4,096, 7 wait for node-10 30 to node-2");
       await page.shows("#nodes tbody th", ["Zone a · 6 of 6 up · 46.2 % of the ring", "Zone b · 4 of 6 up · 53.8 % of the ring"]);
     });
 

@@ -7,11 +7,21 @@ import { LATE_MS, STEP_MS } from "./stats.js";
  * @typedef {import("./stats.js").Stats} Stats
  * @typedef {{
  *   id: string, generation: number, state: string, draining: boolean, url: string, peer: string, weight: number, share: number,
- *   zone?: string, under_replicated: number,
+ *   zone?: string, under_replicated: number, disk?: "ok" | "failed",
  * }} Member
  * @typedef {{ total: number, unavailable: number, waiting_for: Record<string, number>, copying: Record<string, number> }} Partitions
- * @typedef {{ node: string, members: Member[], warnings?: string[], failed_seeds?: { seed: string, reason: string }[] }} Cluster
- * @typedef {{ node: string, coordinator?: string, voters: string[], majority: boolean, absent: string[], partitions: Partitions }} PartitionMap
+ * @typedef {{ node: string, address: string, cluster_id: string, reason: string }} Conflict
+ * @typedef {{
+ *   node: string, members: Member[], warnings?: string[],
+ *   failed_seeds?: { seed: string, reason: string }[],
+ *   bootstrap?: { missing_seeds: string[], missing_members: number },
+ *   conflicts?: Conflict[], forced_out?: boolean, missing_directories?: string[],
+ * }} Cluster
+ * @typedef {{ node: string, ts: number, partitions: number }} AcceptedLoss
+ * @typedef {{
+ *   node: string, cluster_id?: string, coordinator?: string, voters: string[], majority: boolean,
+ *   absent: string[], partitions: Partitions, accepted_losses?: AcceptedLoss[],
+ * }} PartitionMap
  */
 
 // Generated from src/metrics/alerts/rules.rs by `just alerts`.
@@ -52,7 +62,41 @@ export function stateOf({ state, draining }) {
 /** Returns the alerts, the most urgent first. @param {Cluster} cluster @param {Stats} stats */
 export function alertsOf(cluster, stats) {
   const rank = (/** @type {Alert} */ it) => SEVERITIES.indexOf(it.severity) + (it.firing === false ? SEVERITIES.length : 0);
-  return [...ofCluster(cluster, stats), ...ofNodes(stats)].sort((a, b) => rank(a) - rank(b));
+  const alerts = [...incidentsOf(cluster), ...ofCluster(cluster, stats), ...ofNodes(stats)];
+  return alerts.sort((a, b) => rank(a) - rank(b));
+}
+
+/**
+ * Names the nodes that need an operator. Alerts cannot, because metrics have no peer labels.
+ * @param {Cluster} cluster @returns {Generator<Alert>}
+ */
+function* incidentsOf({ node, bootstrap, forced_out, conflicts = [], missing_directories = [] }) {
+  /** @param {string} summary @param {string} description @returns {Alert} */
+  const critical = (summary, description) => ({ severity: "critical", summary, description });
+  const rejoin = "Back up its data, then empty its data directory to let it rejoin.";
+  if (forced_out) yield critical(`${node} was forced out`, rejoin);
+  for (const conflict of conflicts) {
+    const peer = `${conflict.node} at ${conflict.address}`;
+    if (conflict.reason === "other_cluster") {
+      const advice = "Check the seeds and data directories on both sides.";
+      yield critical(`${peer} belongs to cluster ${conflict.cluster_id}`, advice);
+    } else if (conflict.reason === "diverged") {
+      const advice = "Back up both sides, then choose the one to keep.";
+      yield critical(`${peer} has continued this cluster separately`, advice);
+    } else if (!forced_out) {
+      yield critical(`${peer} was forced out`, rejoin);
+    }
+  }
+  for (const id of missing_directories) {
+    const advice = "Stop the node, mount that directory, and start the node again.";
+    yield critical(`${id} is running without its previous data directory`, advice);
+  }
+  if (bootstrap) {
+    const { missing_seeds, missing_members } = bootstrap;
+    const more = missing_members > 0 ? [`${missing_members} more for --min-members`] : [];
+    const summary = `The first bootstrap is waiting for ${[...missing_seeds, ...more].join(", ")}`;
+    yield { severity: "warning", summary, description: "Start the missing nodes." };
+  }
 }
 
 /** Returns one line for each alert, however many nodes have it. @param {Stats} stats @returns {Alert[]} */

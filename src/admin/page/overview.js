@@ -7,6 +7,7 @@ import { perSecond, sum } from "./stats.js";
 import { brief, bytes, duration, moment, nodeName, NONE, panel, rate, table, totals, update } from "./widgets.js";
 
 /**
+ * @typedef {import("./attention.js").AcceptedLoss} AcceptedLoss
  * @typedef {import("./attention.js").Member} Member
  * @typedef {import("./attention.js").PartitionMap} PartitionMap
  * @typedef {import("./stats.js").Sample} Sample
@@ -18,6 +19,7 @@ const [BLUE, GREEN, AMBER, RED] = [212, 150, 40, 2];
 const NODE_LINES_MAX = 6;
 /** @type {Record<string, string>} */
 const TONES = { alive: "good", draining: "warning", suspect: "warning", down: "bad", stopped: "soft" };
+const DISK_TONES = { ok: "", failed: "bad" };
 
 const charts = {
   sessions: new Chart("Sessions", "connected clients", (it) => (it < 1e5 ? count(it) : brief(it)), 4),
@@ -49,6 +51,7 @@ function drawMap(map) {
   const waiting = [`${count(unavailable)} of ${count(total)}`, ...byNode(waiting_for, "wait for")].join(", ");
   /** @type {import("./widgets.js").Column<PartitionMap>[]} */
   const columns = [
+    ["Cluster ID", ({ cluster_id }) => cluster_id ?? NONE],
     ["Coordinator", ({ coordinator }) => coordinator ?? NONE],
     ["Voters", ({ voters }) => voters.join(", ") || NONE],
     ["Majority", ({ majority }) => make("span", majority ? "good" : "bad", majority ? "yes" : "no")],
@@ -56,8 +59,22 @@ function drawMap(map) {
     ["Unavailable partitions", () => make("span", unavailable ? "bad" : "", waiting)],
     ["Being copied", () => byNode(copying, "to").join(", ") || NONE],
   ];
-  const two = map.voters.length === 2 ? " A cluster of two stops storing when one node dies." : "";
-  update(byId("map"), panel("Partition map", `As ${map.node} sees it.${two}`, table([map], columns)));
+  const two = map.voters.length === 2 ? " Two nodes accept no writes while either is down." : "";
+  const panels = [panel("Partition map", `As ${map.node} sees it.${two}`, table([map], columns))];
+  if (map.accepted_losses) panels.push(lossesPanel(map.accepted_losses));
+  update(byId("map"), ...panels);
+}
+
+/** @param {AcceptedLoss[]} losses */
+function lossesPanel(losses) {
+  /** @type {import("./widgets.js").Column<AcceptedLoss>[]} */
+  const columns = [
+    ["Node", (it) => it.node],
+    ["Accepted", (it) => moment(it.ts)],
+    ["Partitions", (it) => count(it.partitions), "number"],
+  ];
+  const note = "Nodes and data directories that an operator gave up.";
+  return panel("Accepted losses", note, table([...losses].reverse(), columns));
 }
 
 /** @param {Member[]} members */
@@ -149,6 +166,7 @@ function drawNodes(members, stats) {
     ["Resident", sampled((it) => (it.resident_bytes ? bytes(it.resident_bytes) : NONE)), "number"],
     ["CPU", sampled((it) => (it.resident_bytes ? percent(it.cpu_ms / it.span_ms) : NONE)), "number"],
     ["Under-replicated", (it) => (it.state === "down" ? NONE : count(it.under_replicated)), "number"],
+    ["Disk", ({ state, disk }) => (disk && state !== "down" ? make("span", DISK_TONES[disk], disk) : NONE)],
     ["Version", (it) => stats.reports.get(it.id)?.version],
     ["Started", (it) => moment(it.generation)],
     ["Address", (it) => it.url],

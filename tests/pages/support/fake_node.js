@@ -23,7 +23,7 @@ function cluster(count) {
   });
   const partitions = { total: 4096, unavailable: 7, waiting_for: { "node-10": 7 }, copying: { "node-2": 30 } };
   const map = { coordinator: "node-2", voters: ["node-1", "node-2", "node-3"], majority: true, absent: ["node-10"], partitions };
-  return { node: "node-1", digest: "00112233aabbccdd", sessions: 1002, guests: 2, ...map, members };
+  return { node: "node-1", cluster_id: "00000000000000c1", digest: "00112233aabbccdd", sessions: 1002, guests: 2, ...map, members };
 }
 
 /** The time at which the clocks of the fake cluster stand. */
