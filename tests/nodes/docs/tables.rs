@@ -10,13 +10,14 @@ use super::markdown::{documents, read};
 use crate::support::Cluster;
 use crate::support::node::BINARY;
 
-const COMMANDS: [&str; 18] = [
+const COMMANDS: [&str; 19] = [
     "serve",
     "demo",
     "backup",
     "restore",
     "locate",
     "status",
+    "bootstrap",
     "remove",
     "user",
     "room",
