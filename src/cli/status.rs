@@ -125,6 +125,9 @@ fn advice(cluster: &Value, asked: &str) -> Vec<String> {
             "whatever only this data directory has",
         );
     }
+    if cluster["cluster_id"].is_null() && cluster["conflicts"].is_array() {
+        return vec!["help      correct --seeds so that they all belong to one cluster, and restart this node".to_owned()];
+    }
     if let Some(members) = cluster["bootstrap"]["missing_members"].as_u64() {
         let mut awaited = names(&cluster["bootstrap"]["missing_seeds"]);
         awaited.extend((members > 0).then(|| format!("{members} more for --min-members")));
@@ -148,7 +151,7 @@ fn advice(cluster: &Value, asked: &str) -> Vec<String> {
     let lacks_quorum = cluster["majority"] == false && 2 * lost_votes.count() >= voters.len();
     if cluster["majority"] == false && (!lacks_quorum || absent.len() + missing.len() == 0) {
         let safe = if failed_disks(cluster).next().is_some() {
-            "free space on the failed disks, or repair them; their nodes then vote again"
+            "free space on the failed disks or repair them, and start any absent nodes"
         } else {
             "if this lasts, run status against the other nodes, and check that they can reach this node's peer address"
         };

@@ -2,7 +2,7 @@
 
 use crate::map::founding::Pledge;
 use crate::map::identity::{ClusterIdentity, directory_in};
-use crate::map::{DirectoryToken, PartitionMap, Provenance, Token, tokens_with};
+use crate::map::{DirectoryToken, MapId, PartitionMap, Provenance, Token, tokens_with};
 use crate::router::Router;
 use crate::storage::map_files::DirectoryIdentity;
 
@@ -15,6 +15,8 @@ pub(super) struct Affiliation {
     pub directory: DirectoryIdentity,
     /// See [`crate::map::Standing::maps_given_up`].
     pub maps_given_up: u32,
+    /// See [`ClusterIdentity::disowned`].
+    pub disowned: Option<MapId>,
     has_had_data: bool,
 }
 
@@ -36,6 +38,7 @@ impl Affiliation {
             inherited,
             directory,
             maps_given_up: 0,
+            disowned: None,
             has_had_data: false,
         }
     }
@@ -49,7 +52,8 @@ impl Affiliation {
         };
     }
 
-    /// Returns the identity to present to peers, or `None` before the node has a cluster ID.
+    /// Updates [`Self::directory`], and returns the identity to present to peers. Returns `None`
+    /// before the node has a cluster ID.
     pub fn identity(
         &mut self,
         router: &Router,
@@ -69,19 +73,25 @@ impl Affiliation {
             || identity.is_established
             || router.stats().count_streams_with_data() > 0;
         identity.is_established = self.has_had_data;
-        // The next generation may exclude the original of a stale directory that takes part in its
-        // ballot. Only the accepted plan tells the two apart.
-        let planned = pledge
-            .accepted
-            .as_ref()
-            .map(|accepted| &*accepted.plan.first.map);
-        let tokens = &self.directory.tokens;
-        if let Some(map) = planned.or(map)
-            && !tokens.is_empty()
-        {
-            let voter_tag = Some(pledge.voter.tag);
-            identity.directory = directory_in(map, router.me(), Provenance { tokens, voter_tag });
+        identity.disowned = self.disowned;
+        let directory = &mut self.directory;
+        let Some(map) = map.filter(|_| !directory.tokens.is_empty()) else {
+            return Some(identity);
+        };
+        directory.has_peers = map.members.keys().any(|node| node != router.me());
+        directory.is_forced_out |= router.cluster.peer_filter().is_forced_out();
+        // A stale copy has the same ID as its original, which the accepted plan may force out. The
+        // copy is a voter of that plan, so it must not be mistaken for the original meanwhile.
+        if pledge.accepted.is_none() {
+            let provenance = Provenance {
+                tokens: &directory.tokens,
+                voter_tag: Some(pledge.voter.tag),
+            };
+            identity.directory = directory_in(map, router.me(), provenance);
         }
+        identity
+            .forced_out
+            .extend(identity.directory.filter(|_| directory.is_forced_out));
         Some(identity)
     }
 }

@@ -21,6 +21,7 @@ pub(super) enum Write {
     Replace(Vec<Saved>),
     /// Replaces both files. After a failure, no other write is tried until this one succeeds.
     Everything(DirectoryIdentity, Vec<Saved>),
+    Identity(DirectoryIdentity),
     /// Only checks that the files still exist.
     Check,
 }
@@ -108,6 +109,7 @@ async fn run(
                 Write::Everything(identity, records) => files
                     .write_identity(identity)
                     .and_then(|()| files.replace_log(&records)),
+                Write::Identity(identity) => files.write_identity(identity),
                 Write::Check => files.check(),
             };
             (files, written)

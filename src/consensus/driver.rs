@@ -146,7 +146,8 @@ impl Driver {
             promised: None,
             accepted: None,
         });
-        let min_members = router.config.node.min_members.into();
+        let min_members = usize::from(router.config.node.min_members)
+            .max(1 + usize::from(affiliation.directory.has_peers));
         let mut founding = Founding::new(context.now(), pledge, min_members, rand::random());
         if found.condition != Condition::Whole {
             founding.become_new_voter(router.unix_ms());
@@ -166,6 +167,13 @@ impl Driver {
             logged_coordinator: None,
             greeted: Arc::default(),
         };
+        // Raft may not start at all, and operators still need to see the members.
+        if let Some(state) = driver.raft_state.committed() {
+            driver.context.publish(|standing| {
+                standing.voters = state.head.electorate.voting_nodes();
+                standing.map = state.map;
+            });
+        }
         // Gossip must never run without the identity that is on disk.
         driver.present_identity();
         driver
@@ -181,6 +189,11 @@ impl Driver {
                 env.has_coordinator
             });
             self.context.network.calls.close_idle();
+            self.context
+                .router
+                .cluster
+                .peer_filter()
+                .join_seeds(self.context.now());
             self.check_files();
             self.dissolve_if_invited().await;
             self.settle().await;
@@ -214,7 +227,7 @@ impl Driver {
             };
             strangers.extend(live.iter().filter(|node| !asks_for_lease(node)).cloned());
         }
-        let seeds = self.bootstrap_seeds(&view).into_iter();
+        let seeds = self.seeds.borrow().nodes(&view).into_iter();
         let seeds: Vec<_> = seeds.map(|(_, node)| node).collect();
         let cluster = context
             .router
@@ -237,14 +250,6 @@ impl Driver {
             strangers: &strangers,
         };
         act(&mut self.founding, &env)
-    }
-
-    /// Returns the seed addresses with their nodes, or none once this node has a map.
-    fn bootstrap_seeds(&self, view: &View) -> Vec<(String, Option<NodeId>)> {
-        match self.raft_state {
-            RaftState::NoMap => self.seeds.borrow().nodes(view),
-            RaftState::Stopped(_) | RaftState::Running { .. } => Vec::new(),
-        }
     }
 
     /// Returns true if a crash would lose nothing that this node has voted for or promised.
@@ -327,7 +332,7 @@ impl Driver {
                         self.ask(node, question);
                     }
                 }
-                (Output::StayOut, _) => self.context.router.cluster.peer_filter().force_out(),
+                (Output::Disown(map), _) => self.affiliation.disowned = Some(map),
                 (Output::Campaign, Some(instance)) => {
                     drop(quietly(instance.raft.trigger().elect(false)).await);
                 }
@@ -420,9 +425,15 @@ impl Driver {
     fn present_identity(&mut self) -> Option<ClusterIdentity> {
         let router = &self.context.router;
         let map = self.raft_state.committed().map(|state| state.map);
+        let before = self.affiliation.directory.clone();
         let identity = self
             .affiliation
             .identity(router, self.founding.pledge(), map.as_deref())?;
+        if let Some(disk) = &self.disk
+            && self.affiliation.directory != before
+        {
+            disk.try_write(Write::Identity(self.affiliation.directory.clone()));
+        }
         if let Some(map) = map
             && identity.is_established
             && !map.is_established
@@ -493,11 +504,15 @@ impl Driver {
                 .iter()
                 .filter(|member| member.state != MemberState::Down)
         };
-        let mut seeds = self.bootstrap_seeds(&view);
-        seeds.retain(|(_, node)| !live().any(|member| Some(&member.id) == node.as_ref()));
-        let min_members = match self.raft_state {
-            RaftState::NoMap => usize::from(context.router.config.node.min_members),
-            RaftState::Stopped(_) | RaftState::Running { .. } => 0,
+        let mut seeds = self.seeds.borrow().nodes(&view);
+        let has_map = !matches!(self.raft_state, RaftState::NoMap);
+        seeds.retain(|(_, node)| {
+            !has_map && !live().any(|member| Some(&member.id) == node.as_ref())
+        });
+        let min_members = if has_map {
+            0
+        } else {
+            self.founding.min_members()
         };
         let obstacles = Obstacles {
             missing_seeds: seeds.into_iter().map(|(address, _)| address).collect(),

@@ -55,7 +55,7 @@ use crate::peer::{MapCalls, MapService, PeerGate, SeedAddresses};
 use crate::ring::view::{MemberState, View};
 use crate::router::Router;
 use crate::runtime::tasks::Tasks;
-use crate::storage::map_files::MapFiles;
+use crate::storage::map_files::{Condition, MapFiles};
 
 /// Maximum number of questions and answers of the founding that wait for the driver.
 const COMMANDS_MAX: usize = 256;
@@ -80,6 +80,7 @@ pub(crate) struct Setup {
 /// What the journal has found in the data directory.
 pub(crate) struct Directory {
     pub coverage: Coverage,
+    pub may_be_old: bool,
     pub had_copies: bool,
 }
 
@@ -100,7 +101,15 @@ impl MapHandle {
         let config = &router.config.node;
         let files = (config.data_dir.as_ref()).map(|path| MapFiles::new(path, config));
         let found = files.as_ref().map(MapFiles::read_log).unwrap_or_default();
-        let found = RecoveredLog::from_file(found);
+        let mut found = RecoveredLog::from_file(found);
+        // The file's name says so, too, unless the disk was read-only.
+        if found.condition == Condition::Whole
+            && directory
+                .as_ref()
+                .is_some_and(|directory| directory.may_be_old)
+        {
+            found.condition = Condition::Doubted;
+        }
         let identity = files
             .as_ref()
             .zip(directory.as_ref())

@@ -65,7 +65,7 @@ impl Provenance<'_> {
         // The token can be missing from the right directory if its file was damaged or unwritable.
         let has_log = self.voter_tag.is_some() && self.voter_tag == member.resources.directory;
         own.map(|own| own.coverage)
-            .or(has_log.then_some(Coverage::Partial))
+            .max(has_log.then_some(Coverage::Partial))
     }
 
     /// Returns true if this is the member's directory, so that there is no other to wait for.

@@ -17,6 +17,11 @@ const CONFLICT_LIFE: Duration = Duration::from_secs(30);
 const CONFLICTS_MAX: usize = 64;
 /// How long a node keeps a seed's cluster ID while it tries to fetch that cluster's map.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
+/// After the first response from a seed, a new node waits this long for the other seeds, which it
+/// has called at the same time.
+const SEED_WINDOW: Duration = Duration::from_millis(150);
+/// How long the response of a seed counts toward that choice. It spans two rounds of gossip.
+const OFFER_LIFE: Duration = Duration::from_secs(5);
 
 /// The cluster that a node belongs to, as far as the node knows.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -34,36 +39,17 @@ pub struct ClusterIdentity {
     pub is_established: bool,
     /// The node's own data directory, if its map knows it.
     pub directory: Option<DirectoryId>,
-    pub exclusions: Vec<Exclusion>,
-}
-
-/// Data directories of one node that the cluster has continued without. They may hold data that the
-/// cluster lacks, which rejoining would overwrite.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Exclusion {
-    pub node: NodeId,
-    pub directory: Option<DirectoryId>,
-    /// Also excludes any directory of the node whose map is older than this generation. A map that
-    /// was recovered without a quorum may not know the node's latest directory.
-    pub generation: u32,
+    /// The directories that operators have given up. They may hold data that the cluster lacks,
+    /// which rejoining would overwrite. A node that knows that it was forced out lists its own.
+    pub forced_out: Vec<DirectoryId>,
+    /// A later generation that the node will not follow; see [`super::founding::Output::Disown`].
+    pub disowned: Option<MapId>,
 }
 
 impl ClusterIdentity {
     /// Returns what a map says about the cluster. The caller adds what only its node knows.
     pub fn of_map(lineage: &Lineage, map: &PartitionMap) -> Self {
         let lost = map.losses.iter().filter(|loss| loss.member.has_disk);
-        let lost = lost.map(|loss| Exclusion {
-            node: loss.node.clone(),
-            directory: Some(loss.member.directory),
-            generation: loss.generation,
-        });
-        let superseded = map.members.iter().filter_map(|(node, member)| {
-            Some(Exclusion {
-                node: node.clone(),
-                directory: None,
-                generation: member.restored_in?,
-            })
-        });
         Self {
             cluster: lineage.cluster,
             founded_ms: lineage.founded_ms,
@@ -71,25 +57,22 @@ impl ClusterIdentity {
             is_durable: map.members.values().any(|member| member.has_disk),
             is_established: map.is_established,
             directory: None,
-            exclusions: lost.chain(superseded).collect(),
+            forced_out: lost.map(|loss| loss.member.directory).collect(),
+            disowned: None,
         }
     }
 
-    fn excludes(&self, node: &NodeId, other: &Self) -> bool {
-        let Some((directory, map)) = other.directory.zip(other.generations.last()) else {
-            return false;
-        };
-        self.exclusions.iter().any(|exclusion| {
-            exclusion.node == *node
-                && (exclusion.directory == Some(directory) || map.generation < exclusion.generation)
-        })
+    fn excludes(&self, other: &Self) -> bool {
+        other
+            .directory
+            .is_some_and(|directory| self.forced_out.contains(&directory))
     }
 
-    /// Returns true if the two maps have different histories.
-    fn diverges_from(&self, other: &Self) -> bool {
-        self.generations.iter().any(|ours| {
-            let mut theirs = other.generations.iter();
-            theirs.any(|theirs| theirs.generation == ours.generation && theirs != ours)
+    /// Returns true if the other map has a generation that cannot be part of this map's history.
+    fn disowns(&self, other: &Self) -> bool {
+        other.generations.iter().any(|theirs| {
+            let is_sibling = |ours: &MapId| ours.generation == theirs.generation && ours != theirs;
+            self.disowned == Some(*theirs) || self.generations.iter().any(is_sibling)
         })
     }
 
@@ -121,8 +104,8 @@ pub fn directory_in(
 /// Why a peer is rejected. None of these changes any data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
-    /// Temporary: this node has no cluster ID, and takes one only from its own seeds.
-    #[error("this node has not joined a cluster through its seeds yet")]
+    /// Temporary: one of the nodes has no cluster ID, and takes one only from its own seeds.
+    #[error("one of the two nodes has not joined a cluster through its seeds yet")]
     NotJoined,
     #[error(transparent)]
     Conflict(ConflictKind),
@@ -170,15 +153,23 @@ pub struct Contact<'a> {
     pub identity: Option<&'a ClusterIdentity>,
 }
 
+#[derive(Debug)]
+struct Offer {
+    identity: ClusterIdentity,
+    first_seen: Duration,
+    last_seen: Duration,
+}
+
 /// Decides which peers belong to this node's cluster. Times are monotonic.
 #[derive(Debug)]
 pub struct PeerFilter {
-    node: NodeId,
     has_disk: bool,
     own: Option<ClusterIdentity>,
     /// Set while `own` is only borrowed from a peer. Committing to one cluster at first contact
     /// keeps a new node from carrying gossip between two.
     joining_until: Option<Duration>,
+    /// The durable clusters that a node without an ID has found at its seeds, by cluster ID.
+    offers: BTreeMap<u64, Offer>,
     conflicts: BTreeMap<(NodeId, u64), Conflict>,
     is_forced_out: bool,
     invitation: Option<ClusterIdentity>,
@@ -186,10 +177,10 @@ pub struct PeerFilter {
 
 impl PeerFilter {
     /// Creates the filter of a node that belongs to no cluster yet.
-    pub fn new(node: NodeId, has_disk: bool) -> Self {
+    pub fn new(has_disk: bool) -> Self {
         Self {
-            node,
             has_disk,
+            offers: BTreeMap::new(),
             own: None,
             joining_until: None,
             conflicts: BTreeMap::new(),
@@ -207,7 +198,8 @@ impl PeerFilter {
     /// Sets the identity that follows from this node's map and data directory, and returns it.
     pub fn set_identity(&mut self, mut own: ClusterIdentity) -> &ClusterIdentity {
         own.is_durable |= self.has_disk;
-        self.is_forced_out |= own.excludes(&self.node, &own);
+        self.is_forced_out |= own.excludes(&own);
+        self.offers.clear();
         self.joining_until = None;
         self.own.insert(own)
     }
@@ -223,25 +215,31 @@ impl PeerFilter {
         self.conflicts.clear();
     }
 
+    /// Joins the cluster of this node's seeds, unless they disagree. Call it on a tick.
+    pub fn join_seeds(&mut self, now: Duration) {
+        self.offers
+            .retain(|_, offer| now < offer.last_seen + OFFER_LIFE);
+        if let Some(offer) = self.offers.values().next()
+            && self.offers.len() == 1
+            && now >= offer.first_seen + SEED_WINDOW
+        {
+            self.join(now, &offer.identity.clone());
+        }
+    }
+
     /// Checks a peer, and records a conflict or its end.
     ///
     /// # Errors
     /// If nothing that the peer has sent may be used.
     pub fn check(&mut self, now: Duration, contact: Contact<'_>) -> Result<(), Rejection> {
-        let Some(peer) = contact.identity else {
-            // A new node must not join the history that was forced out.
-            let rejection = Rejection::Conflict(ConflictKind::ForcedOut);
-            return (!self.is_forced_out).then_some(()).ok_or(rejection);
+        let is_member = contact.relation == Relation::Member;
+        let (own, peer) = match (self.identity(now), contact.identity) {
+            (Some(own), Some(peer)) => (own, peer),
+            (Some(own), None) if own.is_durable && !is_member => return Err(Rejection::NotJoined),
+            (_, None) => return Ok(()),
+            (None, Some(peer)) => return self.check_first(now, contact, peer),
         };
-        let Some(own) = self.identity(now) else {
-            if contact.relation == Relation::Stranger && (self.has_disk || peer.is_durable) {
-                return Err(Rejection::NotJoined);
-            }
-            self.join(now, peer);
-            return Ok(());
-        };
-        let excludes = own.excludes(contact.node, peer);
-        let is_excluded = peer.excludes(&self.node, own);
+        let (excludes, is_excluded) = (own.excludes(peer), peer.excludes(own));
         let kind = if !own.is_durable && !peer.is_durable {
             None
         } else if own.cluster != peer.cluster {
@@ -249,30 +247,76 @@ impl PeerFilter {
                 self.invitation = Some(peer.clone());
             }
             Some(ConflictKind::OtherCluster)
-        } else if excludes != is_excluded || self.is_forced_out {
-            self.is_forced_out |= is_excluded;
+        } else if self.is_forced_out || peer.excludes(peer) {
+            Some(ConflictKind::ForcedOut)
+        } else if excludes != is_excluded {
+            // If each side has forced the other out, neither stops: they have diverged.
+            self.is_forced_out = is_excluded;
             Some(ConflictKind::ForcedOut)
         } else {
-            own.diverges_from(peer).then_some(ConflictKind::Diverged)
+            (own.disowns(peer) || peer.disowns(own)).then_some(ConflictKind::Diverged)
         };
-        let key = (contact.node.clone(), peer.cluster);
-        let Some(kind) = kind else {
-            self.conflicts.remove(&key);
-            return Ok(());
-        };
+        if let Some(kind) = kind {
+            return Err(self.note_conflict(now, contact, peer.cluster, kind));
+        }
+        self.conflicts.remove(&(contact.node.clone(), peer.cluster));
+        Ok(())
+    }
+
+    /// Checks a member of some cluster while this node has no cluster ID.
+    fn check_first(
+        &mut self,
+        now: Duration,
+        contact: Contact<'_>,
+        peer: &ClusterIdentity,
+    ) -> Result<(), Rejection> {
+        match contact.relation {
+            _ if peer.excludes(peer) => {
+                Err(self.note_conflict(now, contact, peer.cluster, ConflictKind::ForcedOut))
+            }
+            Relation::Stranger if self.has_disk || peer.is_durable => Err(Rejection::NotJoined),
+            Relation::Seed if peer.is_durable => {
+                let earlier = self.offers.get(&peer.cluster);
+                let offer = Offer {
+                    identity: peer.clone(),
+                    first_seen: earlier.map_or(now, |offer| offer.first_seen),
+                    last_seen: now,
+                };
+                self.offers.insert(peer.cluster, offer);
+                Err(if self.offers.len() > 1 {
+                    self.note_conflict(now, contact, peer.cluster, ConflictKind::OtherCluster)
+                } else {
+                    Rejection::NotJoined
+                })
+            }
+            _ => {
+                self.join(now, peer);
+                Ok(())
+            }
+        }
+    }
+
+    fn note_conflict(
+        &mut self,
+        now: Duration,
+        contact: Contact<'_>,
+        cluster: u64,
+        kind: ConflictKind,
+    ) -> Rejection {
+        let key = (contact.node.clone(), cluster);
         self.conflicts
             .retain(|other, conflict| *other != key && now < conflict.seen_at + CONFLICT_LIFE);
         if self.conflicts.len() < CONFLICTS_MAX {
             let conflict = Conflict {
                 node: contact.node.clone(),
                 address: contact.address.to_string(),
-                cluster: peer.cluster,
+                cluster,
                 kind,
                 seen_at: now,
             };
             self.conflicts.insert(key, conflict);
         }
-        Err(Rejection::Conflict(kind))
+        Rejection::Conflict(kind)
     }
 
     /// Returns the peers that were rejected in the last 30 seconds.
@@ -284,11 +328,6 @@ impl PeerFilter {
     /// Returns true once this process has learned that the cluster continued without its directory.
     pub fn is_forced_out(&self) -> bool {
         self.is_forced_out
-    }
-
-    /// Records that the cluster continued without this node's directory, which it never knew.
-    pub fn force_out(&mut self) {
-        self.is_forced_out = true;
     }
 
     /// Takes the seed's cluster that this node's cluster should [dissolve

@@ -23,8 +23,6 @@ pub struct AcceptedLoss {
     pub node: NodeId,
     /// Its last record, by which the directory is recognized if it returns.
     pub member: MapMember,
-    /// The generation of the map at that time.
-    pub generation: u32,
     pub unix_ms: u64,
     /// Number of partitions that still counted on it for a replica.
     pub partitions: usize,
@@ -109,17 +107,10 @@ fn recognize<'a>(
     node: &'a NodeId,
     provenance: Provenance<'_>,
 ) -> Option<&'a MapMember> {
-    let current = map.members.get(node);
     let mut known = map.directories_of(node);
     let same = known.find(|known| provenance.is_directory_of(known));
-    let replaced = if provenance.is_restored() {
-        map.missing_of(node).next().or(current)
-    } else {
-        // After a whole cluster was restored from snapshots, the bootstrap has already counted them
-        // in place of their originals.
-        current.filter(|member| !member.has_joined && provenance.coverage(member).is_some())
-    };
-    same.or(replaced)
+    let original = map.missing_of(node).next().or(map.members.get(node));
+    same.or(original.filter(|_| provenance.is_restored()))
 }
 
 /// Applies a [`Join`]. The process keeps an earlier holder only if it has all of that holder's data.
@@ -143,20 +134,13 @@ pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MapMemberChang
     }
     let known = recognize(map, &join.node, provenance);
     let intact = known.filter(|known| provenance.coverage(known) == Some(Coverage::Complete));
-    // The index is a part of the number, so that a holder that is gone never returns, even if its
-    // process does.
+    // The index is a part of the number, so that a process that the map has forgotten never gets
+    // its old holder back.
     let new_id = xxh3_64_with_seed(&index.to_le_bytes(), join.token.0);
-    let is_restored = intact.is_none()
-        && known.is_some_and(|known| {
-            !known.has_joined && known.resources.directory != join.resources.directory
-        });
     let member = MapMember {
         process: join.process,
         holder: intact.map_or(Holder(new_id), |intact| intact.holder),
         directory: known.map_or(DirectoryId(new_id), |known| known.directory),
-        restored_in: is_restored
-            .then_some(map.stamp.map.generation)
-            .or(before.and_then(|before| before.restored_in)),
         has_disk: join.has_disk,
         had_copies: join.had_copies,
         is_leaving: same_process.is_some_and(|member| member.is_leaving),
@@ -248,7 +232,6 @@ pub(super) fn accept_loss(
     }
     map.losses.push(AcceptedLoss {
         node,
-        generation: map.stamp.map.generation,
         unix_ms,
         partitions: entries
             .filter(|entry| entry.refers_to(member.directory))

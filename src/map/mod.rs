@@ -83,8 +83,6 @@ pub struct MapMember {
     pub process: Generation,
     pub holder: Holder,
     pub directory: DirectoryId,
-    /// The generation in which a copy of the directory took the place of the original, if one did.
-    pub restored_in: Option<u32>,
     pub has_disk: bool,
     /// The process had copies of partitions when it joined.
     pub had_copies: bool,

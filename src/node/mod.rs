@@ -702,6 +702,7 @@ fn start_map(
         seeds: gossip.seed_addresses(),
         directory: journal.map(|journal| Directory {
             coverage: journal.coverage,
+            may_be_old: journal.may_be_old,
             had_copies: journal.had_copies,
         }),
     };

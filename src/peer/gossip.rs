@@ -486,7 +486,7 @@ impl GossipPool {
             if let Ok(sender) = Caller::decode(rejection.details())
                 && peer.connector.is_certified_as(&sender.node)
             {
-                // Records the conflict on this side, too.
+                // Records the conflict on this side, too, or the cluster that a seed offers.
                 let _ = self.gate.check_identity(&address, &sender, is_seed);
             }
         });

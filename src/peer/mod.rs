@@ -198,22 +198,19 @@ impl PeerGate {
         };
         let now = self.router.clock().since_start();
         let checked = self.router.cluster.peer_filter().check(now, contact);
-        match checked {
-            Ok(()) => Ok(PeerId { node, generation }),
-            Err(rejection @ Rejection::NotJoined) => {
-                Err(Status::unavailable(rejection.to_string()))
-            }
-            Err(Rejection::Conflict(conflict)) => {
-                self.refuse(format_args!("{node} at {address}"), conflict);
-                // With this node's identity, the peer can report the conflict, too.
-                let details = self.caller().encode_to_vec().into();
-                Err(Status::with_details(
-                    Code::FailedPrecondition,
-                    conflict.to_string(),
-                    details,
-                ))
-            }
+        let Err(rejection) = checked else {
+            return Ok(PeerId { node, generation });
+        };
+        if rejection != Rejection::NotJoined {
+            self.refuse(format_args!("{node} at {address}"), rejection);
         }
+        // With this node's identity, the peer can report the conflict, too, or join this cluster.
+        let details = self.caller().encode_to_vec().into();
+        Err(Status::with_details(
+            Code::FailedPrecondition,
+            rejection.to_string(),
+            details,
+        ))
     }
 
     /// Counts a peer that was refused or not called, and logs some of them.

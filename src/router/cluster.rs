@@ -80,10 +80,7 @@ impl Cluster {
         let (owners, limits) = (Arc::new(Owners::new(view.partitions)), &config.node.limits);
         Self {
             me: view.me.clone(),
-            peer_filter: Mutex::new(PeerFilter::new(
-                view.me.clone(),
-                config.node.data_dir.is_some(),
-            )),
+            peer_filter: Mutex::new(PeerFilter::new(config.node.data_dir.is_some())),
             settings: ClusterSettings {
                 min_copies: config.streams.min_copies,
                 request_timeout: limits.request_timeout,

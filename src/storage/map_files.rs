@@ -27,6 +27,8 @@ const NEW_MAP: &str = "map.new";
 const DOUBTED_MAP: &str = "map.old";
 const TOKENS: &str = "tokens";
 const NEW_TOKENS: &str = "tokens.new";
+/// An empty file. An operator deletes it to undo a forced removal.
+const FORCED_OUT: &str = "forced-out";
 const TOKENS_BYTES_MAX: u64 = 4096;
 /// The names that the file `tokens` can have, each with the most that its tokens can cover.
 const TOKEN_FILES: [(&str, Coverage); 4] = [
@@ -63,9 +65,7 @@ pub(super) fn note_loss(
         fs::rename(from, directory.join(to))?;
         data_dir::sync(directory)
     };
-    // A damaged directory may be a copy, too: the manifest that would show it may be unreadable.
-    let may_be_old = matches!(loss, Some(LossReason::Restored | LossReason::Damage));
-    if may_be_old && directory.join(MAP).exists() {
+    if loss.is_some_and(LossReason::may_be_old) && directory.join(MAP).exists() {
         rename(&directory.join(MAP), DOUBTED_MAP)?;
     }
     if let Some((path, before)) = find_tokens(directory) {
@@ -78,12 +78,16 @@ pub(super) fn note_loss(
     Ok(())
 }
 
-/// The content of the file `tokens`.
+/// The content of the files `tokens` and `forced-out`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct DirectoryIdentity {
     /// The cluster ID. It is also in the log, so it survives damage to either file.
     pub cluster: Option<u64>,
     pub tokens: Vec<DirectoryToken>,
+    /// The cluster had other members. If the log is lost, the node must not bootstrap alone.
+    pub has_peers: bool,
+    /// The cluster has continued without this directory.
+    pub is_forced_out: bool,
 }
 
 /// The records of the file `map`, up to its first flaw.
@@ -138,10 +142,15 @@ impl MapFiles {
             }
             Some(DirectoryIdentity {
                 cluster: file.cluster,
+                has_peers: file.has_peers,
+                is_forced_out: false,
                 tokens,
             })
         };
-        read().unwrap_or_default()
+        DirectoryIdentity {
+            is_forced_out: self.directory.join(FORCED_OUT).exists(),
+            ..read().unwrap_or_default()
+        }
     }
 
     /// Replaces the directory's identity.
@@ -149,8 +158,12 @@ impl MapFiles {
         let file = proto::Tokens {
             tokens: identity.tokens.into_proto(),
             cluster: identity.cluster,
+            has_peers: identity.has_peers,
         };
         reserve::make_room(&self.directory, TOKENS_BYTES_MAX, true);
+        if identity.is_forced_out {
+            data_dir::open_file(&self.directory.join(FORCED_OUT))?;
+        }
         data_dir::replace(&self.directory, TOKENS, &file.encode_to_vec())?;
         let mut outdated = TOKEN_FILES[1..].iter();
         outdated.try_for_each(|(name, _)| data_dir::remove(&self.directory.join(name)))
@@ -274,6 +287,8 @@ mod tests {
         let token = Token(7);
         DirectoryIdentity {
             cluster: Some(1),
+            has_peers: true,
+            is_forced_out: true,
             tokens: vec![DirectoryToken { token, coverage }],
         }
     }

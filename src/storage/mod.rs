@@ -121,6 +121,7 @@ fn open_directory(router: Router, config: &Config, path: &Path) -> Result<Journa
     let writer = JournalWriter {
         had_copies,
         coverage: found.coverage(),
+        may_be_old: found.loss.is_some_and(recovery::LossReason::may_be_old),
         router: Arc::new(router),
         journal,
         urgent,

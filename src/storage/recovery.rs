@@ -40,6 +40,14 @@ pub(super) enum LossReason {
     LastWrite,
 }
 
+impl LossReason {
+    /// Returns true if the directory may be an old copy. Damage can hide that, because the manifest
+    /// that would show it may be unreadable.
+    pub fn may_be_old(self) -> bool {
+        matches!(self, Self::Restored | Self::Damage)
+    }
+}
+
 /// What a directory has, apart from the copies.
 #[derive(Debug, Default)]
 pub(super) struct RecoveredDirectory {

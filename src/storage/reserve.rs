@@ -1,8 +1,11 @@
 //! Disk space that is set aside for the Raft log, so that a node keeps voting when messages or
 //! other programs have filled its disk. `CockroachDB` calls this a ballast file.
 
-use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::io::{Seek as _, SeekFrom, Write as _};
 use std::path::Path;
+
+use rand::rngs::SmallRng;
+use rand::{Rng as _, SeedableRng as _};
 
 use super::data_dir;
 
@@ -35,6 +38,9 @@ pub(super) fn make_room(directory: &Path, bytes: u64, is_compaction: bool) {
 pub(super) fn refill(directory: &Path) {
     let _ = data_dir::open_file(&directory.join(RESERVE)).and_then(|mut file| {
         let lacking = RESERVE_BYTES.saturating_sub(file.seek(SeekFrom::End(0))?);
-        io::copy(&mut io::repeat(0).take(lacking), &mut file)
+        // Zeros would take no space on a file system that compresses.
+        let mut filler = vec![0; usize::try_from(lacking).unwrap_or_default()];
+        SmallRng::seed_from_u64(rand::random()).fill_bytes(&mut filler);
+        file.write_all(&filler)
     });
 }

@@ -53,6 +53,8 @@ pub(crate) struct JournalWriter {
     pub(super) disk: Arc<Mutex<Disk>>,
     /// How much of the last process's data the directory had at startup.
     pub coverage: Coverage,
+    /// It may be an old copy, whose Raft log must not vote.
+    pub may_be_old: bool,
     /// It had copies of partitions, whole or not.
     pub had_copies: bool,
 }

@@ -12,7 +12,7 @@ use super::proto::map::record::{self, Kind};
 use super::{Wire, WireError};
 use crate::id::{Generation, NodeId};
 use crate::map::founding::ANCESTORS_MAX;
-use crate::map::identity::{ClusterIdentity, Exclusion};
+use crate::map::identity::ClusterIdentity;
 use crate::map::{
     AcceptedLoss, Coverage, DirectoryId, DirectoryToken, Entries, Entry, EntryChange,
     EntryChangeKind, EntryChanges, ExclusiveResources, FormerReplica, Holder, Join, LOSSES_MAX,
@@ -90,7 +90,6 @@ impl Wire for (NodeId, MapMember) {
             token: member.token.0,
             holder: member.holder.0,
             directory: member.directory.0,
-            restored_in: member.restored_in,
             place: Some(member.resources.into_proto()),
             has_disk: member.has_disk,
             had_copies: member.had_copies,
@@ -107,7 +106,6 @@ impl Wire for (NodeId, MapMember) {
             token: Token(proto.token),
             holder: Holder(proto.holder),
             directory: DirectoryId(proto.directory),
-            restored_in: proto.restored_in,
             resources: required(proto.place)?,
             has_disk: proto.has_disk,
             had_copies: proto.had_copies,
@@ -343,7 +341,6 @@ impl Wire for AcceptedLoss {
     fn into_proto(self) -> Self::Proto {
         proto::AcceptedLoss {
             member: Some((self.node, self.member).into_proto()),
-            generation: self.generation,
             unix_ms: self.unix_ms,
             partitions: self.partitions as u64,
         }
@@ -354,30 +351,21 @@ impl Wire for AcceptedLoss {
         Ok(Self {
             node,
             member,
-            generation: proto.generation,
             unix_ms: number(proto.unix_ms)?,
             partitions: number(proto.partitions)?,
         })
     }
 }
 
-impl Wire for Exclusion {
-    type Proto = proto::cluster_identity::Exclusion;
+impl Wire for DirectoryId {
+    type Proto = u64;
 
-    fn into_proto(self) -> Self::Proto {
-        proto::cluster_identity::Exclusion {
-            node: self.node.into_proto(),
-            directory: self.directory.map(|directory| directory.0),
-            generation: self.generation,
-        }
+    fn into_proto(self) -> u64 {
+        self.0
     }
 
-    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        Ok(Self {
-            node: NodeId::from_proto(proto.node)?,
-            directory: proto.directory.map(DirectoryId),
-            generation: proto.generation,
-        })
+    fn from_proto(proto: u64) -> Result<Self, WireError> {
+        Ok(Self(proto))
     }
 }
 
@@ -392,7 +380,8 @@ impl Wire for ClusterIdentity {
             is_durable: self.is_durable,
             is_established: self.is_established,
             directory: self.directory.map(|directory| directory.0),
-            exclusions: self.exclusions.into_proto(),
+            forced_out: self.forced_out.into_proto(),
+            disowned: self.disowned.map(Wire::into_proto),
         }
     }
 
@@ -404,7 +393,8 @@ impl Wire for ClusterIdentity {
             is_durable: proto.is_durable,
             is_established: proto.is_established,
             directory: proto.directory.map(DirectoryId),
-            exclusions: at_most(LOSSES_MAX + MEMBERS_MAX, proto.exclusions)?,
+            forced_out: at_most(LOSSES_MAX + 1, proto.forced_out)?,
+            disowned: optional(proto.disowned)?,
         })
     }
 }

@@ -73,7 +73,7 @@ enum RemovalState {
     Live,
     Leaving,
     Absent,
-    /// The node is no member.
+    /// The node is not a member.
     Gone,
 }
 
@@ -164,8 +164,9 @@ pub(super) struct RemovalQuery {
 
 /// Takes a node out of the cluster
 ///
-/// A live member drains and stops. An absent one is removed from the partition map. The call waits for up to 2 s; retry until it
-/// returns 200. With `accept_loss` or `force` it never stops a running node.
+/// A live member drains and stops. An absent one is removed from the partition map. The call waits
+/// for up to 2 s; retry until it returns 200. With `accept_loss` or `force`, a running node stays a
+/// member, and only its missing data directories are given up.
 #[utoipa::path(
     delete,
     path = "/v1/cluster/members/{member}",
@@ -178,7 +179,7 @@ pub(super) struct RemovalQuery {
             description = "`not_allowed`: the removal needs `accept_loss` or `force`, or no other member stays; nothing has changed"),
         (status = 501, description = "`unsupported`: the program that runs the member takes no order to stop"),
         (status = 503, description = "`unreachable`: this node has no partition map yet"),
-        (status = 504, description = "`unknown`: the member has not answered, and is not known to be down; repeat the call"),
+        (status = 504, description = "`unknown`: the member has not answered, and is not known to be down; retry"),
     ),
 )]
 pub(super) async fn remove_node(
@@ -212,7 +213,7 @@ pub(super) async fn remove_node(
         RemovalState::Gone | RemovalState::Leaving => {}
         RemovalState::Live if !has_majority => {
             return Err(conflict(
-                "there is no majority, and this member lives: start or remove the absent ones first",
+                "there is no majority, and this member is running: start or remove the absent ones first",
             ));
         }
         RemovalState::Live if !map.goes_on_without(&node) => {
@@ -262,8 +263,7 @@ async fn order_to_leave(admin: &Admin, node: &NodeId) -> Result<(), Fault> {
             Err(Fault::new(ErrorCode::Unsupported, message))
         }
         None => {
-            let message =
-                "the member has not answered, and is not known to be down yet: repeat the call";
+            let message = "the member has not answered, and is not known to be down yet: retry";
             Err(Fault::new(ErrorCode::Unknown, message))
         }
     }

@@ -111,8 +111,9 @@ pub enum Output {
     /// This node has founded its generation, and a majority runs Raft. An election need not wait
     /// for a timeout.
     Campaign,
-    /// The cluster has continued without this node's data, so the node must not rejoin it.
-    StayOut,
+    /// This later generation was bootstrapped from an outdated map, which does not know this node's
+    /// directory. Following it would overwrite data, so its nodes have to be rejected.
+    Disown(MapId),
 }
 
 /// A ballot that this node has begun.
@@ -242,6 +243,11 @@ impl Founding {
     /// Records that an operator wants the first bootstrap to proceed with the nodes that are here.
     pub fn bootstrap(&mut self, now: Duration) {
         self.bootstrap_until = now + FORCE_LIFE;
+    }
+
+    /// Returns how many nodes the first bootstrap waits for.
+    pub fn min_members(&self) -> usize {
+        self.min_members
     }
 
     /// Forgets the map, so that this node can join another cluster. The caller drops the log.
@@ -451,8 +457,8 @@ impl Founding {
                 self.fetched_at = None;
                 // Either node may have changed since the question.
                 let succession = succession(&self.report(env), &report, env.unix_ms);
-                if self.is_left_behind(env, &committed.map) {
-                    self.outputs.push(Output::StayOut);
+                if succession.is_some() && self.is_left_behind(env, &report, &committed.map) {
+                    self.outputs.push(Output::Disown(committed.map.stamp.map));
                 } else if let Some((succession, map)) = succession.zip(report.map.clone()) {
                     self.adopt(env, map.lineage, committed, succession);
                     let at = env.now;
@@ -473,9 +479,8 @@ impl Founding {
         }
     }
 
-    /// Returns true if a later map was forced into use without knowing this node's directory. The
-    /// nodes that were forced out may have admitted the directory and stored data in it.
-    fn is_left_behind(&self, env: &Environment, later: &PartitionMap) -> bool {
+    /// Returns true if a later map may lack records, and does not know this node's directory.
+    fn is_left_behind(&self, env: &Environment, report: &Report, later: &PartitionMap) -> bool {
         let Some(own) = env.log.committed().filter(|_| !env.tokens.is_empty()) else {
             return false;
         };
@@ -485,10 +490,10 @@ impl Founding {
             voter_tag: Some(voter.tag),
         };
         let knows = |map| directory_in(map, &voter.node, provenance).is_some();
-        let mut losses = later.losses.iter();
-        losses.any(|loss| loss.generation > own.map.stamp.map.generation)
-            && knows(&own.map)
-            && !knows(later)
+        let has_all_records = report.map.as_ref().is_some_and(|KnownMap { lineage, .. }| {
+            lineage.is_exact && lineage.ancestors.last() == Some(&own.map.stamp.map)
+        });
+        !has_all_records && knows(&own.map) && !knows(later)
     }
 
     /// Notes that a node has answered in a phase of this node's ballot.
@@ -541,11 +546,17 @@ impl Founding {
             if !is_patient {
                 nodes.extend(self.neighbours(env).cloned());
             }
-            match voters {
-                None => nodes.extend(env.seeds.iter().flatten().cloned()),
-                Some(voters) if !is_patient || is_voter(&voters) => nodes.extend(voters),
-                Some(_) => {}
+            if voters.is_none()
+                || (!is_patient && !env.tokens.is_empty() && voters.as_ref().is_some_and(is_voter))
+            {
+                nodes.extend(env.seeds.iter().flatten().cloned());
             }
+            nodes.extend(
+                voters
+                    .filter(|voters| !is_patient || is_voter(voters))
+                    .into_iter()
+                    .flatten(),
+            );
         }
         let interval = Duration::from_millis(match searched.as_secs() {
             _ if env.has_coordinator => 500,
@@ -621,7 +632,15 @@ impl Founding {
         let Some(log) = env.log.whole().filter(can_judge) else {
             return Turnout::TooFew;
         };
+        let has_all_seeds = participants.among_seeds(env.seeds) == Turnout::All;
         match participants.among_voters(&electorate, &log.map) {
+            // This may be an old copy of a directory, from when the cluster was smaller. Give the
+            // seeds time to show a better log.
+            Turnout::All
+                if participants.have_disks() && !has_all_seeds && self.forced.is_empty() =>
+            {
+                Turnout::Majority
+            }
             // The generation has a coordinator, which this node cannot reach.
             Turnout::Majority if reports().any(|report| report.has_coordinator) => Turnout::TooFew,
             turnout => turnout,

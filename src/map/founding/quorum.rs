@@ -97,6 +97,20 @@ impl<'a> Participants<'a> {
         !electorate.has_majority_of_a_set(|voter| !self.is_survivor(voter))
     }
 
+    /// Returns the tag of a voter that runs on a current snapshot of a member's directory, if no
+    /// voter runs on an original. The operator has then restored or moved the whole cluster.
+    fn restored_voter(
+        &self,
+        electorate: &Electorate,
+        node: &NodeId,
+        member: &MapMember,
+    ) -> Option<u64> {
+        let successor = self.by_node.get(node).filter(|_| member.has_disk)?;
+        let is_full_restore = !electorate.voters().any(|voter| self.is_survivor(voter));
+        let is_current = successor.provenance().coverage(member).is_some();
+        (is_full_restore && is_current).then_some(successor.voter.tag)
+    }
+
     /// For a later generation. A voter counts if it takes part itself, if an operator has given it
     /// up, or if a successor proves that its log no longer exists.
     pub fn among_voters(&self, electorate: &Electorate, map: &PartitionMap) -> Turnout {
@@ -105,14 +119,14 @@ impl<'a> Participants<'a> {
                 .get(&voter.node)
                 .filter(|member| member.has_disk)
         };
-        // If every voter runs on a snapshot, the operator has restored the whole cluster.
-        let is_full_restore = !electorate.voters().any(|voter| self.is_survivor(voter));
         let has_successor = |voter: &Voter| match (self.by_node.get(&voter.node), durable(voter)) {
             (None, _) => false,
             (Some(successor), None) => successor.voter.since.max(successor.process) > voter.since,
             (Some(successor), Some(member)) => {
                 successor.has_directory_of(member)
-                    || (is_full_restore && successor.provenance().coverage(member).is_some())
+                    || self
+                        .restored_voter(electorate, &voter.node, member)
+                        .is_some()
             }
         };
         let counts = |voter: &Voter| {
@@ -161,6 +175,12 @@ pub(super) fn plan(founder: &Founder, promises: &[Promise]) -> Option<Arc<Plan>>
         (participants.among_voters(electorate, &best.map) != Turnout::TooFew).then_some(())?;
         let lineage = parent.child(name, participants.is_exact(electorate));
         let mut map = best.map.refounded(lineage.id, lineage.is_exact);
+        for (node, member) in &mut map.members {
+            if let Some(tag) = participants.restored_voter(electorate, node, member) {
+                // From now on the map takes this snapshot for the member's directory.
+                member.resources.directory = Some(tag);
+            }
+        }
         for node in founder.forced {
             let member = map.members.get(node);
             let is_back = member.is_some_and(|member| participants.has_directory(node, member));

@@ -210,7 +210,7 @@ impl World {
                     succession,
                 } => self.adopt(number, snapshot, succession),
                 Output::Campaign => {}
-                Output::StayOut => self.nodes[number].runs = false,
+                Output::Disown(_) => self.nodes[number].runs = false,
             }
         }
         result
@@ -464,6 +464,33 @@ fn snapshots_replace_their_originals_only_if_the_whole_cluster_is_restored() {
     assert!(!world.settles_within(60 * SECOND));
     world.start_on_copy(0, Coverage::Snapshot);
     assert!(world.settles_within(3 * SECOND));
+}
+
+#[test]
+fn directories_that_an_outdated_map_does_not_know_do_not_follow_it() {
+    let mut world = World::durable();
+    // n0 is restored to a time when it was the only node, and starts out of reach.
+    let mut old = world.nodes[0].log.whole().unwrap();
+    let voter = world.nodes[0].founding.pledge().voter.clone();
+    Arc::make_mut(&mut old.map)
+        .members
+        .retain(|id, _| *id == voter.node);
+    Arc::make_mut(&mut old.head.electorate).sets = vec![[voter].into()];
+    world.nodes[0].log = TestLog {
+        committed: Some(old.clone()),
+        whole: Some(old),
+    };
+    world.nodes[0].side = 1;
+    world.start_on_copy(0, Coverage::Partial);
+    world.run(PATIENCE);
+    assert_eq!(world.generations.len(), 1, "it waits for its seeds first");
+    world.run(2 * SECOND);
+    world.nodes[0].side = 0;
+    world.run(5 * SECOND);
+    assert_eq!(
+        [0, 1, 2].map(|number| world.lineage(number).id.generation),
+        [2, 1, 1]
+    );
 }
 
 #[test]

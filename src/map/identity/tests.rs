@@ -15,12 +15,13 @@ fn identity(cluster: u64, names: &[u64]) -> ClusterIdentity {
         is_durable: true,
         is_established: true,
         directory: Some(DirectoryId(1)),
-        exclusions: Vec::new(),
+        forced_out: Vec::new(),
+        disowned: None,
     }
 }
 
-fn filter(name: &str, own: &ClusterIdentity) -> PeerFilter {
-    let mut filter = PeerFilter::new(node(name), own.is_durable);
+fn filter(own: &ClusterIdentity) -> PeerFilter {
+    let mut filter = PeerFilter::new(own.is_durable);
     filter.set_identity(own.clone());
     filter
 }
@@ -46,9 +47,19 @@ fn only_peers_with_the_same_id_and_history_are_admitted() {
         (identity(1, &[1]), None),
         (identity(1, &[1, 2, 3]), None),
         (identity(1, &[1, 9, 3]), Some(ConflictKind::Diverged)),
+        (
+            ClusterIdentity {
+                disowned: Some(MapId {
+                    generation: 2,
+                    name: 2,
+                }),
+                ..identity(1, &[1])
+            },
+            Some(ConflictKind::Diverged),
+        ),
         (identity(2, &[2]), Some(ConflictKind::OtherCluster)),
     ] {
-        let mut filter = filter("a", &identity(1, &[1, 2]));
+        let mut filter = filter(&identity(1, &[1, 2]));
         let result = meet(&mut filter, "b", &peer, Relation::Seed);
         assert_eq!(result.err(), conflict.map(Rejection::Conflict));
         let listed = filter.conflicts(NOW).next();
@@ -59,14 +70,24 @@ fn only_peers_with_the_same_id_and_history_are_admitted() {
 }
 
 #[test]
-fn a_new_node_joins_the_first_seed_that_responds_and_never_a_stranger() {
-    let mut filter = PeerFilter::new(node("a"), true);
+fn a_new_node_joins_a_cluster_only_if_its_seeds_agree_on_one() {
+    let mut filter = PeerFilter::new(true);
     let (first, second) = (identity(1, &[1]), identity(2, &[2]));
     let result = meet(&mut filter, "b", &second, Relation::Stranger);
     assert_eq!(result, Err(Rejection::NotJoined));
+    assert!(meet(&mut filter, "c", &first, Relation::Seed).is_err());
+    filter.join_seeds(NOW + SEED_WINDOW);
     assert!(meet(&mut filter, "c", &first, Relation::Seed).is_ok());
     assert!(meet(&mut filter, "b", &second, Relation::Seed).is_err());
-    assert_eq!(filter.identity(NOW + JOIN_TIMEOUT), None);
+    assert_eq!(filter.identity(NOW + SEED_WINDOW + JOIN_TIMEOUT), None);
+
+    let mut torn = PeerFilter::new(true);
+    for seed in [first, second] {
+        assert!(meet(&mut torn, "b", &seed, Relation::Seed).is_err());
+        torn.join_seeds(NOW);
+    }
+    torn.join_seeds(NOW + SEED_WINDOW);
+    assert_eq!((torn.identity(NOW), torn.conflicts(NOW).count()), (None, 1));
 }
 
 #[test]
@@ -85,7 +106,7 @@ fn a_cluster_dissolves_only_into_a_durable_seed_and_never_with_data_on_disk() {
         (cluster(2, "data"), cluster(1, "disk"), false),
         (cluster(2, "disk"), cluster(1, "data"), false),
     ] {
-        let mut filter = filter("a", &own);
+        let mut filter = filter(&own);
         assert!(meet(&mut filter, "b", &seed, Relation::Stranger).is_err());
         assert_eq!(filter.take_invitation(), None);
         assert!(meet(&mut filter, "b", &seed, Relation::Seed).is_err());
@@ -97,14 +118,10 @@ fn a_cluster_dissolves_only_into_a_durable_seed_and_never_with_data_on_disk() {
 #[test]
 fn both_sides_agree_that_a_directory_was_forced_out() {
     let mut cluster = identity(1, &[1, 2]);
-    cluster.exclusions.push(Exclusion {
-        node: node("b"),
-        directory: Some(DirectoryId(7)),
-        generation: 2,
-    });
+    cluster.forced_out.push(DirectoryId(7));
     for (directory, names, is_out) in [
         (Some(7), &[1, 2][..], true),
-        (Some(8), &[1], true),
+        (Some(7), &[1], true),
         (Some(8), &[1, 2], false),
         (None, &[1], false),
     ] {
@@ -112,7 +129,7 @@ fn both_sides_agree_that_a_directory_was_forced_out() {
             directory: directory.map(DirectoryId),
             ..identity(1, names)
         };
-        let (mut a, mut b) = (filter("a", &cluster), filter("b", &returning));
+        let (mut a, mut b) = (filter(&cluster), filter(&returning));
         let at_a = meet(&mut a, "b", &returning, Relation::Member);
         assert_eq!(meet(&mut b, "a", &cluster, Relation::Seed), at_a);
         assert_eq!(at_a.is_err(), is_out, "{returning:?}");

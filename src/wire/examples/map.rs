@@ -117,13 +117,11 @@ pub(crate) fn partition_map() -> PartitionMap {
     for record in map_records() {
         map.apply(&record);
     }
-    let mut member = map.members[&node()].clone();
-    member.restored_in = Some(2);
+    let member = map.members[&node()].clone();
     map.missing.push((node(), member.clone()));
     map.losses.push(crate::map::AcceptedLoss {
         node: node(),
         member,
-        generation: 3,
         unix_ms: 302,
         partitions: 11,
     });
