@@ -1,22 +1,42 @@
 //! How nodes found a map, change its voters, and found it again when the majority is lost.
 //!
-//! Raft is taken as correct, and reduced to what founding depends on: one log for each generation of the map, of which each
-//! member has a prefix, and whose last entry may not be committed yet. Each entry changes the voters, by joint consensus. The
-//! model has no terms, so it lacks entries that a later leader overwrites.
+//! Raft is taken as correct, and reduced to one log per map generation. Each member has a prefix of
+//! it, and its last entry may not be committed yet. An entry either changes the voters by joint
+//! consensus, or moves the last replica of a partition. The model has no terms, so it lacks entries
+//! that a later leader overwrites.
 //!
 //! A node with a disk syncs all that is here before it answers, so its restart changes nothing, and is no event. A node may begin
 //! a ballot at any time, and may abandon it after any step.
+//!
+//! Either all nodes are durable or none is. A durable node has two directories and mounts one at a
+//! time. The second starts empty, like the mount point of a late volume.
+
+use std::cmp::Reverse;
 
 use stateright::{Model, Property};
 
 use crate::set::Set;
 
 const NODES_MAX: usize = 4;
+/// Added to a [`Voter`] for the in-memory learner that replaces it while its log is unwritable.
+const TEMPORARY: usize = 16;
+/// Added to a [`Voter`] on a node's second directory.
+const SECOND_DIRECTORY: usize = 32;
+/// A ballot may have to finish an old plan whose voters are gone. The next one is free.
+const HEALING_ROUNDS: usize = 3;
 
-const ONE_LINE: &str = "while no node loses its disk, no map is founded twice";
+const ONE_LINE: &str =
+    "no map is founded twice, unless a log is lost, all are unmounted, or an operator forces it";
 const EXACT_IS_COMPLETE: &str = "an exact map has all that the one before it ever commits";
 const EXACT_IS_UNIQUE: &str = "a map has at most one exact successor";
-const HEALS: &str = "once all nodes run and reach each other, one map works without an operator";
+const HEALS: &str =
+    "once all nodes and directories are back, one map works or durable maps conflict";
+const KEEPS_DATA: &str = "no directory with data joins a map of another lineage";
+const FINDS_DATA: &str = "no map continues without a partition's last replica unless it is forced";
+const STAYS_OUT: &str = "a directory that was forced out never rejoins";
+const CONFLICT: &str = "two maps of different lineages both keep their data";
+const DISSOLVES: &str = "a founder of a cluster without data joins another cluster";
+const FORCED_OUT: &str = "a node runs on a forced-out directory with data";
 const EXACT_AFTER_LOSS: &str = "a map is exact although one of the old voters has lost its disk";
 const IN_DOUBT: &str = "a map is founded in doubt";
 const TWO_WORK: &str = "two maps work at once, because nodes have forgotten";
@@ -28,11 +48,20 @@ struct Cluster {
     nodes: usize,
     /// So many nodes are the voters of a working map at first. With 0, no node knows a map.
     voters: usize,
+    /// Number of nodes that have not joined that map yet.
+    newcomers: usize,
+    is_durable: bool,
     ballots: usize,
     /// Entries that Raft may add to its logs.
     entries: u8,
-    /// Restarts without a disk.
+    /// Restarts without a disk, or of a durable node with a damaged log.
     losses: u8,
+    /// Restarts on the node's other directory.
+    swaps: u8,
+    /// Periods in which a node cannot write its log.
+    write_failures: u8,
+    /// Uses of `ringpost bootstrap` and `ringpost remove --force`.
+    commands: u8,
     bug: Option<Bug>,
 }
 
@@ -46,6 +75,13 @@ enum Bug {
     SuccessorsProveTheMap,
     OnlyNewVotersCount,
     RenouncingIsRevoked,
+    MajorityOfSeedsIsEnough,
+    EmptyDirectoryCounts,
+    MajorityIsEnoughInDoubt,
+    ForcedOutDirectoryRejoins,
+    ConflictHasAWinner,
+    FailedVoterKeepsVoting,
+    TemporaryLearnerVotes,
 }
 
 /// The identity of a voter: its node, and how many identities that node has had before.
@@ -53,6 +89,17 @@ type Voter = usize;
 
 fn node_of(voter: Voter) -> usize {
     voter % NODES_MAX
+}
+
+/// A data directory, named by its first voter.
+type Directory = usize;
+
+fn directory_of(voter: Voter) -> Directory {
+    node_of(voter) + (voter & SECOND_DIRECTORY)
+}
+
+fn directories_of(voters: Set) -> Set {
+    voters.iter().map(directory_of).collect()
 }
 
 /// The voters from an entry of the log on. While the two sets differ, a decision needs a majority of each.
@@ -70,13 +117,25 @@ impl Voters {
         }
     }
 
+    fn all(self) -> Set {
+        self.old.union(self.new)
+    }
+
     fn have_majority(self, condition: impl Fn(Voter) -> bool) -> bool {
         self.old.has_majority(&condition) && self.new.has_majority(&condition)
     }
 }
 
-/// What a ballot decides: how a generation of the map begins.
+/// The map as of one log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct Entry {
+    voters: Voters,
+    /// The location of a partition's last replica, once it has data.
+    replica: Option<Directory>,
+}
+
+/// What a ballot decides: how a generation of the map begins.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 struct Plan {
     /// The ballot that first proposed it. It stands for the generation's random name.
     name: usize,
@@ -87,12 +146,17 @@ struct Plan {
     /// The plan claims that the parent has committed nothing else, and never will.
     is_exact: bool,
     voters: Set,
+    replica: Option<Directory>,
+    /// The nodes that an operator said to proceed without.
+    forced: Set,
+    /// The directories that were forced out of this generation or an ancestor.
+    excluded: Set,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Generation {
     plan: Plan,
-    log: Vec<Voters>,
+    log: Vec<Entry>,
     /// Those who have ever acknowledged the last entry, while that is not committed.
     acks: Option<Set>,
 }
@@ -101,12 +165,19 @@ impl Generation {
     fn new(plan: Plan) -> Self {
         Self {
             plan,
-            log: vec![Voters::only(plan.voters)],
+            log: vec![Entry {
+                voters: Voters::only(plan.voters),
+                replica: plan.replica,
+            }],
             acks: None,
         }
     }
 
     fn voters(&self) -> Voters {
+        self.last().voters
+    }
+
+    fn last(&self) -> Entry {
         *self.log.last().expect("a log begins with an entry")
     }
 
@@ -132,6 +203,8 @@ struct Node {
     promised: Option<usize>,
     /// The last ballot that it has accepted.
     accepted: Option<usize>,
+    /// Its directory has accepted a write.
+    has_data: bool,
 }
 
 impl Node {
@@ -154,15 +227,24 @@ struct Ballot {
     accepts: Set,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct State {
     nodes: Vec<Node>,
+    /// Each durable node's other directory.
+    unmounted: Vec<Node>,
+    /// The on-disk state of the node that cannot write its log.
+    unwritable: Option<Node>,
     generations: Vec<Generation>,
     /// The number of a ballot is its index.
     ballots: Vec<Ballot>,
     /// The events so far.
     entries: u8,
     losses: u8,
+    swaps: u8,
+    write_failures: u8,
+    commands: u8,
+    /// For the checks: a directory with data has left its lineage, which resets its replicas.
+    has_discarded_data: bool,
 }
 
 /// An event. Single numbers are those of nodes.
@@ -177,6 +259,11 @@ enum Action {
     /// The founder of a ballot ends the promises, and makes its plan.
     Plan {
         ballot: usize,
+    },
+    /// The same, after an operator has said to proceed without these nodes.
+    Force {
+        ballot: usize,
+        nodes: Set,
     },
     Accept {
         ballot: usize,
@@ -196,8 +283,21 @@ enum Action {
     },
     /// A node gets the whole log.
     Replicate(usize),
-    /// A node restarts without its disk.
+    /// A node restarts without its disk, or with a damaged log if it is durable.
     Lose(usize),
+    /// A leader stores a write, and adds an entry that makes it the partition's last replica.
+    Store(usize),
+    /// A node restarts on its other directory.
+    Swap(usize),
+    /// A node's log becomes unwritable.
+    FailWrites(usize),
+    /// That node resumes from what is on its disk.
+    Recover,
+    /// A durable node leaves its lineage for that of a peer.
+    Dissolve {
+        node: usize,
+        peer: usize,
+    },
 }
 
 impl State {
@@ -219,20 +319,34 @@ impl State {
         parent == ancestor || parent.is_some_and(|parent| self.descends(parent, ancestor))
     }
 
-    fn join(&mut self, node: usize, generation: usize) -> Option<()> {
-        let Node {
-            voter,
-            generation: known,
-            ..
-        } = self.nodes[node];
-        self.descends(generation, known).then_some(())?;
-        self.nodes[node] = Node {
-            voter,
-            generation: Some(generation),
-            entries: 1,
-            ..Node::default()
-        };
-        Some(())
+    /// Returns the first generation of a lineage, which stands for the cluster ID.
+    fn cluster_of(&self, generation: usize) -> usize {
+        let parent = self.generations[generation].plan.parent;
+        parent.map_or(generation, |parent| self.cluster_of(parent))
+    }
+
+    fn are_related(&self, one: usize, other: usize) -> bool {
+        one == other || self.descends(one, Some(other)) || self.descends(other, Some(one))
+    }
+
+    fn excludes(&self, generation: usize, node: Node) -> bool {
+        let excluded = self.generations[generation].plan.excluded;
+        excluded.contains(directory_of(node.voter))
+    }
+
+    fn can_write(&self, node: usize) -> bool {
+        self.unwritable
+            .is_none_or(|disk| node_of(disk.voter) != node)
+    }
+
+    fn swap(&mut self, node: usize) {
+        std::mem::swap(&mut self.nodes[node], &mut self.unmounted[node]);
+    }
+
+    fn recover(&mut self) {
+        if let Some(disk) = self.unwritable.take() {
+            self.nodes[node_of(disk.voter)] = disk;
+        }
     }
 
     fn begin(&mut self, node: usize) -> usize {
@@ -273,13 +387,18 @@ impl State {
     /// Drops what can no longer matter about ballots, so that states which differ only in that count as one.
     fn forget_ended_ballots(&mut self) {
         for (number, ballot) in self.ballots.iter_mut().enumerate() {
-            let may_accept = |(promise, node): (&Option<Node>, &Node)| {
-                promise.is_some_and(|promise| {
+            let may_accept = |node: &Node| {
+                ballot.promises[node_of(node.voter)].is_some_and(|promise| {
                     (promise.voter, promise.generation, Some(number))
                         == (node.voter, node.generation, node.promised)
                 })
             };
-            if ballot.plan.is_some() && !ballot.promises.iter().zip(&self.nodes).any(may_accept) {
+            let mut acceptors = self
+                .nodes
+                .iter()
+                .chain(&self.unmounted)
+                .chain(&self.unwritable);
+            if ballot.plan.is_some() && !acceptors.any(may_accept) {
                 (ballot.promises, ballot.accepts) = Default::default();
             }
         }
@@ -295,6 +414,39 @@ impl State {
         };
         plans().any(|one| plans().any(|other| one != other && one.parent == other.parent))
     }
+
+    /// Returns true if a plan leads to the last replica that its parent has committed: either the
+    /// inherited map is right about it, or its directory takes part and reports it.
+    fn finds_data(&self, plan: Plan) -> bool {
+        let Some(parent) = plan.parent.map(|parent| &self.generations[parent]) else {
+            return true;
+        };
+        let replica = parent.log[parent.committed().max(plan.inherited) - 1].replica;
+        replica == plan.replica
+            || replica.is_some_and(|replica| directories_of(plan.voters).contains(replica))
+    }
+
+    fn has_conflict(&self) -> bool {
+        let written = self
+            .nodes
+            .iter()
+            .filter_map(|node| node.generation.filter(|_| node.has_data));
+        written
+            .clone()
+            .any(|one| written.clone().any(|other| !self.are_related(one, other)))
+    }
+
+    fn has_dissolved(&self) -> bool {
+        self.generations.iter().enumerate().any(|(index, founded)| {
+            self.nodes.iter().any(|node| {
+                directories_of(founded.plan.voters).contains(directory_of(node.voter))
+                    && node.voter != directory_of(node.voter)
+                    && node
+                        .generation
+                        .is_some_and(|known| self.cluster_of(known) != self.cluster_of(index))
+            })
+        })
+    }
 }
 
 /// The rules that a bug can leave out. `None` means that an event cannot happen in this state.
@@ -303,38 +455,110 @@ impl Cluster {
         self.bug == Some(bug)
     }
 
-    fn plan(self, state: &mut State, number: usize) -> Option<()> {
+    fn join(self, state: &mut State, number: usize, generation: usize) -> Option<()> {
+        let node = state.nodes[number];
+        let is_admitted =
+            !state.excludes(generation, node) || self.has(Bug::ForcedOutDirectoryRejoins);
+        (is_admitted && state.descends(generation, node.generation)).then_some(())?;
+        state.nodes[number] = Node {
+            generation: Some(generation),
+            entries: 1,
+            promised: None,
+            accepted: None,
+            ..node
+        };
+        Some(())
+    }
+
+    fn dissolve(self, state: &mut State, number: usize, peer: usize) -> Option<()> {
+        let (node, peer) = (state.nodes[number], state.nodes[peer]);
+        let (ours, theirs) = (node.generation?, peer.generation?);
+        let yields = if self.has(Bug::ConflictHasAWinner) {
+            let rank = |index: usize| (state.generations[index].plan.voters.len(), Reverse(index));
+            !state.are_related(ours, theirs) && rank(theirs) > rank(ours)
+        } else {
+            let (ours, theirs) = (state.cluster_of(ours), state.cluster_of(theirs));
+            ours != theirs && !node.has_data && (peer.has_data || theirs < ours)
+        };
+        yields.then_some(())?;
+        state.has_discarded_data |= node.has_data;
+        state.nodes[number] = Node {
+            has_data: peer.has_data,
+            ..node.successor()
+        };
+        self.join(state, number, theirs)
+    }
+
+    /// Returns the number of seeds that the first bootstrap waits for.
+    fn required_seeds(self) -> usize {
+        if self.is_durable && !self.has(Bug::MajorityOfSeedsIsEnough) {
+            self.nodes
+        } else if self.has(Bug::HalfIsEnough) {
+            self.nodes.div_ceil(2)
+        } else {
+            self.nodes / 2 + 1
+        }
+    }
+
+    /// Returns true if a promise from the same node counts for a voter in a re-bootstrap.
+    fn counts_for(self, promiser: Voter, voter: Voter) -> bool {
+        if self.has(Bug::SuccessorsDoNotCount) {
+            promiser == voter
+        } else if self.is_durable && !self.has(Bug::EmptyDirectoryCounts) {
+            directory_of(promiser) == directory_of(voter)
+        } else {
+            promiser >= voter
+        }
+    }
+
+    fn plan(self, state: &mut State, number: usize, forced: Set) -> Option<()> {
         let ballot = &state.ballots[number];
         let promises = || ballot.promises.iter().flatten();
-        let inherited = promises().map(|promise| promise.entries).max()?;
-        let mut is_exact = false;
-        if let Some(parent) = ballot.parent {
-            let mut voters = state.generations[parent].log[inherited - 1];
+        let mut new = Plan {
+            name: number,
+            parent: ballot.parent,
+            inherited: promises().map(|promise| promise.entries).max()?,
+            voters: promises().map(|promise| promise.voter).collect(),
+            forced,
+            ..Plan::default()
+        };
+        if let Some(parent) = ballot.parent.map(|parent| &state.generations[parent]) {
+            let Entry {
+                mut voters,
+                replica,
+            } = parent.log[new.inherited - 1];
             if self.has(Bug::OnlyNewVotersCount) {
                 voters.old = voters.new;
             }
-            let answering = |voter| ballot.promises[node_of(voter)].map(|promise| promise.voter);
-            let is_survivor = |voter| answering(voter) == Some(voter);
-            let is_successor =
-                |voter| answering(voter) > Some(voter) && !self.has(Bug::SuccessorsDoNotCount);
-            let counts = |voter| is_survivor(voter) || is_successor(voter);
+            let is_present = |voter| {
+                ballot.promises[node_of(voter)]
+                    .is_some_and(|promise| self.counts_for(promise.voter, voter))
+            };
+            let counts = |voter| is_present(voter) || forced.contains(node_of(voter));
             voters.have_majority(counts).then_some(())?;
-            let may_hide = |half: Set| half.has_majority(|voter| !is_survivor(voter));
-            is_exact = !may_hide(voters.old) && !may_hide(voters.new)
+            let may_hide = |half: Set| half.has_majority(|voter| !new.voters.contains(voter));
+            new.is_exact = !may_hide(voters.old) && !may_hide(voters.new)
                 || self.has(Bug::SuccessorsProveTheMap);
+            let needs_all = self.is_durable && !new.is_exact && forced.is_empty();
+            if needs_all && !self.has(Bug::MajorityIsEnoughInDoubt) {
+                voters.all().iter().all(counts).then_some(())?;
+            }
+            let given_up: Set = voters
+                .all()
+                .iter()
+                .filter(|voter| counts(*voter) && !is_present(*voter))
+                .collect();
+            // The command fails for a node that has no directory to give up.
+            (forced == given_up.iter().map(node_of).collect()).then_some(())?;
+            new.excluded = parent.plan.excluded.union(directories_of(given_up));
+            new.replica = replica;
         } else {
-            let needed = self.nodes + usize::from(!self.has(Bug::HalfIsEnough));
-            (2 * promises().count() >= needed).then_some(())?;
+            let seeds: Set = new.voters.iter().map(node_of).collect();
+            let is_enough = seeds.len() + forced.len() >= self.required_seeds();
+            (is_enough && !seeds.intersects(forced)).then_some(())?;
         }
         let accepted = promises().filter_map(|promise| promise.accepted).max();
         let accepted = accepted.filter(|_| !self.has(Bug::AcceptedPlanIsIgnored));
-        let new = Plan {
-            name: number,
-            parent: ballot.parent,
-            inherited,
-            is_exact,
-            voters: promises().map(|promise| promise.voter).collect(),
-        };
         state.ballots[number].plan =
             accepted.map_or(Some(new), |earlier| state.ballots[earlier].plan);
         Some(())
@@ -346,15 +570,43 @@ impl Cluster {
             .filter(|_| node.promised.is_none() || self.has(Bug::SurvivorsKeepVoting))
     }
 
+    fn may_vote(self, state: &State, node: usize) -> bool {
+        state.can_write(node)
+            || self.has(Bug::FailedVoterKeepsVoting)
+            || self.has(Bug::TemporaryLearnerVotes)
+    }
+
     fn change(self, state: &mut State, leader: usize, to: Set) -> Option<()> {
-        let node = &mut state.nodes[leader];
-        let generation = &mut state.generations[self.active_in(*node)?];
-        let Voters { old, new } = generation.voters();
-        let may_lead = old.union(new).contains(node.voter) && node.entries == generation.log.len();
+        let generation = state.nodes[leader].generation?;
+        let last = state.generations[generation].last();
+        let Voters { old, new } = last.voters;
         // A joint entry is followed by one with the new voters alone.
         let is_next = (old == new) != (to == new);
-        (may_lead && is_next && generation.acks.is_none()).then_some(())?;
-        generation.log.push(Voters { old: new, new: to });
+        // A second directory must join before it gets a vote, and joining takes a quorum.
+        let adds_directory = to
+            .iter()
+            .any(|voter| voter >= SECOND_DIRECTORY && !new.contains(voter));
+        (is_next && (!adds_directory || state.works(generation))).then_some(())?;
+        let voters = Voters { old: new, new: to };
+        self.append(state, leader, Entry { voters, ..last })
+    }
+
+    fn store(self, state: &mut State, leader: usize) -> Option<()> {
+        let node = &mut state.nodes[leader];
+        let last = state.generations[node.generation?].last();
+        let replica = Some(directory_of(node.voter));
+        (replica != last.replica).then_some(())?;
+        node.has_data = true;
+        self.append(state, leader, Entry { replica, ..last })
+    }
+
+    fn append(self, state: &mut State, leader: usize, entry: Entry) -> Option<()> {
+        let node = &mut state.nodes[leader];
+        let generation = &mut state.generations[self.active_in(*node)?];
+        let may_lead =
+            generation.voters().all().contains(node.voter) && node.entries == generation.log.len();
+        (may_lead && generation.acks.is_none()).then_some(())?;
+        generation.log.push(entry);
         generation.acks = Some(Set::default());
         generation.acknowledge(node.voter);
         node.entries += 1;
@@ -387,35 +639,103 @@ impl Cluster {
         Some(())
     }
 
+    fn lose(self, state: &mut State, number: usize) {
+        let node = &mut state.nodes[number];
+        *node = if self.is_durable {
+            Node {
+                generation: node.generation,
+                entries: node.entries.min(1),
+                has_data: node.has_data,
+                ..node.successor()
+            }
+        } else {
+            node.successor()
+        };
+        state.losses += 1;
+    }
+
+    fn fail_writes(self, state: &mut State, number: usize) {
+        state.unwritable = Some(state.nodes[number]);
+        if !self.has(Bug::FailedVoterKeepsVoting) {
+            state.nodes[number].voter += TEMPORARY;
+        }
+        state.write_failures += 1;
+    }
+
+    /// Returns true if the cluster recovers without further faults or commands.
+    fn heals(self, mut state: State) -> bool {
+        if !self.is_durable {
+            return self.heal_diskless(&mut state).is_some();
+        }
+        state.recover();
+        // A conflict between durable nodes is left to the operator by design.
+        state.has_siblings(|_| true) || self.heals_by_remounting(&state, HEALING_ROUNDS)
+    }
+
+    /// Tries every choice of directories in each round. One choice may not do for all rounds: a
+    /// ballot that needs a node's first directory may have to finish a plan that names its second.
+    fn heals_by_remounting(self, state: &State, rounds: usize) -> bool {
+        let all: Set = (0..self.nodes).collect();
+        let heals_after = |swapped: Set| {
+            let mut state = state.clone();
+            swapped.iter().for_each(|node| state.swap(node));
+            let newest = state.generations.len().checked_sub(1);
+            if let Some(newest) = newest {
+                all.iter()
+                    .for_each(|node| _ = self.join(&mut state, node, newest));
+                if state.works(newest) {
+                    return true;
+                }
+            }
+            let admitted = all
+                .iter()
+                .filter(|node| state.nodes[*node].generation == newest)
+                .collect();
+            self.run_ballot(&mut state, admitted).is_some()
+                && self.heals_by_remounting(&state, rounds - 1)
+        };
+        rounds > 0 && (heals_after(Set::default()) || all.subsets().any(heals_after))
+    }
+
+    /// Runs an undisturbed ballot among these nodes, and returns the generation that it decides.
+    fn run_ballot(self, state: &mut State, nodes: Set) -> Option<usize> {
+        let ballot = state.begin(nodes.iter().next()?);
+        nodes
+            .iter()
+            .try_for_each(|node| state.promise(ballot, node))?;
+        self.plan(state, ballot, Set::default())?;
+        nodes
+            .iter()
+            .try_for_each(|node| state.accept(ballot, node))?;
+        let plan = state.ballots[ballot].plan?;
+        state
+            .generations
+            .iter()
+            .position(|known| known.plan == plan)
+    }
+
     /// Runs the cluster without further faults. Returns `None` if it does not come to work.
-    fn heal(self, state: &mut State) -> Option<()> {
-        // A ballot may have to finish an old plan whose voters are gone. The next one is free.
-        for _ in 0..3 {
+    fn heal_diskless(self, state: &mut State) -> Option<()> {
+        for _ in 0..HEALING_ROUNDS {
             let known = state.nodes.iter().filter_map(|node| node.generation);
             if let Some(best) =
                 known.max_by_key(|generation| (state.works(*generation), *generation))
             {
                 for node in 0..self.nodes {
                     if state.nodes[node].generation != Some(best)
-                        && state.join(node, best).is_none()
+                        && self.join(state, node, best).is_none()
                     {
                         // The node is in another cluster, which gives way.
                         state.nodes[node] = state.nodes[node].successor();
-                        state.join(node, best)?;
+                        self.join(state, node, best)?;
                     }
                 }
                 if state.works(best) {
                     return Some(());
                 }
             }
-            let ballot = state.begin(0);
-            (0..self.nodes).try_for_each(|node| state.promise(ballot, node))?;
-            self.plan(state, ballot)?;
-            (0..self.nodes).try_for_each(|node| state.accept(ballot, node))?;
-            let is_decided =
-                |generation: &Generation| Some(generation.plan) == state.ballots[ballot].plan;
-            let decided = state.generations.iter().position(is_decided)?;
-            state.join(0, decided)?;
+            let decided = self.run_ballot(state, (0..self.nodes).collect())?;
+            self.join(state, 0, decided)?;
         }
         None
     }
@@ -426,56 +746,77 @@ impl Model for Cluster {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        let mut state = State {
-            nodes: (0..self.nodes)
-                .map(|voter| Node {
-                    voter,
-                    ..Node::default()
-                })
-                .collect(),
-            generations: Vec::new(),
-            ballots: Vec::new(),
-            entries: 0,
-            losses: 0,
+        let empty = |voter| Node {
+            voter,
+            ..Node::default()
         };
+        let mut state = State {
+            nodes: (0..self.nodes).map(empty).collect(),
+            ..State::default()
+        };
+        if self.is_durable {
+            state.unmounted = (SECOND_DIRECTORY..).take(self.nodes).map(empty).collect();
+        }
         if self.voters > 0 {
             state.generations.push(Generation::new(Plan {
                 name: usize::MAX,
-                parent: None,
-                inherited: 0,
-                is_exact: false,
                 voters: (0..self.voters).collect(),
+                ..Plan::default()
             }));
-            (0..self.nodes).for_each(|node| _ = state.join(node, 0));
+            (0..self.nodes - self.newcomers).for_each(|node| _ = self.join(&mut state, node, 0));
         }
         vec![state]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
+        let all: Set = (0..self.nodes).collect();
+        let voting: Set = all
+            .iter()
+            .filter(|node| self.may_vote(state, *node))
+            .collect();
         for (ballot, known) in state.ballots.iter().enumerate() {
-            let promisers = (0..self.nodes).filter(|node| known.promises[*node].is_some());
+            let promisers = voting.iter().filter(|node| known.promises[*node].is_some());
             if known.plan.is_some() {
                 actions.extend(promisers.map(|node| Action::Accept { ballot, node }));
             } else {
                 actions.push(Action::Plan { ballot });
-                actions.extend((0..self.nodes).map(|node| Action::Promise { ballot, node }));
+                actions.extend(voting.iter().map(|node| Action::Promise { ballot, node }));
+                if state.commands < self.commands {
+                    actions.extend(all.subsets().map(|nodes| Action::Force { ballot, nodes }));
+                }
             }
         }
-        for node in 0..self.nodes {
-            actions.extend([Action::Return(node), Action::Replicate(node)]);
-            actions.extend((state.ballots.len() < self.ballots).then_some(Action::Begin(node)));
-            actions.extend((state.losses < self.losses).then_some(Action::Lose(node)));
+        actions.extend(state.unwritable.map(|_| Action::Recover));
+        for node in all.iter() {
+            actions.push(Action::Replicate(node));
             let later = (0..state.generations.len())
                 .filter(|later| state.descends(*later, state.nodes[node].generation));
             actions.extend(later.map(|generation| Action::Join { node, generation }));
+        }
+        for node in voting.iter() {
+            actions.push(Action::Return(node));
+            actions.extend((state.ballots.len() < self.ballots).then_some(Action::Begin(node)));
+            actions.extend((state.losses < self.losses).then_some(Action::Lose(node)));
+            actions.extend((state.swaps < self.swaps).then_some(Action::Swap(node)));
+            if state.write_failures < self.write_failures && state.unwritable.is_none() {
+                actions.push(Action::FailWrites(node));
+            }
+            if self.is_durable {
+                actions.extend((state.entries < self.entries).then_some(Action::Store(node)));
+                actions.extend(
+                    all.without(node)
+                        .iter()
+                        .map(|peer| Action::Dissolve { node, peer }),
+                );
+            }
             if let Some(generation) = state.nodes[node]
                 .generation
                 .filter(|_| state.entries < self.entries)
             {
                 let Voters { old, new } = state.generations[generation].voters();
-                let members = state
-                    .nodes
+                let members = voting
                     .iter()
+                    .map(|member| state.nodes[member])
                     .filter(|member| member.generation == Some(generation));
                 let members: Set = members.map(|member| member.voter).collect();
                 if old == new {
@@ -503,16 +844,25 @@ impl Model for Cluster {
                 state.promise(ballot, node)?;
             }
             Action::Promise { ballot, node } => state.promise(ballot, node)?,
-            Action::Plan { ballot } => self.plan(state, ballot)?,
+            Action::Plan { ballot } => self.plan(state, ballot, Set::default())?,
             Action::Accept { ballot, node } => state.accept(ballot, node)?,
-            Action::Join { node, generation } => state.join(node, generation)?,
+            Action::Join { node, generation } => self.join(state, node, generation)?,
             Action::Return(node) => self.come_back(state, node)?,
             Action::Change { leader, to } => self.change(state, leader, to)?,
             Action::Replicate(node) => self.replicate(state, node)?,
-            Action::Lose(node) => {
-                state.losses += 1;
-                state.nodes[node] = state.nodes[node].successor();
+            Action::Lose(node) => self.lose(state, node),
+            Action::Force { ballot, nodes } => {
+                self.plan(state, ballot, nodes)?;
+                state.commands += 1;
             }
+            Action::Store(leader) => self.store(state, leader)?,
+            Action::Swap(node) => {
+                state.swap(node);
+                state.swaps += 1;
+            }
+            Action::FailWrites(node) => self.fail_writes(state, node),
+            Action::Recover => state.recover(),
+            Action::Dissolve { node, peer } => self.dissolve(state, node, peer)?,
         }
         after.forget_ended_ballots();
         (after != *before).then_some(after)
@@ -521,7 +871,14 @@ impl Model for Cluster {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::<Self>::always(ONE_LINE, |_, state| {
-                state.losses > 0 || !state.has_siblings(|_| true)
+                // Seeds that are all on empty directories look like a new cluster.
+                let may_look_new = state
+                    .generations
+                    .first()
+                    .is_some_and(|first| usize::from(state.swaps) >= first.plan.voters.len());
+                state.losses > 0
+                    || state.commands > 0
+                    || !state.has_siblings(|plan| plan.parent.is_some() || !may_look_new)
             }),
             Property::<Self>::always(EXACT_IS_COMPLETE, |_, state| {
                 let plans = state.generations.iter().map(|generation| generation.plan);
@@ -533,10 +890,30 @@ impl Model for Cluster {
                 plans.filter(|plan| plan.is_exact).all(is_complete)
             }),
             Property::<Self>::always(EXACT_IS_UNIQUE, |_, state| {
-                !state.has_siblings(|plan| plan.is_exact)
+                // Two halves that force each other out both have the complete map.
+                state.commands > 1 || !state.has_siblings(|plan| plan.is_exact)
             }),
-            Property::<Self>::always(HEALS, |model, state| {
-                model.heal(&mut state.clone()).is_some()
+            Property::<Self>::always(HEALS, |model, state| model.heals(state.clone())),
+            Property::<Self>::always(KEEPS_DATA, |_, state| !state.has_discarded_data),
+            Property::<Self>::always(FINDS_DATA, |_, state| {
+                let mut plans = state.generations.iter().map(|generation| generation.plan);
+                plans.all(|plan| !plan.forced.is_empty() || state.finds_data(plan))
+            }),
+            Property::<Self>::always(STAYS_OUT, |_, state| {
+                state.nodes.iter().all(|node| {
+                    node.generation
+                        .is_none_or(|known| !state.excludes(known, *node))
+                })
+            }),
+            Property::<Self>::sometimes(CONFLICT, |_, state| state.has_conflict()),
+            Property::<Self>::sometimes(DISSOLVES, |_, state| state.has_dissolved()),
+            Property::<Self>::sometimes(FORCED_OUT, |_, state| {
+                let is_out =
+                    |node| (0..state.generations.len()).any(|index| state.excludes(index, node));
+                state
+                    .nodes
+                    .iter()
+                    .any(|node| node.has_data && is_out(*node))
             }),
             Property::<Self>::sometimes(EXACT_AFTER_LOSS, |_, state| {
                 let has_successor =
@@ -566,15 +943,71 @@ mod tests {
     const SMALL: Cluster = Cluster {
         nodes: 3,
         voters: 3,
+        newcomers: 0,
+        is_durable: false,
         ballots: 2,
         entries: 0,
         losses: 0,
+        swaps: 0,
+        write_failures: 0,
+        commands: 0,
         bug: None,
     };
     const NEW: Cluster = Cluster { voters: 0, ..SMALL };
+    const DURABLE: Cluster = Cluster {
+        is_durable: true,
+        ballots: 1,
+        entries: 1,
+        ..SMALL
+    };
+    /// One node grows to three.
+    const GROWING: Cluster = Cluster {
+        voters: 1,
+        newcomers: 2,
+        ..DURABLE
+    };
+    const TWO_CLUSTERS: Cluster = Cluster {
+        entries: 2,
+        commands: 1,
+        ..GROWING
+    };
+    const LATE_VOLUMES: Cluster = Cluster {
+        swaps: 2,
+        ..DURABLE
+    };
+    const DAMAGE: Cluster = Cluster {
+        losses: 1,
+        ..DURABLE
+    };
+    const FORCED: Cluster = Cluster {
+        commands: 1,
+        ..DURABLE
+    };
+    const PAIR: Cluster = Cluster {
+        nodes: 2,
+        voters: 2,
+        ..DURABLE
+    };
+    /// Each of two nodes may force the other out.
+    const DIVERGING: Cluster = Cluster {
+        ballots: 2,
+        entries: 2,
+        commands: 2,
+        ..PAIR
+    };
+    const FULL_DISK: Cluster = Cluster {
+        write_failures: 1,
+        ..DURABLE
+    };
+    const ONLY_DISK_FULL: Cluster = Cluster {
+        nodes: 1,
+        voters: 1,
+        ballots: 2,
+        ..FULL_DISK
+    };
 
     #[test]
-    fn nodes_with_disks_found_one_map() {
+    fn a_majority_of_seeds_founds_one_map() {
         for (nodes, ballots) in [(2, 4), (3, 3), (4, 2)] {
             assert_promises_hold(
                 Cluster {
@@ -644,6 +1077,79 @@ mod tests {
                 ..SMALL
             };
             assert_promises_hold(model, &[EXACT_AFTER_LOSS]);
+        }
+    }
+
+    #[test]
+    fn durable_seeds_bootstrap_one_cluster() {
+        assert_promises_hold(
+            Cluster {
+                is_durable: true,
+                swaps: 1,
+                ..NEW
+            },
+            &[],
+        );
+        assert_promises_hold(GROWING, &[]);
+    }
+
+    #[test]
+    fn durable_clusters_that_meet_keep_their_data() {
+        assert_promises_hold(TWO_CLUSTERS, &[CONFLICT, DISSOLVES]);
+        assert_promises_hold(DIVERGING, &[CONFLICT]);
+    }
+
+    #[test]
+    fn durable_voters_wait_for_their_directories() {
+        assert_promises_hold(LATE_VOLUMES, &[]);
+        assert_promises_hold(
+            Cluster {
+                entries: 2,
+                swaps: 4,
+                ..PAIR
+            },
+            &[CONFLICT, DISSOLVES],
+        );
+    }
+
+    #[test]
+    fn durable_voters_recover_from_a_damaged_log() {
+        assert_promises_hold(DAMAGE, &[EXACT_AFTER_LOSS, IN_DOUBT]);
+    }
+
+    #[test]
+    fn a_durable_voter_that_was_forced_out_stays_out() {
+        assert_promises_hold(FORCED, &[FORCED_OUT, IN_DOUBT]);
+        assert_promises_hold(
+            Cluster {
+                swaps: 2,
+                commands: 1,
+                ..PAIR
+            },
+            &[FORCED_OUT],
+        );
+    }
+
+    #[test]
+    fn a_durable_voter_resumes_after_a_write_failure() {
+        assert_promises_hold(FULL_DISK, &[]);
+        assert_promises_hold(ONLY_DISK_FULL, &[]);
+    }
+
+    #[test]
+    fn each_durable_rule_is_needed() {
+        let bugs = [
+            (Bug::MajorityOfSeedsIsEnough, GROWING, ONE_LINE),
+            (Bug::EmptyDirectoryCounts, LATE_VOLUMES, FINDS_DATA),
+            (Bug::MajorityIsEnoughInDoubt, DAMAGE, FINDS_DATA),
+            (Bug::ForcedOutDirectoryRejoins, FORCED, STAYS_OUT),
+            (Bug::ConflictHasAWinner, TWO_CLUSTERS, KEEPS_DATA),
+            (Bug::FailedVoterKeepsVoting, FULL_DISK, FINDS_DATA),
+            (Bug::TemporaryLearnerVotes, ONLY_DISK_FULL, ONE_LINE),
+        ];
+        for (bug, model, promise) in bugs {
+            let bug = Some(bug);
+            assert_promise_breaks(Cluster { bug, ..model }, promise);
         }
     }
 

@@ -5,6 +5,10 @@
 //!
 //! A request between two nodes and its answer are one step. So the model relies on the numbers of rule 6, by which a request
 //! that later ones have overtaken is ignored. Proposals to the map do travel, and may arrive after their sender has died.
+//!
+//! A durable node has two directories and mounts one at a time. The second starts empty, like the
+//! mount point of a late volume. Removal without `--accept-loss` is the same as unmounting: the
+//! directory is missing, and may return.
 
 use arrayvec::ArrayVec;
 use stateright::{Model, Property};
@@ -22,9 +26,15 @@ const STAND_IN_HAS_THE_REST: &str = "a stand-in has all committed operations aft
 const NAMED_COPIES_AGREE: &str = "no copy that the map names has to give up an operation";
 const READS_ARE_FRESH: &str =
     "an owner whose copies confirm its epoch has all committed operations";
+const NO_LOSS: &str =
+    "intact directories lose no committed operation without an operator's consent";
+const AWAITS_DIRECTORIES: &str =
+    "no partition continues without the operations on a missing directory that it relies on";
+const RESUMES: &str = "a partition reopens after all its in-sync directories were missing";
 const FAILS_OVER: &str = "a later owner commits an operation";
 const IS_REBUILT: &str =
     "a stand-in and an old copy save operations whose in-sync copies are all gone";
+const ANNOUNCES_LOSS: &str = "a partition announces a loss";
 const BEGINS_AGAIN: &str = "a partition commits an operation after a loss";
 
 /// The bounds of a check, and the rules that it follows.
@@ -41,6 +51,11 @@ struct Partition {
     restarts: u8,
     /// Restarts without a disk, or with one that lacks the last operations.
     losses: u8,
+    /// Restarts of the first replicas on their other directories. The nodes are durable if this is
+    /// not 0, and a loss then stands for a power failure or a damaged file.
+    swaps: u8,
+    /// Uses of `ringpost remove --accept-loss`.
+    consents: u8,
     bug: Option<Bug>,
 }
 
@@ -60,6 +75,11 @@ enum Bug {
     StandInIsNotFenced,
     OldCopyIsNotCompared,
     CopyContinuesAfterLoss,
+    EmptyDirectoryReplacesTheOld,
+    DirectoryReturnsAsNewHolder,
+    FormerReplicaIsNotAwaited,
+    OnlyLastHolderIsAwaited,
+    ConsentCoversAllDirectories,
 }
 
 /// A process without a disk, or an intact disk. The number is never used again.
@@ -137,9 +157,11 @@ struct Owner {
     proposed: Option<Set>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct Node {
     holder: Holder,
+    /// The earlier holders of this directory, which an entry may still name.
+    predecessors: Set,
     /// Index of the newest entry that this node has seen.
     seen: usize,
     log: Log,
@@ -150,20 +172,38 @@ struct Node {
     owner: Option<Owner>,
 }
 
+impl Node {
+    fn holders(&self) -> Set {
+        self.predecessors.with(self.holder)
+    }
+
+    fn stores(&self, operation: Operation) -> bool {
+        self.log[self.gap..].contains(&operation)
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct State {
     /// All entries that the partition has had.
     map: ArrayVec<Entry, ENTRIES_MAX>,
     nodes: [Node; NODES],
+    /// Each node's unmounted directory, unless an operator has given it up.
+    missing: [Option<Box<Node>>; NODES],
     /// The proposals on their way to the coordinator, by the node that has sent them.
     proposals: [Option<Entry>; NODES],
     /// The faults and operations so far.
     operations: u8,
     restarts: u8,
     losses: u8,
+    swaps: u8,
+    consents: u8,
     /// For the checks: what any owner has committed since the last loss, and whether one has contradicted that.
     committed: Log,
     has_two_histories: bool,
+    /// For the checks: the partition began again without data that a missing directory has.
+    has_abandoned_data: bool,
+    /// For the checks: the last epoch in which no in-sync directory was mounted.
+    outage_epoch: Option<u8>,
 }
 
 /// An event. Numbers are those of nodes.
@@ -214,6 +254,10 @@ enum Action {
         node: usize,
         kept: usize,
     },
+    /// A node restarts on its other directory.
+    Swap(usize),
+    /// An operator gives up a node's missing directory, which can then never rejoin.
+    AcceptLoss(usize),
 }
 
 impl State {
@@ -234,6 +278,36 @@ impl State {
         self.nodes
             .iter()
             .filter(move |node| holders.contains(node.holder))
+    }
+
+    fn missing(&self) -> impl Iterator<Item = &Node> {
+        self.missing.iter().filter_map(Option::as_deref)
+    }
+
+    /// Returns the named holders, and those that were in sync since the entry last had no
+    /// stand-in. The partition relies on these former replicas for its old data (rule 8).
+    fn relied_on(&self) -> Set {
+        let complete = self.map.iter().rposition(|entry| entry.stand_in.is_none());
+        self.map[complete.expect("the first entry has no stand-in")..]
+            .iter()
+            .map(|entry| entry.in_sync)
+            .fold(self.newest().named(), Set::union)
+    }
+
+    /// Returns true if a missing directory that the partition relies on has a committed operation
+    /// that this node lacks.
+    fn would_abandon_data(&self, node: usize) -> bool {
+        self.missing()
+            .filter(|directory| directory.holders().intersects(self.relied_on()))
+            .any(|directory| {
+                self.committed.iter().any(|&operation| {
+                    directory.stores(operation) && !self.nodes[node].stores(operation)
+                })
+            })
+    }
+
+    fn unused_holder(&self) -> Holder {
+        NODES + usize::from(self.losses + self.swaps)
     }
 
     /// Lets a node see the entries up to `index`.
@@ -264,6 +338,10 @@ impl State {
 impl Partition {
     fn has(self, bug: Bug) -> bool {
         self.bug == Some(bug)
+    }
+
+    fn is_durable(self) -> bool {
+        self.swaps > 0
     }
 
     /// Returns the holders that an owner waits for, itself included.
@@ -474,9 +552,22 @@ impl Partition {
         self.send(state, number, next)
     }
 
+    fn awaits_directory(self, state: &State) -> bool {
+        state.missing().any(|directory| match self.bug {
+            Some(Bug::EmptyDirectoryReplacesTheOld) => false,
+            Some(Bug::ConsentCoversAllDirectories) if state.consents > 0 => false,
+            Some(Bug::FormerReplicaIsNotAwaited) => {
+                state.newest().named().intersects(directory.holders())
+            }
+            Some(Bug::OnlyLastHolderIsAwaited) => state.relied_on().contains(directory.holder),
+            _ => state.relied_on().intersects(directory.holders()),
+        })
+    }
+
     fn begin_again(self, state: &mut State, number: usize) -> Option<()> {
         let are_all_gone = state.copies(state.newest().in_sync).next().is_none();
-        are_all_gone.then_some(())?;
+        (are_all_gone && !self.awaits_directory(state)).then_some(())?;
+        state.has_abandoned_data |= state.would_abandon_data(number);
         let holder = state.nodes[number].holder;
         let mut entry = state.newest().in_next_epoch(Some(holder));
         (entry.in_sync, entry.stand_in, entry.loss_epoch) =
@@ -509,13 +600,40 @@ impl Partition {
     }
 
     fn lose(self, state: &mut State, number: usize, kept: usize) {
+        let holder = state.unused_holder();
         let node = &mut state.nodes[number];
+        if self.is_durable() {
+            node.predecessors = node.holders();
+        }
         if !self.has(Bug::MapNamesIds) {
-            node.holder = NODES + usize::from(state.losses);
+            node.holder = holder;
         }
         node.log.truncate(kept);
         node.gap = node.gap.min(kept);
         state.losses += 1;
+        self.start(state, number);
+    }
+
+    fn swap(self, state: &mut State, number: usize) {
+        let holder = state.unused_holder();
+        let empty = Node {
+            holder,
+            ..Node::default()
+        };
+        let mut mounted = state.missing[number].take().map_or(empty, |node| *node);
+        if self.has(Bug::DirectoryReturnsAsNewHolder) {
+            mounted.holder = holder;
+        }
+        let unmounted = std::mem::replace(&mut state.nodes[number], mounted);
+        state.missing[number] = Some(Box::new(Node {
+            seen: 0,
+            owner: None,
+            ..unmounted
+        }));
+        state.swaps += 1;
+        if state.copies(state.newest().in_sync).next().is_none() {
+            state.outage_epoch = Some(state.newest().epoch);
+        }
         self.start(state, number);
     }
 }
@@ -561,6 +679,25 @@ impl Partition {
         })
     }
 
+    fn has_lost_nothing(state: &State) -> bool {
+        let entry = state.newest();
+        entry.loss_epoch == 0
+            && state.nodes.iter().chain(state.missing()).any(|directory| {
+                entry.in_sync.contains(directory.holder)
+                    && directory.gap == 0
+                    && directory.log.starts_with(&state.committed)
+            })
+    }
+
+    fn has_resumed(state: &State) -> bool {
+        (0..NODES).any(|node| {
+            let (entry, owner) = (state.entry_at(node), state.nodes[node].owner.as_ref());
+            owner.is_some_and(|owner| owner.committed.is_some())
+                && state.outage_epoch.is_some_and(|epoch| epoch < entry.epoch)
+                && entry.loss_epoch == 0
+        })
+    }
+
     fn is_rebuilt(state: &State) -> bool {
         let [.., before, _] = state.map.as_slice() else {
             return false;
@@ -593,6 +730,7 @@ impl Model for Partition {
         };
         let node = |holder| Node {
             holder,
+            predecessors: Set::default(),
             seen: 0,
             log: if holder < self.replicas {
                 committed.clone()
@@ -609,12 +747,17 @@ impl Model for Partition {
         vec![State {
             map: [entry].into_iter().collect(),
             nodes: std::array::from_fn(node),
+            missing: Default::default(),
             proposals: Default::default(),
             operations: 0,
             restarts: 0,
             losses: 0,
+            swaps: 0,
+            consents: 0,
             committed,
             has_two_histories: false,
+            has_abandoned_data: false,
+            outage_epoch: None,
         }]
     }
 
@@ -635,6 +778,12 @@ impl Model for Partition {
             }
             if state.restarts < self.restarts {
                 actions.push(Action::Restart(number));
+            }
+            if state.swaps < self.swaps && number < self.replicas {
+                actions.push(Action::Swap(number));
+            }
+            if state.consents < self.consents {
+                actions.push(Action::AcceptLoss(number));
             }
             if state.losses < self.losses {
                 let kept = (0..=node.log.len()).filter(|kept| *kept == 0 || *kept >= node.gap);
@@ -701,6 +850,11 @@ impl Model for Partition {
                 self.start(state, node);
             }
             Action::Lose { node, kept } => self.lose(state, node, kept),
+            Action::Swap(node) => self.swap(state, node),
+            Action::AcceptLoss(node) => {
+                state.missing[node].take()?;
+                state.consents += 1;
+            }
         }
         (after != *before).then_some(after)
     }
@@ -716,10 +870,16 @@ impl Model for Partition {
                 Self::named_copies_agree(state)
             }),
             Property::<Self>::always(READS_ARE_FRESH, |model, state| model.reads_are_fresh(state)),
+            Property::<Self>::always(NO_LOSS, |_, state| {
+                state.losses > 0 || state.consents > 0 || Self::has_lost_nothing(state)
+            }),
+            Property::<Self>::always(AWAITS_DIRECTORIES, |_, state| !state.has_abandoned_data),
+            Property::<Self>::sometimes(RESUMES, |_, state| Self::has_resumed(state)),
             Property::<Self>::sometimes(FAILS_OVER, |_, state| {
                 state.committed.iter().any(|operation| operation.epoch > 1)
             }),
             Property::<Self>::sometimes(IS_REBUILT, |_, state| Self::is_rebuilt(state)),
+            Property::<Self>::sometimes(ANNOUNCES_LOSS, |_, state| state.newest().loss_epoch > 0),
             Property::<Self>::sometimes(BEGINS_AGAIN, |_, state| {
                 state
                     .committed
@@ -742,7 +902,30 @@ mod tests {
         changes: 3,
         restarts: 0,
         losses: 0,
+        swaps: 0,
+        consents: 0,
         bug: None,
+    };
+    const LATE_VOLUMES: Partition = Partition {
+        operations: 0,
+        changes: 2,
+        swaps: 3,
+        ..SMALL
+    };
+    const DAMAGE: Partition = Partition {
+        swaps: 1,
+        losses: 1,
+        ..LATE_VOLUMES
+    };
+    const POWER_FAILURE: Partition = Partition {
+        changes: 1,
+        losses: 2,
+        ..DAMAGE
+    };
+    const CONSENT: Partition = Partition {
+        swaps: 2,
+        consents: 2,
+        ..LATE_VOLUMES
     };
 
     #[test]
@@ -808,6 +991,53 @@ mod tests {
             ..SMALL
         };
         assert_promises_hold(model, &[FAILS_OVER, BEGINS_AGAIN]);
+    }
+
+    #[test]
+    fn a_durable_partition_waits_for_its_directories() {
+        assert_promises_hold(LATE_VOLUMES, &[RESUMES]);
+    }
+
+    #[test]
+    fn a_durable_replica_returns_as_the_same_holder_during_writes() {
+        assert_promises_hold(
+            Partition {
+                operations: 1,
+                swaps: 2,
+                ..LATE_VOLUMES
+            },
+            &[FAILS_OVER],
+        );
+    }
+
+    #[test]
+    fn a_durable_partition_announces_a_loss_only_after_damage_or_consent() {
+        for model in [DAMAGE, POWER_FAILURE, CONSENT] {
+            assert_promises_hold(model, &[ANNOUNCES_LOSS]);
+        }
+    }
+
+    #[test]
+    fn each_durable_rule_is_needed() {
+        let bugs = [
+            (Bug::EmptyDirectoryReplacesTheOld, LATE_VOLUMES, NO_LOSS),
+            (Bug::DirectoryReturnsAsNewHolder, LATE_VOLUMES, NO_LOSS),
+            (Bug::FormerReplicaIsNotAwaited, DAMAGE, AWAITS_DIRECTORIES),
+            (
+                Bug::OnlyLastHolderIsAwaited,
+                POWER_FAILURE,
+                AWAITS_DIRECTORIES,
+            ),
+            (
+                Bug::ConsentCoversAllDirectories,
+                CONSENT,
+                AWAITS_DIRECTORIES,
+            ),
+        ];
+        for (bug, model, promise) in bugs {
+            let bug = Some(bug);
+            assert_promise_breaks(Partition { bug, ..model }, promise);
+        }
     }
 
     #[test]

@@ -23,6 +23,14 @@ impl Set {
         self.0 & 1 << member != 0
     }
 
+    pub fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+
+    pub fn intersects(self, other: Self) -> bool {
+        self.0 & other.0 != 0
+    }
+
     pub fn len(self) -> usize {
         self.0.count_ones() as usize
     }
