@@ -365,7 +365,12 @@ fn a_whole_copy_that_returns_after_a_loss_is_reset_although_it_has_the_same_end(
     world.run_for(3000);
     world.remove(owner);
     world.remove(replica);
+    assert!(!world.run_until(20_000, |world| world.entry().loss.is_some()));
+    // The operator gives up both directories, and later finds a snapshot of the replica's.
+    world.agreed.mounted.clear();
     assert_eq!(world.expect_owner(), stand_in);
+    world.disks[replica].number += 100;
+    world.disks[replica].tokens.clear();
     world.start(replica);
     assert_eq!(world.finish(), (vec![], true));
 }
@@ -569,13 +574,12 @@ fn the_old_data_is_copied_at_once_if_its_node_is_removed_or_a_sender_waits_for_i
 }
 
 #[test]
-fn a_cluster_with_disks_shrinks_to_one_node_by_drains_that_expect_a_restart() {
-    let (mut world, [first, second, last]) = cluster(2, Storage::Timed);
+fn restarts_change_neither_the_voters_nor_the_number_of_copies() {
+    let (mut world, [first, second, _]) = cluster(2, Storage::Timed);
     world.fill_and_delay_repairs(first);
     world.terminate(first);
     world.store_at(second, 2);
-    world.terminate(second);
-    assert_eq!((world.expect_owner(), world.store_at(last, 3)), (last, 1));
-    assert!(world.has(last, 1) && world.has(last, 2));
+    assert_eq!(world.agreed.voters().count(), 3);
+    assert_eq!(world.cluster.node(second).placement.min_copies, 2);
     assert!(!world.finish().1);
 }

@@ -146,7 +146,7 @@ pub struct Agreed {
     /// The data directories that still exist although their nodes have started on other ones.
     pub unmounted: BTreeMap<NodeId, u64>,
     /// The directory on which each node has last started.
-    mounted: BTreeMap<NodeId, u64>,
+    pub mounted: BTreeMap<NodeId, u64>,
     random: u64,
     /// The result of all committed records.
     map: Arc<PartitionMap>,
