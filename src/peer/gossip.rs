@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::stream::{self, StreamExt as _};
-use prost::Message as _;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -33,7 +32,7 @@ use crate::service::Readiness;
 use crate::util::lock::locked;
 use crate::wire::GossipCodec;
 use crate::wire::proto::peer_client::PeerClient;
-use crate::wire::proto::{Caller, GossipPacket, MemberList};
+use crate::wire::proto::{GossipPacket, MemberList};
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time that a node gets to send its last packets before it ends.
@@ -483,7 +482,7 @@ impl GossipPool {
             return Err(Status::deadline_exceeded("no answer"));
         };
         let answer = answer.inspect_err(|rejection| {
-            if let Ok(sender) = Caller::decode(rejection.details())
+            if let Some(sender) = super::metadata::caller(rejection.metadata())
                 && peer.connector.is_certified_as(&sender.node)
             {
                 // Records the conflict on this side, too, or the cluster that a seed offers.

@@ -29,10 +29,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use prost::Message as _;
 use tokio::sync::Semaphore;
+use tonic::Status;
 use tonic::transport::Endpoint;
-use tonic::{Code, Status};
 
 use self::connection::PeerInfo;
 pub(crate) use self::gossip::{Command, FINAL_PACKETS_TIME, GossipDriver};
@@ -205,12 +204,9 @@ impl PeerGate {
             self.refuse(format_args!("{node} at {address}"), rejection);
         }
         // With this node's identity, the peer can report the conflict, too, or join this cluster.
-        let details = self.caller().encode_to_vec().into();
-        Err(Status::with_details(
-            Code::FailedPrecondition,
-            rejection.to_string(),
-            details,
-        ))
+        let mut status = Status::failed_precondition(rejection.to_string());
+        metadata::set_caller(status.metadata_mut(), &self.caller());
+        Err(status)
     }
 
     /// Counts a peer that was refused or not called, and logs some of them.
