@@ -687,10 +687,10 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
     pub(super) fn post_transient(
         &mut self,
         ctx: &Context<'_>,
-        envelope: &Envelope,
+        mut envelope: Envelope,
         sender: &mut Option<C>,
     ) -> bool {
-        let StreamKey::Room(name) = &envelope.to else {
+        let StreamKey::Room(name) = &envelope.to.clone() else {
             return true;
         };
         let messages = envelope.messages();
@@ -706,13 +706,15 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             return false;
         }
         self.post(ctx, name, |room| {
+            // Spares plain rooms a lookup for each listener.
+            envelope.skips_members &= room.has_members();
             // Listeners that still catch up get nothing from the queue.
             let mut giver = Giver::new(ctx, name);
             for session in room.behind(J::let_in) {
-                giver.offer(&**session, envelope, messages);
+                giver.offer(&**session, &envelope, messages);
             }
             giver.finish();
-            let content = Content::Transient(envelope.clone(), messages);
+            let content = Content::Transient(envelope, messages);
             room.post(content, None, sender.take().map(Box::new));
         });
         true

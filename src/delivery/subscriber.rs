@@ -43,6 +43,9 @@ pub struct Progress {
     floor: Offset,
     /// The reader needs no change of a member up to this offset: it has checked its members since.
     members_checked: Offset,
+    /// The registration's response tells the reader to check its members, but a transient message
+    /// could overtake it. Only an acknowledged delivery proves that it has arrived.
+    is_check_unacknowledged: bool,
     /// The changes of members up to this offset were searched for `last_removal`.
     members_searched: Offset,
     /// The last removal of a member that the reader needs, or 0.
@@ -68,6 +71,7 @@ impl Progress {
             resumed,
             floor: served.copy.last_dropped(key),
             members_checked: 0,
+            is_check_unacknowledged: false,
             members_searched: 0,
             last_removal: 0,
             exact_after: served.committed,
@@ -100,6 +104,7 @@ impl Progress {
         let mut progress = Self::new(resumed, served, key);
         if missed.is_none() {
             progress.members_checked = served.committed;
+            progress.is_check_unacknowledged = members.is_some();
         }
         if let Some(members) = members {
             progress.note_removals(members);
@@ -129,7 +134,7 @@ impl Progress {
 
     /// Returns whether the reader may not have heard of a committed removal.
     pub fn misses_removal(&self) -> bool {
-        self.is_outdated || self.last_removal > self.resumed.cursor
+        self.is_outdated || self.is_check_unacknowledged || self.last_removal > self.resumed.cursor
     }
 
     /// Returns the offset up to which the reader has everything. It is 0 if that is unknown.
@@ -153,6 +158,7 @@ impl Progress {
             Outcome::Done => {
                 self.delay = BUSY_MIN;
                 self.confirmed = position;
+                self.is_check_unacknowledged = false;
                 self.resumed.cursor = self.resumed.cursor.max(position.offset);
             }
             Outcome::Busy => {
@@ -247,6 +253,7 @@ impl Subscriber {
         changes.sort_by_key(|change| change.offset);
         let last_message = messages.last().map(|(offset, _)| *offset);
         let last = last_message.max(changes.last().map(|change| change.offset));
+        let last = last.or(progress.is_check_unacknowledged.then_some(cursor));
         if last.is_none() && !progress.is_outdated {
             progress.resumed.cursor = upto;
             return None;

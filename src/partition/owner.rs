@@ -796,8 +796,9 @@ impl<T> Owner<T> {
         }
         let ready_since = to.map(|_| *self.ready_since.get_or_insert(now));
         self.is_handing_over = ready_since.is_some_and(|since| now >= since + SETTLED_MS);
+        // Confirmations continue during the pause, so waiting for them could take forever.
         let is_idle = self.committed == Some(self.copy.end())
-            && self.waiters.is_empty()
+            && self.waiters.iter().all(|waiter| waiter.last == 0)
             && self.flushes.is_empty();
         to.filter(|_| self.is_handing_over && is_idle)
     }

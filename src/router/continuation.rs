@@ -8,6 +8,7 @@ use super::senders::{Path, TransientSender};
 use super::session::Session;
 use crate::delivery::{inboxes, member_sessions, rooms, subscribers, transients};
 use crate::feed::InboxWatch;
+use crate::id::StreamKey;
 use crate::link::{PeerId, Question};
 use crate::store::Skipped;
 use crate::{conversations, presence, sending};
@@ -39,6 +40,8 @@ pub(super) enum InShard {
     Rooms(rooms::Awaited<Session>),
     MemberSessions(member_sessions::Awaited<Session>),
     Transients(transients::Awaited),
+    /// The transient messages of a room, until the replicas have confirmed its owner.
+    Unconfirmed(StreamKey),
     Presence(presence::Awaited),
     Steps(Box<conversations::owner::Awaited<Continuation>>),
     /// A question about stored data, until the replicas have confirmed that this node is still the owner.

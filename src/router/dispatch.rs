@@ -1890,7 +1890,7 @@ impl Router {
     fn run(&self, job: Job) {
         match job {
             Job::Resume(then, response) => self.resume(then, response),
-            Job::Route(notice) => self.route(notice, None, None),
+            Job::Route(envelope, sender) => self.route(envelope, sender, None),
             Job::Hints(of_shard, hints) => self.give_hints(of_shard, hints),
             Job::Subscribe(conversation) => self.join_conversation(conversation),
             Job::MembershipEnded(session, room) => {

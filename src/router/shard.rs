@@ -117,8 +117,8 @@ pub(super) enum Output {
 #[derive(Debug)]
 pub(super) enum Job {
     Resume(Continuation, Response),
-    /// A notice for a user, whose shard may be another one.
-    Route(Envelope),
+    /// An envelope for another shard or node, and its sender.
+    Route(Envelope, Option<Continuation>),
     /// Hints for the rooms of a session of the shard with this index.
     Hints(usize, Hints<Session>),
     /// See [`rooms::Effect::Subscribe`].
@@ -191,18 +191,8 @@ impl Shard {
         match request {
             Request::Append(append) => return self.append(ctx, append, then),
             Request::Envelope(envelope) => {
-                let recipients = Recipients {
-                    subscribers: &self.subscribers,
-                    inboxes: &self.inboxes,
-                    rooms: &mut self.rooms,
-                };
-                return (self.transients).deliver(
-                    ctx,
-                    streams,
-                    recipients,
-                    &envelope,
-                    then.if_awaited(),
-                );
+                let (transients, recipients) = self.transients();
+                return transients.deliver(ctx, recipients, envelope, then.if_awaited());
             }
             Request::Register(registration) => {
                 let is_open = |inbox: &StreamKey, id| self.inboxes.is_open(inbox, id);
@@ -316,6 +306,10 @@ impl Shard {
                 (self.member_sessions).resume(ctx, &self.inboxes, awaited, response.answer);
             }
             InShard::Transients(copy) => self.transients.resume(ctx, &copy, response.outcome),
+            InShard::Unconfirmed(room) => {
+                let (transients, recipients) = self.transients();
+                transients.release(ctx, recipients, room, response.outcome);
+            }
             InShard::Presence(awaited) => self.presence.resume(ctx, awaited, &response),
             InShard::Steps(awaited) => {
                 (self.conversations).resume(ctx, &self.streams, *awaited, &response);
@@ -360,6 +354,21 @@ impl Shard {
         } else {
             self.outputs.push(Output::Request(request));
         }
+    }
+
+    fn transients(
+        &mut self,
+    ) -> (
+        &mut Transients<Continuation>,
+        Recipients<'_, Session, JoinTicket, Continuation>,
+    ) {
+        let recipients = Recipients {
+            streams: &self.streams,
+            subscribers: &self.subscribers,
+            inboxes: &self.inboxes,
+            rooms: &mut self.rooms,
+        };
+        (&mut self.transients, recipients)
     }
 
     fn append(&mut self, ctx: &Context<'_>, append: Append, mut then: Continuation) {
@@ -756,7 +765,7 @@ impl Shard {
             Effect::UserChanged { room, user, joined } => {
                 self.rooms.tell_of_user(ctx, room, &user, joined);
             }
-            Effect::Notice(notice) => self.later(Job::Route(notice)),
+            Effect::Notice(notice) => self.later(Job::Route(notice, None)),
         }
     }
 
@@ -764,6 +773,11 @@ impl Shard {
         use transients::Effect;
         match effect {
             Effect::Request(request) => self.request(ctx, request.map(InShard::Transients)),
+            Effect::Confirm(room) => {
+                let waiter = in_shard(self.index, InShard::Unconfirmed(room.clone()));
+                self.streams.confirm(ctx, &room, waiter);
+            }
+            Effect::Reroute(envelope, sender) => self.later(Job::Route(envelope, sender)),
             Effect::Answer(to, outcome) => self.answer(ctx, to, outcome.into()),
             Effect::AnswerOfGuests(to, outcome) => {
                 self.answer(ctx, to.via(Path::Guests), outcome.into());
@@ -813,7 +827,10 @@ impl Shard {
                         id: id.into(),
                         user,
                     };
-                    self.later(Job::Route(Envelope::new(StreamKey::Inbox(sender), notice)));
+                    self.later(Job::Route(
+                        Envelope::new(StreamKey::Inbox(sender), notice),
+                        None,
+                    ));
                 }
             }
             Effect::WantsChunk(from, partition, priority) => self

@@ -66,9 +66,6 @@ pub enum Excuse {
     /// The same, while the sender's node lacks the map of the user's nodes. That is a known fault: a node that starts in a cluster
     /// without a majority gets no map, and goes by the ring while the others go by their last map.
     OfflineWithoutMap,
-    /// A removed member gets or sends a transient message: its node had lost touch with another one. No copy confirms these
-    /// messages, so an owner that was replaced passes them on until it notices.
-    RemovedWhileApart,
     /// A new member gets `not_allowed`: it was added while its session was open or just before, and the session's node had lost touch
     /// with another one. The latter is a known fault: an owner that was replaced registers sessions without asking its replicas.
     AddedWhileApart,

@@ -92,7 +92,7 @@ impl World {
             (Some("unknown" | "not sent" | "unreachable" | "rate_limited"), _) => true,
             (Some("offline"), Target::User(user)) => self.may_be_offline(client, user, made_at),
             (None, Target::Room(room)) if rests_on_membership => {
-                self.may_pass_for_member(client, room, made_at)
+                self.may_be_member(client, room, made_at)
             }
             (Some("not_allowed"), Target::Room(room)) if rests_on_membership => {
                 self.may_be_refused(client, room, made_at)
@@ -164,19 +164,10 @@ impl World {
             if self.scenario.conversations == 0 {
                 self.observe_in_room(id, room, None, value);
             } else if !self.right(client, room).may_read()
-                && !self.may_pass_for_member(client, room, made_at)
+                && !self.may_be_member(client, room, made_at)
             {
                 self.wrong(id, "a message for somebody who is no member", value);
             }
-        }
-    }
-
-    /// Returns whether a client may count as a member for a transient message that was sent at `sent_at`.
-    fn may_pass_for_member(&mut self, client: usize, room: usize, sent_at: u64) -> bool {
-        self.may_be_member(client, room, sent_at) || {
-            let was_member = self.may_be_member(client, room, sent_at.saturating_sub(CATCH_UP));
-            let was_apart = self.was_client_apart(client, sent_at);
-            self.excuse(Excuse::RemovedWhileApart, was_member && was_apart)
         }
     }
 

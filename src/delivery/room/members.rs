@@ -72,6 +72,11 @@ impl<H: Clone, J, R> Room<H, J, R> {
         self.listeners.get(&id)?.member.as_deref()
     }
 
+    /// Returns whether any listener is here as a member, confirmed or not.
+    pub fn has_members(&self) -> bool {
+        !self.members.is_empty()
+    }
+
     /// Returns the sessions of a user that are here as those of a member, confirmed or not.
     pub fn sessions_of(&self, user: &UserId) -> &[SessionId] {
         self.members.get(user).map_or(&[], |sessions| sessions)
