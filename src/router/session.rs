@@ -56,8 +56,7 @@ pub struct Session {
     gone: AtomicBool,
     /// See [`Self::first_conversations`]. Changed and read under the lock of the subscriptions.
     has_first_conversations: AtomicBool,
-    /// See [`Self::has_read_index`].
-    has_read_index: AtomicBool,
+    has_inbox: bool,
     /// The webhooks have got a `connected` event.
     event_sent: AtomicBool,
     /// The inbox or a room waits until the client has read more.
@@ -128,8 +127,7 @@ impl Session {
         budget: UserBudget,
         services: Arc<SessionServices>,
     ) -> Self {
-        // Without an inbox there is no index to read.
-        let has_read_index = !config.has_inbox();
+        let has_inbox = config.has_inbox();
         let subscriptions = Subscriptions::with_positions(config.room_positions);
         Self {
             id,
@@ -147,7 +145,7 @@ impl Session {
             may_move: config.may_move,
             gone: AtomicBool::new(false),
             has_first_conversations: AtomicBool::new(false),
-            has_read_index: AtomicBool::new(has_read_index),
+            has_inbox,
             event_sent: AtomicBool::new(false),
             delivery_paused: AtomicBool::new(false),
             is_inbox_next: AtomicBool::new(false),
@@ -377,10 +375,9 @@ impl Session {
         rooms.iter().all(is_awaited).then(enter)
     }
 
-    /// Returns whether the session has found its user's rooms in the index. Until then, [`MemberStatus::NoMember`] may be wrong for
-    /// any room. That lasts as long as the user's inbox is unavailable, because the index is stored with it.
-    pub(crate) fn has_read_index(&self) -> bool {
-        self.has_read_index.load(Ordering::Acquire)
+    /// Returns whether the session reads an inbox. Only then do memberships apply to it.
+    pub(crate) fn has_inbox(&self) -> bool {
+        self.has_inbox
     }
 
     /// Returns the conversations of a session that has just got its `welcome`, each from the client's position. The caller
@@ -685,7 +682,6 @@ impl SessionHandle for Session {
     }
 
     fn note_index_read(&self) {
-        self.has_read_index.store(true, Ordering::Release);
         self.change_subscriptions(Subscriptions::forget_other_positions);
     }
 

@@ -13,6 +13,7 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::context::{Backend, QUESTIONS_OF_USER_MAX};
+use super::membership::{AssumedMembership, OWNER_TIMEOUT};
 use super::state::ClientSession;
 use crate::auth::access::{
     Access, AccessVerdict, Action, Basis, Change, Decision, Lease, Question, Subject,
@@ -26,15 +27,18 @@ use crate::subject::SessionHandle as _;
 
 /// Why an action is not allowed yet.
 #[derive(Debug)]
-pub(super) enum Denial {
+pub(super) struct Denial {
+    reason: Reason,
+    /// Set if another membership would allow the action.
+    assumed: Option<Box<AssumedMembership>>,
+}
+
+#[derive(Debug)]
+enum Reason {
     /// The token or the rules refuse it.
     Refused(Refusal),
     /// The backend has to decide.
-    Ask {
-        question: Question,
-        /// The user may have a membership that would allow the action, so the backend's "no" is not final.
-        may_be_member: bool,
-    },
+    Ask(Question),
 }
 
 /// Returns the refusal of an action that depends on a membership which this node cannot know now.
@@ -90,12 +94,10 @@ impl ClientSession<'_> {
         let (access, claims) = (self.router().config.access.load(), self.session.claims());
         let subject =
             |rights| Subject::new(self.session.user(), claims.as_deref()).with_membership(rights);
-        // The index lists the rooms of which the user is a member, and another task reads it for a new session. If the status
-        // were read first, that task could finish in between, and a `NoMember` from before would count as certain.
-        let has_read_index = self.session.has_read_index();
         let status = (action.room()).map(|room| self.session.member_status(room));
         let status = status.unwrap_or_default();
-        let known = subject(status.grant().map(|grant| grant.rights));
+        let rights = status.grant().map(|grant| grant.rights);
+        let known = subject(rights);
         (self.usage.work).add(work::of_check(access.patterns(&known)));
         let decision = access.decide_on(basis, &known, action);
         // Whether a membership with these rights would change the verdict.
@@ -115,30 +117,63 @@ impl ClientSession<'_> {
             }
             MemberStatus::NoMember | MemberStatus::Member(_) => false,
         };
-        // A client gives up after `not_allowed`. So until the index is read, a refusal that a membership would lift is only
-        // temporary. An action that is allowed without a membership need not wait for the index.
-        let may_be_member =
-            || status == MemberStatus::NoMember && !has_read_index && differs(Rights::ReadWrite);
-        match decision.verdict {
-            _ if is_undecided => Err(Denial::Refused(membership_unknown())),
-            AccessVerdict::Allowed => Ok(allowed(&access, &decision, status)),
-            AccessVerdict::Refused if may_be_member() => Err(Denial::Refused(membership_unknown())),
+        let reason = match decision.verdict {
+            _ if is_undecided => Reason::Refused(membership_unknown()),
+            AccessVerdict::Allowed => return Ok(allowed(&access, &decision, status)),
             AccessVerdict::Refused => {
-                let refusal = Refusal::new(ErrorCode::NotAllowed, decision.to_string());
-                Err(Denial::Refused(refusal))
+                Reason::Refused(Refusal::new(ErrorCode::NotAllowed, decision.to_string()))
             }
-            AccessVerdict::AskBackend => Err(Denial::Ask {
-                question: self.session.question(&known, &decision.action),
-                may_be_member: may_be_member(),
-            }),
+            AccessVerdict::AskBackend => {
+                Reason::Ask(self.session.question(&known, &decision.action))
+            }
+        };
+        let assumed = action
+            .room()
+            .filter(|_| self.session.has_inbox() && differs(Rights::ReadWrite))
+            .cloned()
+            .map(|room| Box::new(AssumedMembership { room, rights }));
+        Err(Denial { reason, assumed })
+    }
+
+    /// Returns the outcome of each check, or `None` if the session loses its rights meanwhile.
+    /// Without a `backend`, a question for it counts as unanswered.
+    async fn resolve(
+        &mut self,
+        checks: Vec<Result<Option<Lease>, Denial>>,
+        backend: Option<&dyn Backend>,
+    ) -> Option<Vec<Permission>> {
+        let decided = join_all(checks.iter().map(|check| decide(check, backend)));
+        let mut permissions = self.wait_unless_revoked(decided).await?;
+
+        let (router, session, began) = (self.router(), self.session, Instant::now());
+        let may_ask = self.usage.now >= self.usage.skips_owners_until;
+        let mut confirmations = Vec::new();
+        for (check, permission) in checks.into_iter().zip(&mut permissions) {
+            if let Some(assumed) = check.err().and_then(|denial| denial.assumed)
+                && let Err(refusal) = permission
+                && !refusal.code.retry()
+            {
+                self.usage.work.add(work::ROOM);
+                confirmations.push(async move {
+                    if !(may_ask && assumed.is_confirmed(router, session.user()).await) {
+                        *refusal = membership_unknown();
+                    }
+                });
+            }
         }
+        self.wait_unless_revoked(join_all(confirmations)).await?;
+        if began.elapsed() >= OWNER_TIMEOUT {
+            // Otherwise each queued request for that room would stall the session again.
+            self.usage.skips_owners_until = self.usage.now + 2 * OWNER_TIMEOUT;
+        }
+        Some(permissions)
     }
 
     /// Returns the final outcome for an action that [`Self::check`] has not allowed, asking the backend if that decides. Returns
     /// `None` if the session loses its rights meanwhile.
     pub(super) async fn resolve_denial(&mut self, denial: Denial) -> Option<Permission> {
         let (router, backend) = (self.router(), self.context.backend.as_deref());
-        let permission = (self.wait_unless_revoked(decide(Err(denial), backend))).await?;
+        let permission = self.resolve(vec![Err(denial)], backend).await?.remove(0);
         (router.counters().not_allowed).add_many(permission.is_err().into());
         Some(permission)
     }
@@ -166,8 +201,7 @@ impl ClientSession<'_> {
             let backend = backend.filter(|_| {
                 !is_unanswered && Instant::now() < deadline && !self.session.outbox().is_closing()
             });
-            let decided = checks.into_iter().map(|check| decide(check, backend));
-            let decided = self.wait_unless_revoked(join_all(decided)).await?;
+            let decided = self.resolve(checks, backend).await?;
             let mut refusals = decided
                 .iter()
                 .filter_map(|permission| permission.as_ref().err());
@@ -308,21 +342,15 @@ impl ClientSession<'_> {
     }
 }
 
-/// Returns the outcome of a check. Without a `backend`, a question for it counts as unanswered.
-async fn decide(check: Result<Option<Lease>, Denial>, backend: Option<&dyn Backend>) -> Permission {
-    match (check, backend) {
-        (Ok(lease), _) => Ok(lease),
-        (Err(Denial::Refused(refusal)), _) => Err(refusal),
-        (
-            Err(Denial::Ask {
-                question,
-                may_be_member,
-            }),
-            Some(backend),
-        ) => match backend.ask(&question).await {
-            Err(_) if may_be_member => Err(membership_unknown()),
-            answer => answer.map(Some),
-        },
-        (Err(Denial::Ask { question, .. }), None) => Err(question.unanswered()),
+/// Returns the outcome of a check according to the token, the rules and the backend.
+async fn decide(
+    check: &Result<Option<Lease>, Denial>,
+    backend: Option<&dyn Backend>,
+) -> Permission {
+    match (check.as_ref().map_err(|denial| &denial.reason), backend) {
+        (Ok(lease), _) => Ok(*lease),
+        (Err(Reason::Refused(refusal)), _) => Err(refusal.clone()),
+        (Err(Reason::Ask(question)), Some(backend)) => backend.ask(question).await.map(Some),
+        (Err(Reason::Ask(question)), None) => Err(question.unanswered()),
     }
 }

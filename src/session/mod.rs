@@ -27,6 +27,7 @@
 mod authorization;
 mod context;
 mod hooks;
+mod membership;
 mod moderation;
 mod orders;
 mod overload;

@@ -106,6 +106,8 @@ pub(super) struct Usage {
     pub has_too_many_unanswered: bool,
     /// Nothing is read before this time, because the session has caused more work than it may.
     pub paused_until: Option<Instant>,
+    /// Until this time, rejections that a room's owner would have to confirm are retryable.
+    pub skips_owners_until: Duration,
     /// A message of this read was refused because of overload.
     pub has_shed: bool,
     /// Boxed, because an idle session must stay small.

@@ -66,9 +66,6 @@ pub enum Excuse {
     /// The same, while the sender's node lacks the map of the user's nodes. That is a known fault: a node that starts in a cluster
     /// without a majority gets no map, and goes by the ring while the others go by their last map.
     OfflineWithoutMap,
-    /// A new member gets `not_allowed`: it was added while its session was open or just before, and the session's node had lost touch
-    /// with another one. The latter is a known fault: an owner that was replaced registers sessions without asking its replicas.
-    AddedWhileApart,
     /// A session gets a message after the end of its token: its node has stood still since.
     ExpiredWhileApart,
 }
@@ -103,14 +100,6 @@ impl World {
     /// Returns whether a node could not talk to another running one at some time from `since` on.
     pub fn was_apart(&self, pid: Pid, since: u64) -> bool {
         self.apart_at.get(&pid) >= Some(&since)
-    }
-
-    /// Like [`Self::was_apart`], for any node to which a client is connected. It looks back further by [`CATCH_UP`].
-    pub fn was_client_apart(&mut self, client: usize, since: u64) -> bool {
-        self.note_who_is_apart();
-        let mut connections = self.clients[client].connections.iter();
-        connections
-            .any(|id| self.was_apart(self.connections[*id].pid, since.saturating_sub(CATCH_UP)))
     }
 
     /// Returns whether a client may be told that it has missed messages of a stream after a position.

@@ -14,7 +14,7 @@ use super::fact::{Fact, LastLoss};
 use super::model::Read;
 use super::text::{Message, PADDING, Revision, Text};
 use crate::client::{Call, code_of};
-use crate::excuses::{CATCH_UP, Excuse};
+use crate::excuses::Excuse;
 use crate::ledger::{Target, room_name, user_id};
 use crate::run::CALM;
 use crate::scenario::MEMORY_AMPLE;
@@ -284,20 +284,8 @@ impl World {
     }
 
     /// Returns whether a client may be told that it is no member, for a request that began at `began`.
-    pub fn may_be_refused(&mut self, client: usize, room: usize, began: u64) -> bool {
-        !self.is_known_member(client, room, began) || {
-            // The session learns of an addition by an announcement, which may not have reached it.
-            let opened_at = self.clients[client]
-                .connections
-                .iter()
-                .map(|id| self.connections[*id].made_at)
-                .min();
-            // A node that has just been apart may also welcome a session from an index that lacks the addition.
-            let heard_until = opened_at.unwrap_or(began).saturating_sub(CATCH_UP);
-            let is_newer = !self.is_known_member(client, room, heard_until);
-            let was_apart = self.was_client_apart(client, began);
-            self.excuse(Excuse::AddedWhileApart, is_newer && was_apart)
-        }
+    pub fn may_be_refused(&self, client: usize, room: usize, began: u64) -> bool {
+        !self.is_known_member(client, room, began)
     }
 
     /// Returns whether a client's user may have been a member at some time from `since` on.
