@@ -90,6 +90,14 @@ pub enum Found {
     Later,
 }
 
+/// Whether a member has received the room's `member` and `read` events.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Events {
+    Complete,
+    /// The client is told after the next check. Until then it can miss further ones.
+    Missed,
+}
+
 /// What a listener knows of its user's membership.
 #[derive(Debug)]
 struct Member {
@@ -101,6 +109,7 @@ struct Member {
     is_known: bool,
     /// The membership brings the session no messages, although it gives rights and events.
     is_muted: bool,
+    events: Events,
     found: Found,
     /// When the session began. Older messages are not replayed; the client asks for them with `history`.
     not_before: Version,

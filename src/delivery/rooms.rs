@@ -1070,6 +1070,9 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             self.end_join_of_member(ctx, &**session, name);
             (self.effects).push(Effect::MembershipEnded(Arc::clone(session), name.clone()));
         }
+        if checked.has_missed_events && is_welcomed {
+            session.offer_event(Shared::new(Event::EventsDropped));
+        }
         let grants = before.zip(checked.grant);
         let has_other_rights = grants.is_some_and(|(before, after)| before.rights != after.rights);
         if checked.news.is_some() || (is_welcomed && has_other_rights) {

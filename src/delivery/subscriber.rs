@@ -253,6 +253,10 @@ impl Subscriber {
         changes.sort_by_key(|change| change.offset);
         let last_message = messages.last().map(|(offset, _)| *offset);
         let last = last_message.max(changes.last().map(|change| change.offset));
+        // Some writes to a membership have no event. The reader's position has to pass them too,
+        // or its next registration would conclude that it has missed events.
+        let last_write = members.map(|_| served.copy.members_changed(key));
+        let last = last.max(last_write.filter(|at| progress.confirmed.offset < *at && *at <= upto));
         let last = last.or(progress.is_check_unacknowledged.then_some(cursor));
         if last.is_none() && !progress.is_outdated {
             progress.resumed.cursor = upto;

@@ -21,7 +21,7 @@ const WELCOME_BYTES: usize = 128;
 
 /// The explanation of [`Event::EventsDropped`], for people.
 pub const EVENTS_DROPPED: &str =
-    "events were dropped, because the client reads too slowly: ask for `presence` again";
+    "events were dropped: ask for `presence`, `members` and `rooms` again";
 
 /// The explanation of [`Event::Unsubscribed`], for people.
 pub(super) const UNSUBSCRIBED: &str = "a backend has removed the session from the room";
@@ -138,7 +138,7 @@ pub enum Event {
         position: Position,
         valid_ms: u64,
     },
-    /// Events were dropped, because the client reads too slowly.
+    /// Events were dropped, because the client reads too slowly or its node has missed them.
     EventsDropped,
 }
 

@@ -129,6 +129,9 @@ impl Outbox {
             Kind::Reply | Kind::Transient | Kind::EventGap => bytes_max,
         };
         let waiting = inner.bytes_of(kind);
+        if kind == Kind::EventGap && waiting > 0 {
+            return Queued::Yes;
+        }
         let queued = if waiting == 0 || waiting + entry.bytes <= bytes_max {
             inner.push(entry, kind);
             Queued::Yes

@@ -601,7 +601,11 @@ impl SessionHandle for Session {
     }
 
     fn offer_event(&self, event: Shared<Event>) -> Queued {
-        let queued = self.queue(Outgoing::Event(event), Kind::Event);
+        let kind = match *event {
+            Event::EventsDropped => Kind::EventGap,
+            _ => Kind::Event,
+        };
+        let queued = self.queue(Outgoing::Event(event), kind);
         if queued == Queued::Dropped {
             self.services.counters.slow_reader_events_dropped.add();
         }

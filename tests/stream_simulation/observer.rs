@@ -334,6 +334,8 @@ impl World {
             text_of(&error["code"]),
         ) {
             (Some(room), "unknown") => self.observe_gap(id, room, error),
+            // The node has missed events about members.
+            (None, "unknown") if self.scenario.conversations > 0 => {}
             // These are the reasons for a Close frame.
             (None, "unreachable") => {}
             (None, "not_allowed") if expires => {}

@@ -7,7 +7,7 @@
 //! An owner that has no record of a member may have lost it. So its answer does not end the member's subscription. A listener that
 //! was never confirmed then stays *dormant*: it gets nothing until the next doubt.
 
-use super::{Fetch, Found, Listener, Member, Posted, Room, Stage};
+use super::{Events, Fetch, Found, Listener, Member, Posted, Room, Stage};
 use crate::id::{SessionId, UserId};
 use crate::link::{MemberCheck, MemberGrant};
 use crate::store::{Position, Version};
@@ -44,6 +44,8 @@ pub struct Checked {
     pub start: Option<Position>,
     /// The listener no longer waits for a membership, and is gone unless it is a subscriber.
     pub is_removed: bool,
+    /// The membership continues, but the client may have missed events of the room.
+    pub has_missed_events: bool,
 }
 
 impl<H: Clone, J, R> Room<H, J, R> {
@@ -58,6 +60,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
             needs_check: false,
             is_known: false,
             is_muted: terms.is_muted,
+            events: Events::Complete,
             found: terms.found,
             not_before: terms.not_before,
             start: None,
@@ -173,6 +176,9 @@ impl<H: Clone, J, R> Room<H, J, R> {
         let all: Vec<SessionId> = self.members.values().flatten().copied().collect();
         for id in all {
             self.doubt(id, node);
+            if let Some(member) = &mut self.listeners[&id].member {
+                member.events = Events::Missed;
+            }
         }
     }
 
@@ -201,12 +207,14 @@ impl<H: Clone, J, R> Room<H, J, R> {
         member.needs_check = false;
         member.is_known = matches!(answer, MemberCheck::Member { .. });
         let before = member.grant;
+        let events = std::mem::replace(&mut member.events, Events::Complete);
         let mut checked = Checked {
             grant: before,
             has_ended: false,
             news: None,
             start: None,
             is_removed: false,
+            has_missed_events: events == Events::Missed && before.is_some() && member.is_known,
         };
         match answer {
             // A list leaves out a room whose owner does not know the user.
