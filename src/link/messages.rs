@@ -214,6 +214,8 @@ pub enum Question {
         /// Limits the size of the list. 0 asks only for the numbers.
         bytes_max: u32,
     },
+    /// Asks for the users of a room whose join was announced, and whose leave was not.
+    AnnouncedUsers(RoomName),
     Roster {
         room: RoomName,
         /// Last user of the previous page, if there was one.
@@ -449,9 +451,11 @@ impl Request {
                 user.as_str()
             }
             Self::Members { room, .. }
-            | Self::Ask(Question::Roster { room, .. } | Question::Membership { room, .. }) => {
-                room.as_str()
-            }
+            | Self::Ask(
+                Question::Roster { room, .. }
+                | Question::AnnouncedUsers(room)
+                | Question::Membership { room, .. },
+            ) => room.as_str(),
             Self::Ask(Question::Online(_) | Question::Node | Question::Rooms { .. })
             | Self::UnderReplicated(..)
             | Self::Registered(_)

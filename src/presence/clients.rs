@@ -105,6 +105,11 @@ impl<H: Clone> LocalClients<H> {
         Some(&self.by_room.get(room)?.clients.get(&id)?.profile)
     }
 
+    /// Returns whether any session is in a room.
+    pub fn is_occupied(&self, room: &RoomName) -> bool {
+        self.by_room.contains_key(room)
+    }
+
     /// Returns the sessions that are told which clients join and leave a room.
     pub fn followers(&self, room: &RoomName) -> impl Iterator<Item = &H> {
         let known = self.by_room.get(room).into_iter();

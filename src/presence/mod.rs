@@ -9,6 +9,7 @@
 //! | `roster` | the owner of a room and its replicas, the *holders* | the sessions in the room on all nodes |
 //! | `quotas` | the owner of a room | bounds the joins and leaves that it announces |
 //! | `repeats` | that of the follower | drops a change that two owners have announced |
+//! | `mirrors` | that of the session | recovers the joins and leaves of users that the node has missed |
 //! | `watch` | that of the session | subscriptions to the presence of a user or room |
 //! | `queries` | any | questions of clients and backends, which may need several nodes |
 //!
@@ -16,6 +17,7 @@
 //! of the gap.
 
 mod clients;
+mod mirrors;
 mod queries;
 mod quotas;
 mod repeats;
@@ -28,6 +30,7 @@ use std::sync::Arc;
 
 pub(crate) use self::clients::Confirmed;
 use self::clients::{LocalClients, Report, ReportId};
+use self::mirrors::Mirrors;
 pub use self::queries::Query;
 pub(crate) use self::queries::{Queries, QueryAwaited};
 use self::quotas::Quotas;
@@ -38,7 +41,7 @@ use crate::config::RoomConfig;
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::link::{
-    Answer, Contents, Envelope, Extent, MemberReport, PeerId, PresenceState, Request,
+    Answer, Contents, Envelope, Extent, MemberReport, PeerId, PresenceState, Question, Request,
 };
 use crate::protocol::api::query::ROOM_USERS_MAX;
 use crate::protocol::presence::{
@@ -65,6 +68,7 @@ pub(crate) trait Readership {
 #[derive(Debug)]
 pub(crate) struct Presence<S> {
     clients: LocalClients<Arc<S>>,
+    mirrors: Mirrors,
     repeats: Repeats,
     watches: Watches<Arc<S>>,
     rosters: Rosters,
@@ -99,12 +103,15 @@ pub(crate) enum Awaited {
     Report(Box<ReportId>),
     /// This node's subscription to the presence of a user or room.
     Watch(StreamKey),
+    /// The roster for the mirror of a room.
+    Roster(RoomName),
 }
 
 impl<S> Default for Presence<S> {
     fn default() -> Self {
         Self {
             clients: LocalClients::default(),
+            mirrors: Mirrors::default(),
             repeats: Repeats::default(),
             watches: Watches::default(),
             rosters: Rosters::default(),
@@ -125,6 +132,10 @@ impl<S: SessionHandle> Presence<S> {
             Awaited::Report(report) => {
                 let room = report.room.clone();
                 let (confirmed, next) = self.clients.answered(*report, response.outcome);
+                // A full report follows each new connection and each change of owner.
+                if confirmed == Some(Confirmed::All) {
+                    self.mirrors.doubt(ctx.now, &room);
+                }
                 (self.effects).extend(confirmed.map(|who| Effect::Confirmed(room, who)));
                 self.send_reports(ctx, next);
             }
@@ -135,8 +146,43 @@ impl<S: SessionHandle> Presence<S> {
                 };
                 let sessions = self.watches.answered(ctx.now, &key, count);
                 tell_count(&key, count.unwrap_or_default(), &sessions);
+                if let (StreamKey::Room(room), Some(_)) = (&key, count) {
+                    self.mirrors.doubt(ctx.now, room);
+                }
             }
+            Awaited::Roster(room) => self.announce_missed(ctx, &room, &response.answer),
         }
+    }
+
+    /// Tells this node's sessions how the owner's roster differs from what they know.
+    fn announce_missed(&mut self, ctx: &Context<'_>, room: &RoomName, answer: &Answer) {
+        let roster = match answer {
+            Answer::Roster(roster) => Some(roster),
+            _ => None,
+        };
+        let missed = self.mirrors.reconcile(ctx.now, room, roster);
+        let Some(roster) = roster.filter(|_| !missed.is_empty()) else {
+            return;
+        };
+        let key = StreamKey::Room(room.clone());
+        // The subscription keeps its own count current, which may be newer than the roster.
+        let count = self.watches.count(&key).unwrap_or(roster.count);
+        for change in &missed {
+            self.take_presence(ctx, &key, count, Some(change));
+        }
+        self.tell_followers_of_gap(room);
+    }
+
+    fn close_unused_mirror(&mut self, room: &RoomName) {
+        let key = StreamKey::Room(room.clone());
+        if !self.clients.is_occupied(room) && self.watches.watchers(&key).next().is_none() {
+            self.mirrors.close(room);
+        }
+    }
+
+    /// Returns true if the next ticks have nothing urgent to do.
+    pub fn is_idle(&self) -> bool {
+        self.mirrors.is_idle()
     }
 
     /// Repeats failed requests, and announces who has not come back in time. `users` may have come or gone since the last
@@ -157,6 +203,12 @@ impl<S: SessionHandle> Presence<S> {
             for key in users.into_iter().chain(rooms.map(StreamKey::Room)) {
                 self.report_presence(ctx, readers, &key, None);
             }
+        }
+        for room in self.mirrors.take_due(ctx.now) {
+            let owner = ctx.owner_of(&StreamKey::Room(room.clone()));
+            let request = Request::Ask(Question::AnnouncedUsers(room.clone()));
+            let request = PeerRequest::new(ctx, owner, request, Some(Awaited::Roster(room)));
+            self.effects.push(Effect::Request(request));
         }
         for key in self.watches.due(ctx.now) {
             self.ask_owner(ctx, &key);
@@ -217,6 +269,9 @@ impl<S: SessionHandle> Presence<S> {
         };
         let follows =
             session.needs().sees_clients && (wishes.asks || wishes.push.unwrap_or_else(is_pushed));
+        if (follows || !session.needs().sees_clients) && rule_announces(ctx, room.as_str()) {
+            self.mirrors.open(room);
+        }
         let profile = Profile::from(ProfileFields {
             session_info: session.info(),
             room_info: wishes.room_info,
@@ -272,6 +327,7 @@ impl<S: SessionHandle> Presence<S> {
         standing: PresenceState,
     ) {
         let reports = self.clients.remove(room, id, standing);
+        self.close_unused_mirror(room);
         self.send_reports(ctx, reports);
     }
 
@@ -363,6 +419,9 @@ impl<S: SessionHandle> Presence<S> {
         if is_watching(&**session, key)
             && (self.watches).add(ctx.now, key, session.id(), Arc::clone(session))
         {
+            if let StreamKey::Room(room) = key {
+                self.mirrors.open(room);
+            }
             self.ask_owner(ctx, key);
         }
     }
@@ -370,6 +429,9 @@ impl<S: SessionHandle> Presence<S> {
     /// Ends a subscription, unless the session has subscribed again by now.
     pub fn unwatch(&mut self, ctx: &Context<'_>, session: &S, key: &StreamKey) {
         if !is_watching(session, key) && self.watches.remove(key, session.id()) {
+            if let StreamKey::Room(room) = key {
+                self.close_unused_mirror(room);
+            }
             // If this request is lost, the owner sends changes that this node ignores.
             let request = Request::Watch {
                 key: key.clone(),
@@ -405,6 +467,7 @@ impl<S: SessionHandle> Presence<S> {
         let (StreamKey::Room(room), Some((user, joined))) = (key, who) else {
             return tell_count(key, count, &sessions);
         };
+        self.mirrors.note(room, user, *joined);
         let change = Event::RoomChanged {
             room: room.clone(),
             count,
@@ -483,6 +546,11 @@ impl<S: SessionHandle> Presence<S> {
     pub fn users(&self, room: &RoomName, after: Option<&UserId>, max: u32) -> RosterPage {
         let max = usize::try_from(max.min(ROOM_USERS_MAX)).unwrap_or(usize::MAX);
         self.rosters.page(room, after, max)
+    }
+
+    /// See [`Rosters::announced`].
+    pub fn announced_users(&self, room: &RoomName) -> RosterPage {
+        self.rosters.announced(room)
     }
 
     /// Returns the numbers of a room's clients and their users, and as many clients as fit into `bytes_max` bytes.

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::time::Duration;
 
+use crate::config::RoomConfig;
 use crate::id::{Generation, NodeId, RoomName, SessionId, UserId};
 use crate::link::{Extent, MemberReport, PeerId, PresenceState};
 use crate::protocol::presence::{ClientEntry, Clients, Profile};
@@ -348,6 +349,24 @@ impl Rosters {
             count: roster.counts.present as u64,
             users: page.map(|(user, _)| user.clone()).collect(),
             more: present.next().is_some(),
+        }
+    }
+
+    /// Returns the users who have joined and not left yet, including those who may reconnect. A
+    /// room that is too large for announcements has `more` instead.
+    pub fn announced(&self, room: &RoomName) -> RosterPage {
+        let Some(roster) = self.by_room.get(room) else {
+            return RosterPage::default();
+        };
+        let more = roster.users.len() as u64 > RoomConfig::ANNOUNCED_USERS_MAX;
+        RosterPage {
+            count: roster.counts.present as u64,
+            users: if more {
+                Vec::new()
+            } else {
+                roster.users.keys().cloned().collect()
+            },
+            more,
         }
     }
 

@@ -75,6 +75,11 @@ impl<H: Clone> Watches<H> {
         watch.flat_map(|watch| watch.watchers.values().map(|(handle, _)| handle))
     }
 
+    /// Returns the count that the subscribers of a key know.
+    pub fn count(&self, key: &StreamKey) -> Option<u64> {
+        self.by_key.get(key)?.count
+    }
+
     /// Returns the keys whose owners must be asked now.
     pub fn due(&mut self, now: Duration) -> Vec<StreamKey> {
         let due = self.unasked.extract_if(.., |(at, _)| *at <= now);

@@ -457,6 +457,8 @@ impl Shard {
             }
             Question::Roster { room, after, max } => knows(&StreamKey::Room(room.clone()))
                 .map(|()| Answer::Roster(self.presence.users(&room, after.as_ref(), max))),
+            Question::AnnouncedUsers(room) => knows(&StreamKey::Room(room.clone()))
+                .map(|()| Answer::Roster(self.presence.announced_users(&room))),
             Question::Clients { key, bytes_max } => {
                 let clients = match &key {
                     StreamKey::Room(room) => {
@@ -641,6 +643,7 @@ impl Shard {
             && self.sending.is_idle()
             && self.subscribers.is_idle()
             && self.rooms.is_idle()
+            && self.presence.is_idle()
             && self.member_sessions.is_idle())
     }
 

@@ -679,6 +679,7 @@ impl Wire for Question {
                 users: users.into_proto(),
             }),
             Self::Sessions(user) => question::Kind::Sessions(user.into_proto()),
+            Self::AnnouncedUsers(room) => question::Kind::AnnouncedUsers(room.into_proto()),
             Self::Node => question::Kind::Node(proto::Empty {}),
             Self::Rooms { pattern, part } => question::Kind::Rooms(question::Rooms {
                 pattern: pattern.map(Wire::into_proto),
@@ -732,6 +733,9 @@ impl Wire for Question {
             match proto.kind.ok_or(WireError::UnknownKind("question"))? {
                 question::Kind::Online(online) => Self::Online(Vec::from_proto(online.users)?),
                 question::Kind::Sessions(user) => Self::Sessions(UserId::from_proto(user)?),
+                question::Kind::AnnouncedUsers(room) => {
+                    Self::AnnouncedUsers(RoomName::from_proto(room)?)
+                }
                 question::Kind::Node(_) => Self::Node,
                 question::Kind::Rooms(rooms) => Self::Rooms {
                     pattern: optional(rooms.pattern)?,
