@@ -4,7 +4,7 @@
 //!
 //! 1. counts the request against its limits (`throttle`);
 //! 2. refuses it, or lets it wait, if the node is overloaded (`overload`);
-//! 3. checks the client's rights (`authorization`, `tokens`);
+//! 3. checks the client's rights (`authorization`, `membership`, `tokens`);
 //! 4. shows a message to the backend, if a rule says so (`moderation`);
 //! 5. asks the handler of the program that embeds the node, if there is one (`hooks`);
 //! 6. has the router carry it out (`requests`).

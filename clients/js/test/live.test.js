@@ -53,6 +53,22 @@ function scripted(messages) {
   return script;
 }
 
+describe("the member list", () => {
+  it("reloads when the node has missed events, and retries while the room is unreachable", () => {
+    const { chat, answer, hear } = scripted([message(1)]);
+    const listOf = (...users) => ({ members: users.map((user) => ({ user, read: at(1) })), count: 2 });
+    answer("members", listOf("alice", "bob"));
+    answer("subscribe", { alice: true, bob: true });
+    hear({ type: "error", code: "unknown", retry: true });
+    answer("members", { code: "unreachable", retry: true }, 200);
+    answer("members", listOf("alice", "carol"), 5_000);
+    answer("subscribe", { alice: true, carol: true });
+    const { members, online } = chat.snapshot();
+    assert.deepEqual(members.map(({ user }) => user), ["alice", "carol"]);
+    assert.deepEqual(online, ["alice", "carol"]);
+  });
+});
+
 describe("an unsent message", () => {
   it("shows at once, and without a break until the room's message replaces it", () => {
     const { chat, answer, hear, shown, saved } = scripted([message(1)]);

@@ -9,6 +9,7 @@ fn deliveries_to_a_slow_client_wait_longer_each_time() {
         confirmed: Position::START,
         floor: 0,
         members_checked: 0,
+        is_check_unacknowledged: false,
         members_searched: 0,
         last_removal: 0,
         exact_after: 0,

@@ -1,5 +1,7 @@
 //! The sessions of members on a node that owns neither their user nor their room.
 
+mod partitions;
+
 use std::mem::ManuallyDrop;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -166,7 +168,7 @@ impl Chat {
     }
 
     /// Lets a client make a request, with the checks of its rights.
-    fn request(&self, session: &Arc<Session>, mut request: Value) {
+    fn request(&mut self, session: &Arc<Session>, mut request: Value) {
         let node = Arc::clone(&self.pair.nodes[1]);
         let rights = Arc::new(session::Rights::new(Arc::clone(&node)));
         let config = Arc::new(node.config.node.clone());
@@ -177,8 +179,17 @@ impl Chat {
         // Dropping it would close the session.
         let mut client = ManuallyDrop::new(ClientSession::new(&context, session, None));
         client.begin_read();
-        if let Some(rest) = client.handle(Input::Request(request), text.len()) {
-            rest.now_or_never().unwrap();
+        if let Some(mut rest) = client.handle(Input::Request(request), text.len()) {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_time()
+                .start_paused(true)
+                .build();
+            runtime.unwrap().block_on(async {
+                while rest.as_mut().now_or_never().is_none() {
+                    self.pair.run(MOMENT);
+                    tokio::time::advance(MOMENT).await;
+                }
+            });
         }
         client.end_read();
     }
