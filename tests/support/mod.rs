@@ -15,6 +15,7 @@ pub mod frames;
 pub mod herd;
 pub mod http;
 pub mod namespaces;
+pub mod network;
 pub mod node;
 pub mod plot;
 pub mod postgres;

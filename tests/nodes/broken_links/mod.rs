@@ -1,16 +1,14 @@
 //! Two nodes that cannot reach each other, while a third one reaches both.
 #![cfg(target_os = "linux")]
 
-pub(crate) mod network;
-
 use std::fs;
 use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use self::network::{Fault, Network};
 use crate::support::client::{outcome, send_text};
 use crate::support::namespaces::Way;
+use crate::support::network::{Fault, Network};
 use crate::support::stored::RECEIPT;
 use crate::support::{Client, Cluster, PATIENCE, Signal, promised, wait_until};
 

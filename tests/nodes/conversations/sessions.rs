@@ -215,7 +215,7 @@ fn a_node_that_was_frozen_gives_messages_to_new_members_and_none_to_removed_ones
 #[test]
 #[cfg(target_os = "linux")]
 fn a_node_that_was_cut_off_gives_messages_to_new_members_and_none_to_removed_ones() {
-    use crate::broken_links::network::{Fault, Network};
+    use crate::support::network::{Fault, Network};
 
     let mut cluster = Cluster::reserve(3);
     let network = Network::between(&mut cluster);

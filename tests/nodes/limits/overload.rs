@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::broken_links::network::Network;
+use crate::support::network::Network;
 use crate::support::stored::{RECEIPT, stored_text};
 use crate::support::{Client, Cluster, Node, PATIENCE, Signal, http, promised, wait_until};
 

@@ -14,8 +14,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-use crate::support::Cluster;
-use crate::support::namespaces::Way;
+use super::Cluster;
+use super::namespaces::Way;
 
 /// What happens to the connections on a way, both open and new ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
