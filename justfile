@@ -106,6 +106,10 @@ simulation runs="1000":
 chaos rounds="8":
     RINGPOST_CHAOS_ROUNDS={{rounds}} .ci/run tools chaos
 
+# Runs faults and operator mistakes against durable nodes: all scenarios, and this many seeds.
+operator runs="8":
+    RINGPOST_OPERATOR_RUNS={{runs}} .ci/run tools operator
+
 # Keeps three nodes under load, with removals and faults, and checks that nothing is lost, returns or grows. Writes a plot.
 soak minutes="60" rate="2000" fault_seconds="120":
     RINGPOST_SOAK_MINUTES={{minutes}} RINGPOST_SOAK_RATE={{rate}} RINGPOST_SOAK_FAULT_SECONDS={{fault_seconds}} \

@@ -75,7 +75,12 @@ impl Network {
 
     /// Starts these nodes.
     pub fn start(&self, cluster: &mut Cluster, nodes: &[usize]) {
+        // The ready line has the proxy's address, on which a restarted node must not listen.
+        let peers: Vec<_> = cluster.nodes.iter().map(|node| node.peer).collect();
         cluster.start_in_order(nodes);
+        for (node, peer) in cluster.nodes.iter_mut().zip(peers) {
+            node.peer = peer;
+        }
         let pids = nodes
             .iter()
             .map(|&index| (cluster.nodes[index].pid(), index));
