@@ -104,7 +104,7 @@ pub enum MessageState {
     Edited,
     /// Its sender has deleted it. The body is `null`.
     Deleted,
-    /// It was open, and got no append within its timeout.
+    /// It was open, and got no append within its timeout or may have lost one.
     TimedOut,
 }
 

@@ -172,7 +172,7 @@ export interface Piped {
    * - `done`: the message has all of the source.
    * - `cancelled`: somebody has pressed Stop.
    * - `too_large`: the message is full, or one part is larger than a message. It has what fitted, and was cancelled.
-   * - `timed_out`: no append reached the cluster for `timeout_s`.
+   * - `timed_out`: no append reached the cluster for `timeout_s`, or it may have lost one.
    * - `closed`: the message was edited, deleted, dropped, or completed by somebody else.
    */
   ended: "done" | "cancelled" | "too_large" | "timed_out" | "closed";

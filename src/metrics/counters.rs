@@ -78,7 +78,7 @@ counters! {
     changes,
     /// Changes refused because their message was not found, was not open, or would have become too large.
     changes_refused,
-    /// Open messages that have timed out, because they got no append within their `timeout_s`.
+    /// Open messages that timed out: they got no append within `timeout_s`, or may have lost one.
     open_messages_cancelled,
     /// Messages refused because the recipient's inbox or the memory of its node was full.
     messages_inbox_full,

@@ -141,7 +141,7 @@ pub enum Effect<T> {
     Evicted(usize),
     /// Count unread messages that a full inbox has dropped for newer ones.
     Displaced(usize),
-    /// Count open messages that were closed because their senders had fallen silent.
+    /// Count open messages that were closed after their timeout or after a loss.
     TimedOut(usize),
     /// Report a replica that was left out because it does not acknowledge.
     Silent(PartitionId, Process),
@@ -315,10 +315,15 @@ impl<T> PartitionSet<T> {
         include_if(&mut self.reporting, partition, has_events);
         let needs_repair = served.is_some_and(PartitionLog::needs_repair);
         include_if(&mut self.repairing, partition, needs_repair);
+        let mut has_opened = false;
         for output in step.out {
+            has_opened |= matches!(output, Output::Serving);
             self.take_output(ctx, partition, output);
         }
         // After the outputs, because replicas must get the operations in their order.
+        if has_opened {
+            self.close_interrupted(ctx, partition);
+        }
         self.fold_urgent(ctx, partition);
         result
     }

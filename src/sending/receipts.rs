@@ -106,7 +106,8 @@ fn why(outcome: Outcome, code: ErrorCode) -> &'static str {
             "`parts` needs a message whose body is a list, and `text` a string or a last part with a string in its field `text`"
         }
         Outcome::Closed(Some(MessageState::TimedOut)) => {
-            "the message is not open: it got no append within its `timeout_s`"
+            "the message is not open: it got no append within its `timeout_s`, \
+             or the cluster may have lost one"
         }
         Outcome::NotAllowed => "you are not a member of this room, or one who may only read",
         Outcome::NoMember => "the room has no members, or the user is not one of them",

@@ -267,11 +267,7 @@ impl ArchivePage {
         // After a loss or a restore, the archive may have messages that the stream never had. A
         // message is *sure* if it came after the last such event, so that none of those follows it.
         let history = served.copy.history();
-        let after_loss = history
-            .0
-            .iter()
-            .rfind(|epoch| epoch.lossy)
-            .map_or(0, |epoch| epoch.first);
+        let after_loss = history.first_after_loss();
         let began = Version(history.root().unwrap_or_default().began_us);
         let is_sure = |entry: &Entry| {
             is_recent(entry) && entry.offset >= after_loss && entry.version >= began

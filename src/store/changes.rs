@@ -72,6 +72,15 @@ impl Message {
         self.in_state(Some(MessageState::Deleted), NO_BODY)
     }
 
+    /// Closes an open message from a backup, which lacks the appends made since.
+    pub(super) fn interrupted(self) -> Self {
+        if self.state() == Some(MessageState::Open) {
+            self.in_state(Some(MessageState::TimedOut), self.body())
+        } else {
+            self
+        }
+    }
+
     /// Returns the message for a list of conversations or a push. If its body has grown beyond
     /// `bytes_max`, the result has only the beginning, and says so.
     #[must_use]
@@ -485,7 +494,7 @@ impl Entry {
         self.replace_operation(stream, &self.message.deleted(), version)
     }
 
-    /// Returns the operation that closes an open message whose sender has fallen silent.
+    /// Returns the operation that closes an open message on the owner's own initiative.
     pub(crate) fn time_out_operation(&self, stream: &StreamKey, version: Version) -> Operation {
         let meta = Meta {
             state: Some(MessageState::TimedOut),
@@ -702,6 +711,21 @@ impl PartitionLog {
     /// Returns true if a message is open, or has changes that are not folded.
     pub(crate) fn is_changing(&self) -> bool {
         !self.changing.is_empty()
+    }
+
+    /// Returns the operations that close the open messages from before the latest loss. Each may
+    /// have lost an acknowledged append, so its next append would leave a hole.
+    pub(crate) fn interrupt_operations(&self, clock: Version) -> Vec<Operation> {
+        let first_intact = self.history().first_after_loss();
+        let mut operations = Vec::new();
+        for (key, stream) in self.changing_streams() {
+            for entry in stream.changing() {
+                if entry.is_open() && entry.offset < first_intact {
+                    operations.push(entry.time_out_operation(key, self.next_version(clock)));
+                }
+            }
+        }
+        operations
     }
 
     /// Checks whether the node has memory for the mark of a `delete`. The check is needed if the

@@ -290,6 +290,12 @@ impl History {
         self.0.iter().any(|epoch| epoch.lossy)
     }
 
+    /// Returns the first offset after the latest loss, or 0 if there has been none.
+    pub fn first_after_loss(&self) -> Offset {
+        let lossy = self.0.iter().rfind(|epoch| epoch.lossy);
+        lossy.map_or(0, |epoch| epoch.first)
+    }
+
     /// Returns true if messages may have been lost since a client got this position.
     pub fn has_loss_after(&self, at: Position) -> bool {
         let mut later = self.0.iter().rev().take_while(|epoch| epoch.id != at.epoch);

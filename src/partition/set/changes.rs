@@ -1,5 +1,5 @@
 //! Accepts changes of messages, folds them into their targets, and closes open messages whose
-//! senders have fallen silent.
+//! senders have fallen silent or that may have lost an append.
 
 use std::collections::BTreeMap;
 
@@ -83,20 +83,34 @@ impl<T> PartitionSet<T> {
                 continue;
             };
             let operations = upkeep.visit(now, ctx.clock(), copy, committed);
-            let is_time_out =
-                |operation: &&Operation| matches!(operation, Operation::Change { .. });
-            let timed_out = operations
-                .iter()
-                .filter(is_time_out)
-                .filter_map(Operation::stream);
-            let (timed_out, before): (Vec<_>, _) = (timed_out.cloned().collect(), copy.end());
-            self.apply_folds(ctx, partition, operations);
-            for stream in &timed_out {
-                self.await_read(ctx, stream, before);
-            }
-            if !timed_out.is_empty() {
-                self.effects.push_back(Effect::TimedOut(timed_out.len()));
-            }
+            self.apply_upkeep(ctx, partition, operations);
+        }
+    }
+
+    /// Closes the open messages that may have lost an append. Every new owner does this before it
+    /// accepts a write, because the first owner after the loss may have failed before committing it.
+    pub(super) fn close_interrupted(&mut self, ctx: &Context<'_>, partition: PartitionId) {
+        if let Some((copy, _)) = self.of(partition).served() {
+            let operations = copy.interrupt_operations(ctx.clock());
+            self.apply_upkeep(ctx, partition, operations);
+        }
+    }
+
+    /// Applies folds and timeouts. A message that times out becomes unread.
+    fn apply_upkeep(&mut self, ctx: &Context<'_>, partition: PartitionId, all: Vec<Operation>) {
+        let timed_out: Vec<_> = all
+            .iter()
+            .filter(|operation| matches!(operation, Operation::Change { .. }))
+            .filter_map(Operation::stream)
+            .cloned()
+            .collect();
+        let before = self.of(partition).copy().map_or(0, PartitionLog::end);
+        self.apply_folds(ctx, partition, all);
+        for stream in &timed_out {
+            self.await_read(ctx, stream, before);
+        }
+        if !timed_out.is_empty() {
+            self.effects.push_back(Effect::TimedOut(timed_out.len()));
         }
     }
 

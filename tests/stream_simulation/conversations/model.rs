@@ -287,7 +287,7 @@ impl Conversation {
             // An open message that has left its stream counts like a complete one: for good if it is dropped, and until the
             // commit if it is erased.
             let is_open = message.grows()
-                && !message.may_be_cancelled(now)
+                && !message.may_be_cancelled(now, loss)
                 && !self.may_drop
                 && !self.may_be_erased(message);
             let was_stored = self

@@ -145,7 +145,7 @@ pub enum WrongText {
     Impossible,
     /// It lacks a change that holds.
     Stale,
-    /// It lacks an append, or has one after its end.
+    /// It lacks its last appends, or has one after its end.
     Incomplete,
 }
 
@@ -198,13 +198,15 @@ impl Message {
     }
 
     /// Returns whether anybody but the author may have closed the message.
-    pub fn may_be_cancelled(&self, now: u64) -> bool {
-        self.is_open && (self.cancel.is_some_and(|cancel| !cancel.is_refused) || self.is_idle(now))
+    pub fn may_be_cancelled(&self, now: u64, loss: LastLoss) -> bool {
+        self.is_open
+            && (self.cancel.is_some_and(|cancel| !cancel.is_refused)
+                || self.may_time_out(now, loss))
     }
 
-    /// Returns whether the message may have timed out.
-    pub fn is_idle(&self, now: u64) -> bool {
-        self.sent.began + IDLE <= now
+    /// Returns whether the message may have timed out, for lack of appends or because of a loss.
+    pub fn may_time_out(&self, now: u64, loss: LastLoss) -> bool {
+        self.sent.began + IDLE <= now || loss.is_since(self.sent.began)
     }
 
     /// Returns the sets of users whom the message may mention for somebody who has asked at `asked`.
@@ -290,9 +292,10 @@ impl Message {
         )?;
         let words: Result<Vec<usize>, _> = words.map(str::parse).collect();
         let words = words.map_err(|_| WrongText::Impossible)?;
-        let is_in_order = words.is_sorted_by(|one, next| one < next);
+        // A loss may cut off the end of a text, but never leaves a hole in it.
+        let is_prefix = words.iter().copied().eq(0..words.len());
         require(
-            is_in_order && words.last() < Some(&appends.len()),
+            is_prefix && words.len() <= appends.len(),
             WrongText::Impossible,
         )?;
         let has_refused = words.iter().any(|word| appends[*word].1.is_refused);
@@ -309,14 +312,13 @@ impl Message {
                 !is_finished,
             ),
             "timed_out" => (
-                self.is_open && self.is_idle(now),
+                self.is_open && self.may_time_out(now, loss),
                 !is_finished && !is_cancelled,
             ),
             _ => (false, false),
         };
         require(is_possible, WrongText::Impossible)?;
-        let is_whole = words.len() >= least && words.iter().copied().eq(0..words.len());
-        require(is_whole && is_right, WrongText::Incomplete)
+        require(words.len() >= least && is_right, WrongText::Incomplete)
     }
 }
 

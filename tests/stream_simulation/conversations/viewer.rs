@@ -233,7 +233,9 @@ impl World {
             .scenario
             .erasable_user()
             .expect("there are conversations");
-        let may_have_changed = !message.revisions.is_empty() || message.may_be_cancelled(self.now);
+        let loss = self.last_loss(Target::Room(room));
+        let may_have_changed =
+            !message.revisions.is_empty() || message.may_be_cancelled(self.now, loss);
         if self.view(client, room).miscounted.contains(&number) {
             match entry {
                 Entry::Whole(_) => _ = self.view(client, room).miscounted.remove(&number),

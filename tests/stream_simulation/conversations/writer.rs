@@ -335,9 +335,9 @@ impl World {
             }
             (Part::Revision(_) | Part::Cancel, Some("closed")) => {
                 if is_cancel {
-                    !message.grows() || message.is_idle(self.now)
+                    !message.grows() || message.may_time_out(self.now, loss)
                 } else {
-                    message.may_be_cancelled(self.now)
+                    message.may_be_cancelled(self.now, loss)
                 }
             }
             _ => false,

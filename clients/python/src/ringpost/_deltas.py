@@ -24,7 +24,7 @@ class Piped:
     - `done`: it has all of the source.
     - `cancelled`: somebody has pressed Stop.
     - `too_large`: it is full, or one part is larger than a message. It has what fitted, and was cancelled.
-    - `timed_out`: no append has reached the cluster for `timeout_s`.
+    - `timed_out`: no append has reached the cluster for `timeout_s`, or it may have lost one.
     - `closed`: it was edited, deleted, dropped, or completed by somebody else.
     """
 

@@ -5,7 +5,8 @@ use crate::id::RoomName;
 use crate::partition::MemberUpdate;
 use crate::store::ChangeKind::{Append, Cancel, Delete, Edit, Finish};
 use crate::store::{
-    ChangeKind, Entry, MessageChange, MessageState, Meta, OpenTimeout, SavedMessage, Summary,
+    ChangeKind, Entry, EpochId, MessageChange, MessageState, Meta, OpenTimeout, SavedMessage,
+    Summary,
 };
 
 fn room() -> StreamKey {
@@ -156,6 +157,68 @@ fn an_open_message_times_out_after_its_last_append_and_says_so() {
         let late = change("3", Append, "m", r#""c""#);
         assert_eq!(node.send(&room(), &[late]), [Outcome::Closed(timed_out)]);
     }
+}
+
+impl Node {
+    /// Begins a new epoch of the room's partition with the same replica.
+    fn reelect(&mut self, is_loss: bool) {
+        let partition = self.partition();
+        let entry = Arc::make_mut(&mut self.world.map.entries.all[partition.get()]);
+        entry.epoch.number += 1;
+        entry.version += 1;
+        if is_loss {
+            entry.loss = Some(entry.epoch);
+        }
+        self.partitions.update(&self.world.context(), false);
+    }
+}
+
+const INTERRUPTED: Outcome = Outcome::Closed(Some(MessageState::TimedOut));
+
+#[test]
+fn a_loss_closes_the_messages_that_were_open_and_a_failover_does_not() {
+    let mut node = Node::new();
+    node.send(&room(), &[open("m", r#""a""#)]);
+    node.reelect(false);
+    let append = change("1", Append, "m", r#""b""#);
+    assert_eq!(node.send(&room(), &[append]), [Outcome::Done]);
+
+    node.reelect(true);
+    let late = [
+        change("2", Append, "m", r#""d""#),
+        change("3", Finish, "m", r#""""#),
+    ];
+    assert_eq!(node.send(&room(), &late), [INTERRUPTED; 2]);
+    assert_eq!(node.first().as_of(Offset::MAX).body(), r#""ab""#);
+
+    node.send(&room(), &[open("later", r#""a""#)]);
+    node.reelect(false);
+    let changes = [
+        change("4", Append, "later", r#""b""#),
+        change("5", Edit, "m", r#""abcd""#),
+    ];
+    assert_eq!(node.send(&room(), &changes), [Outcome::Done; 2]);
+}
+
+#[test]
+fn an_open_message_is_closed_even_if_the_first_owner_after_the_loss_failed_to() {
+    let mut node = Node::new();
+    node.send(&room(), &[open("m", r#""a""#)]);
+    let mut replica = node.copy().duplicate();
+    replica.open(EpochId::numbered(8), true);
+    replica.open(EpochId::numbered(9), false);
+    assert_eq!(replica.interrupt_operations(Version(0)).len(), 1);
+}
+
+#[test]
+fn a_restored_message_takes_no_appends() {
+    let mut chat = Chat::new();
+    chat.send(open("m", r#""a""#));
+    let append = change("2", Append, "m", r#""c""#);
+    assert_eq!(
+        restored(&mut chat).0.send(&room(), &[append]),
+        [INTERRUPTED]
+    );
 }
 
 #[test]
