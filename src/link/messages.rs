@@ -9,7 +9,8 @@ use super::listeners::{Announcement, IndexPage, MemberCheck, MemberNews, PageRea
 use crate::error::Outcome;
 use crate::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::inspect::Inspection;
-use crate::partition::ReplicaMessage;
+use crate::map::Stamp;
+use crate::partition::{OwnerTable, ReplicaMessage};
 use crate::protocol::api::sessions::{
     NamePattern, NodeReport, RoomList, SessionAction, SessionOrder,
 };
@@ -186,6 +187,8 @@ pub enum Question {
     Sessions(UserId),
     /// Asks any node what it serves.
     Node,
+    /// Asks any node for the owners by which it routes.
+    Owners,
     /// Asks any node for the rooms in which it has sessions.
     Rooms {
         /// `None` for all rooms.
@@ -456,7 +459,9 @@ impl Request {
                 | Question::AnnouncedUsers(room)
                 | Question::Membership { room, .. },
             ) => room.as_str(),
-            Self::Ask(Question::Online(_) | Question::Node | Question::Rooms { .. })
+            Self::Ask(
+                Question::Online(_) | Question::Node | Question::Owners | Question::Rooms { .. },
+            )
             | Self::UnderReplicated(..)
             | Self::Registered(_)
             | Self::Broadcast(_)
@@ -519,10 +524,8 @@ impl Request {
 /// All that decides where a node sends the requests for each partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Routing {
-    /// The name of the generation of its map.
-    pub map: u64,
-    /// The index of the last record in that map that has changed an owner.
-    pub last_election: u64,
+    /// The version of its [`OwnerTable`].
+    pub owners: Stamp,
     pub ring: Digest,
 }
 
@@ -554,6 +557,7 @@ pub enum Answer {
     /// Answers [`Request::Order`] with the number of sessions that it has closed.
     Closed(u64),
     Node(Box<NodeReport>),
+    Owners(Box<OwnerTable>),
     Rooms(RoomList),
     /// Answers [`Request::Watch`] with a number of users.
     Count(u64),

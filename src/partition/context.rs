@@ -6,11 +6,12 @@ use super::placement::{Owners, Placement};
 use super::step::{HolderStatus, LocalDisk};
 use crate::config::{MinCopies, Shares};
 use crate::id::StreamKey;
-use crate::map::PartitionMap;
+use crate::map::{Entry, PartitionMap};
 use crate::ring::PartitionId;
 use crate::ring::view::{Member, MemberState, View};
 use crate::store::{
-    FeedFilter, LimitRules, Millis, PartitionLog, RetentionPolicy, SentMarks, StreamLimits, Version,
+    FeedFilter, LimitRules, Millis, PartitionLog, Process, RetentionPolicy, SentMarks,
+    StreamLimits, Version,
 };
 
 /// The settings that all partitions of a node share.
@@ -185,6 +186,18 @@ impl<'a> Context<'a> {
             floors_ms: self.position_ms(),
             node_bytes_max: config.node_bytes_max,
             partitions: self.view.partitions.count().into(),
+        }
+    }
+
+    /// Returns the latest known owner of a partition, and a map index that includes its election.
+    pub(super) fn latest_owner(
+        &self,
+        partition: PartitionId,
+        entry: &Entry,
+    ) -> (Option<Process>, u64) {
+        match &self.placement.newer_owners {
+            Some(table) => (table.owner(partition), table.version.index),
+            None => (entry.owner.map(|owner| owner.process), entry.elected),
         }
     }
 

@@ -169,7 +169,7 @@ impl<T> Partition<T> {
         matches!(kind, Some(EntryChangeKind::HandOver(_)))
     }
 
-    /// Returns the owner to which requests are sent.
+    /// Returns the owner according to this node's map.
     pub fn owner(&self) -> Option<Process> {
         self.entry.owner.map(|owner| owner.process)
     }

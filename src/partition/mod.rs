@@ -15,7 +15,7 @@
 //! | `repair`, `snapshot`, `transfers` | when a copy begins to fetch old data; how that is cut into chunks; when a node asks for the next one |
 //! | `conversation`, `member_log` | the committed state of a room's members; their recent changes |
 //! | `set`, `backups` | the partitions of one shard, as the router uses them; what they remember of backups |
-//! | `placement`, `context` | which node owns which partition; the settings and the state of the node |
+//! | `placement`, `owner_table`, `context` | which node owns which partition; the settings and the state of the node |
 //! | `availability` | how many partitions wait or are being copied, for operators |
 
 mod availability;
@@ -30,6 +30,7 @@ mod message;
 mod naming;
 mod orders;
 mod owner;
+mod owner_table;
 mod placement;
 mod rebuild;
 mod repair;
@@ -49,6 +50,7 @@ pub use self::member_log::{MemberChange, MemberChangeKind};
 pub use self::message::{
     Attempt, Follow, IfBehind, Order, ReplicaMessage, Report, SnapshotChunk, TransferStart,
 };
+pub use self::owner_table::OwnerTable;
 pub(crate) use self::placement::{Owners, Placement};
 pub use self::set::StreamCounts;
 pub use self::set::members::{MemberUpdate, ReadError, UserIndex};

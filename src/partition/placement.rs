@@ -1,7 +1,9 @@
 //! Which node owns each partition, and which processes can hold copies.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::owner_table::OwnerTable;
 use super::step::HolderStatus;
 use crate::config::MinCopies;
 use crate::id::ZoneName;
@@ -57,6 +59,8 @@ pub struct Placement {
     has_joined: Vec<bool>,
     /// The name of the map's generation.
     pub(super) map: u64,
+    /// The owners from a peer's map, while that is newer than this node's. Routing follows them.
+    pub(crate) newer_owners: Option<Arc<OwnerTable>>,
     /// This node's holder, once it has joined.
     pub(super) me: Option<Holder>,
     /// The members of the map.

@@ -357,8 +357,7 @@ impl<T> PartitionSet<T> {
                 // readers to the new owner. So from now on this node cannot tell that a user is
                 // offline.
                 if self.of(partition).has_proposed_hand_over() {
-                    ctx.owners.set(partition, Some(self.me), false);
-                    self.unready.entry(partition).or_insert(millis(ctx.now));
+                    self.await_readers(ctx, partition);
                 }
                 Effect::Propose(change)
             }
@@ -516,7 +515,7 @@ impl<T> PartitionSet<T> {
         self.update_identity(ctx);
         let (old, new) = (self.of(id).entry(), ctx.map.entries.of(id));
         let has_moved = (old.epoch, old.owner) != (new.epoch, new.owner);
-        let owner = new.owner.map(|owner| owner.process);
+        let (owner, _) = ctx.latest_owner(id, new);
         // The second call needs the first: `owner_elsewhere` reads the table of owners.
         let was_ready = ctx.owners.is_ready(id) && !has_moved;
         ctx.owners.set(id, owner, was_ready);
@@ -537,6 +536,26 @@ impl<T> PartitionSet<T> {
         include_if(&mut self.ownerless, id, !has_owner);
     }
 
+    /// Stops reporting the users of a partition as offline until its readers are known again.
+    fn await_readers(&mut self, ctx: &Context<'_>, id: PartitionId) {
+        if ctx.owners.is_ready(id) {
+            let (owner, _) = ctx.latest_owner(id, self.of(id).entry());
+            ctx.owners.set(id, owner, false);
+            self.unready.insert(id, millis(ctx.now));
+        }
+    }
+
+    /// Records that other nodes route by a newer map, so their readers may be registered elsewhere.
+    /// The wait of [`REGISTER_MS`] starts over.
+    pub fn note_stale_routing(&mut self, ctx: &Context<'_>) {
+        for id in self.ids() {
+            self.await_readers(ctx, id);
+        }
+        for since in self.unready.values_mut() {
+            *since = millis(ctx.now);
+        }
+    }
+
     /// Records that this node has refused a reader, because its map has another owner. The reader's
     /// node may have a newer map, and may report all its readers as registered although it still
     /// has to repeat this one. So no partition becomes ready until that repeat is due.
@@ -549,8 +568,8 @@ impl<T> PartitionSet<T> {
     pub fn note_readers(&mut self, ctx: &Context<'_>, registered: Registered) {
         self.unready.retain(|id, since| {
             let partition = &self.all[id.get() / self.step];
-            let (entry, owner) = (partition.entry(), partition.owner());
-            let is_known = registered.index >= entry.elected
+            let (owner, elected) = ctx.latest_owner(*id, partition.entry());
+            let is_known = registered.index >= elected
                 && !partition.has_proposed_hand_over()
                 && (owner == Some(self.me) || registered.has_same_ring);
             let is_ready = (is_known && millis(ctx.now) >= self.readers_due_ms)

@@ -23,7 +23,7 @@ use crate::link::{HOPS_MAX, Link, PeerId, Request, Routing};
 use crate::map::identity::PeerFilter;
 use crate::map::{EntryChange, EntryChanges, Record, Standing};
 use crate::metrics::counters::Counters;
-use crate::partition::{Owners, Registered, Shortfall};
+use crate::partition::{OwnerTable, Owners, Registered, Shortfall};
 use crate::protocol::api::sessions::{SessionAction, SessionOrder};
 use crate::ring::Digest;
 use crate::ring::view::{Member, MemberState, View};
@@ -133,6 +133,7 @@ impl Cluster {
         Arc::new(Topology {
             links: view.members.iter().map(link_to).collect(),
             ..Topology::alone(view, old.standing.clone(), &old.owners)
+                .routed_by(old.placement.newer_owners.clone())
         })
     }
 
@@ -146,7 +147,18 @@ impl Cluster {
             Arc::new(Topology {
                 links: old.links.clone(),
                 ..Topology::alone(Arc::clone(&old.view), standing, &old.owners)
+                    .routed_by(old.placement.newer_owners.clone())
             })
+        })
+    }
+
+    /// Returns the topology that routes by the owners from a peer, or by this node's map again.
+    pub(super) fn with_owners(&self, table: Option<Arc<OwnerTable>>) -> Arc<Topology> {
+        let old = self.topology();
+        let new = Topology::alone(Arc::clone(&old.view), old.standing.clone(), &old.owners);
+        Arc::new(Topology {
+            links: old.links.clone(),
+            ..new.routed_by(table)
         })
     }
 
@@ -431,10 +443,21 @@ impl Cluster {
 
     // ---- what nodes report to each other --------------------------------------------------------
 
+    /// Returns the live peers that route by newer owners, the newest first. With a majority there
+    /// are none to catch up with, because Raft delivers the map.
+    pub(super) fn peers_ahead(&self, topology: &Topology) -> Vec<NodeId> {
+        if self.has_majority() {
+            return Vec::new();
+        }
+        let mut peers = self.reports.ahead_of(topology.routing().owners);
+        peers.retain(|peer| topology.link(peer).is_some());
+        peers
+    }
+
     /// Returns how far all other nodes have registered their readers at the owners of this topology.
     pub(super) fn readers_registered(&self, topology: &Topology) -> Registered {
         // A starting node has no links yet. That does not mean that no other node has readers.
-        if !self.has_joined() {
+        if !self.has_joined() || !self.peers_ahead(topology).is_empty() {
             return Registered::default();
         }
         (self.reports).registered_at(topology.links().map(|link| link.node()), topology.routing())

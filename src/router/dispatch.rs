@@ -20,6 +20,7 @@ use super::join::{JoinAnswer, Joining};
 use super::journal::JournalHandle;
 use super::memory::Memory;
 use super::observer::Observer;
+use super::owner_sync::{FETCH_TIMEOUT, OwnerSync, SyncStep};
 use super::peer_link::PeerLink;
 use super::removal::Removals;
 use super::replies::{ReplyQueue, ReplyTo};
@@ -97,6 +98,7 @@ pub struct Router {
     counters: Arc<Counters>,
     pub(crate) timings: Timings,
     ticks: AtomicU32,
+    owner_sync: OwnerSync,
 
     // The subjects. Those that are not in a shard may be locked under a shard's lock, never the other way round.
     pub(super) shards: Shards,
@@ -197,6 +199,7 @@ impl Router {
         Self {
             timings: Timings::default(),
             ticks: AtomicU32::new(0),
+            owner_sync: OwnerSync::default(),
             shards: Shards::new((0..count).map(shard)),
             conversations: Mutex::default(),
             queries: Mutex::default(),
@@ -1264,6 +1267,9 @@ impl Router {
                 });
                 (online.collect::<Option<_>>().map(Answer::Online)).ok_or(Outcome::NotOwner)
             }
+            Request::Ask(Question::Owners) => {
+                Ok(Answer::Owners(Box::new(self.topology().owner_table())))
+            }
             Request::Ask(Question::Node) => {
                 let uptime_ms = self.unix_ms().saturating_sub(self.generation().0);
                 Ok(Answer::Node(Box::new(self.stats().node_report(uptime_ms))))
@@ -1462,6 +1468,7 @@ impl Router {
         if self.observe_majority() || has_heard_down_node {
             self.update_shards(true);
         }
+        self.sync_owners();
         self.update_shards(false);
 
         let (topology, now) = (Arc::clone(&self.topology()), self.since_start());
@@ -1493,6 +1500,22 @@ impl Router {
         }
         self.repair_indexes();
         self.with_conversations(Conversations::tick);
+    }
+
+    /// Catches up with the routing of the other nodes; see [`OwnerSync`].
+    fn sync_owners(&self) {
+        match self.owner_sync.poll(&self.cluster) {
+            Some(SyncStep::Fetch(peer)) => {
+                self.with_each_shard(|shard, ctx| shard.streams.note_stale_routing(ctx));
+                let request = Request::Ask(Question::Owners);
+                let response = self.request_and_wait(&peer, request, self.now() + FETCH_TIMEOUT);
+                self.owner_sync.wait_for(response);
+            }
+            Some(SyncStep::RouteBy(table)) => {
+                self.change_topology(&self.cluster.with_owners(table));
+            }
+            None => {}
+        }
     }
 
     /// Ticks the shards that do not rest, or all if there `is_new_view`; see [`Shard::tick`].

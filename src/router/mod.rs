@@ -10,7 +10,7 @@
 //! | `shard` | the subjects that share one lock, and which effect goes to which of them |
 //! | `continuation`, `replies` | who goes on when a response has come |
 //! | `shards`, `pace`, `fan_out_queue` | the locks; shards that rest; rooms that wait for their turn |
-//! | `cluster`, `topology`, `peer_link`, `majority`, `takeover`, `proposals`, `reports` | the other nodes, and this one's place among them |
+//! | `cluster`, `topology`, `peer_link`, `majority`, `owner_sync`, `takeover`, `proposals`, `reports` | the other nodes, and this one's place among them |
 //! | `session`, `outbox`, `backlog`, `join`, `order_answer`, `user_work` | one client: what waits for it, and what it waits for |
 //! | `sessions`, `guests`, `redirects` | all clients: their limits, and their moves to other nodes |
 //! | `senders` | receipts for clients and backends |
@@ -38,6 +38,7 @@ mod memory;
 mod observer;
 mod order_answer;
 mod outbox;
+mod owner_sync;
 mod pace;
 mod peer_link;
 mod proposals;

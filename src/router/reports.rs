@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::id::NodeId;
 use crate::link::Routing;
+use crate::map::Stamp;
 use crate::partition::Registered;
 use crate::ring::Digest;
 use crate::util::lock::locked;
@@ -60,6 +61,21 @@ impl ReplicationReports {
         *locked(&self.own)
     }
 
+    /// Returns the nodes that route by newer owners than `own`, the newest first.
+    pub fn ahead_of(&self, own: Stamp) -> Vec<NodeId> {
+        let routings = locked(&self.routings);
+        let mut ahead: Vec<_> = routings
+            .iter()
+            .filter(|(_, routing)| routing.owners > own)
+            .collect();
+        ahead.sort_by_key(|(_, routing)| routing.owners);
+        ahead
+            .into_iter()
+            .rev()
+            .map(|(node, _)| node.clone())
+            .collect()
+    }
+
     /// Forgets the reports of a node that is no longer linked.
     pub fn forget(&self, node: &NodeId) {
         locked(&self.received).remove(node);
@@ -74,14 +90,14 @@ impl ReplicationReports {
     ) -> Registered {
         let routings = locked(&self.routings);
         let mut all = Registered {
-            index: own.last_election,
+            index: own.owners.index,
             has_same_ring: true,
         };
-        for routing in nodes.map(|node| routings.get(node).filter(|routing| routing.map == own.map))
-        {
+        let has_same_map = |routing: &&Routing| routing.owners.map == own.owners.map;
+        for routing in nodes.map(|node| routings.get(node).filter(has_same_map)) {
             all.index = all
                 .index
-                .min(routing.map_or(0, |routing| routing.last_election));
+                .min(routing.map_or(0, |routing| routing.owners.index));
             all.has_same_ring &= routing.is_some_and(|routing| routing.ring == own.ring);
         }
         all

@@ -474,7 +474,7 @@ impl Shard {
                 }
                 clients.map(Answer::Clients)
             }
-            Question::Online(_) | Question::Node | Question::Rooms { .. } => {
+            Question::Online(_) | Question::Node | Question::Owners | Question::Rooms { .. } => {
                 unreachable!("the router answers the questions about several shards")
             }
         };

@@ -7,7 +7,7 @@ use super::peer_link::PeerLink;
 use crate::id::NodeId;
 use crate::link::Routing;
 use crate::map::{Entry, Standing};
-use crate::partition::{Availability, Owners, Placement};
+use crate::partition::{Availability, OwnerTable, Owners, Placement};
 use crate::ring::PartitionId;
 use crate::ring::view::{Member, MemberState, View};
 use crate::subject::Links;
@@ -38,6 +38,19 @@ impl Topology {
             links: Vec::new(),
             availability: OnceLock::new(),
         }
+    }
+
+    /// Routes by the owners from a peer, if they are newer than those in this node's map.
+    pub(super) fn routed_by(mut self, table: Option<Arc<OwnerTable>>) -> Self {
+        let own = OwnerTable::version_of(&self.standing.map);
+        self.placement.newer_owners = table.filter(|table| table.version > own);
+        self
+    }
+
+    /// Returns the owners by which this node routes.
+    pub(super) fn owner_table(&self) -> OwnerTable {
+        let newer = self.placement.newer_owners.as_deref().cloned();
+        newer.unwrap_or_else(|| OwnerTable::new(&self.standing.map))
     }
 
     /// Returns how many partitions are unavailable, and how many are being copied.
@@ -94,9 +107,10 @@ impl Topology {
 
     /// Returns what decides where this node sends requests.
     pub(super) fn routing(&self) -> Routing {
+        let own = OwnerTable::version_of(&self.standing.map);
+        let newer = self.placement.newer_owners.as_ref();
         Routing {
-            map: self.standing.map.stamp.map.name,
-            last_election: self.standing.map.entries.last_election,
+            owners: newer.map_or(own, |table| table.version),
             ring: self.view.ring.digest,
         }
     }

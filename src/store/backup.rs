@@ -371,7 +371,7 @@ impl PartitionLog {
                 if has_number {
                     number = saved.number.max(number + 1);
                 }
-                let message = self.unless_deleted(&stream, message.interrupted(), version);
+                let message = self.unless_deleted(&stream, message, version);
                 let is_erased = |user: &str, at| message.is_deleted() || sent.covers_from(user, at);
                 let reactions = self.unerased(&stream, &saved.reactions, is_erased);
                 operations.push(Operation::Append {

@@ -72,15 +72,6 @@ impl Message {
         self.in_state(Some(MessageState::Deleted), NO_BODY)
     }
 
-    /// Closes an open message from a backup, which lacks the appends made since.
-    pub(super) fn interrupted(self) -> Self {
-        if self.state() == Some(MessageState::Open) {
-            self.in_state(Some(MessageState::TimedOut), self.body())
-        } else {
-            self
-        }
-    }
-
     /// Returns the message for a list of conversations or a push. If its body has grown beyond
     /// `bytes_max`, the result has only the beginning, and says so.
     #[must_use]

@@ -16,8 +16,9 @@ use crate::link::{
     Answer, Append, ClientReport, Delivery, Envelope, Extent, MemberReport, PresenceState,
     Question, Registration, Remove, Reply, Request, Routing, Traced,
 };
+use crate::map::MapId;
 use crate::partition::{
-    Follow, IfBehind, Order, ReplicaMessage, Report, SnapshotChunk, TransferStart,
+    Follow, IfBehind, Order, OwnerTable, ReplicaMessage, Report, SnapshotChunk, TransferStart,
 };
 use crate::protocol::StoredMessage;
 use crate::protocol::api::sessions::{
@@ -38,9 +39,9 @@ use crate::store::{
     Entry, Epoch, EpochId, Eviction, FeedOffsets, Folded, Forgotten, History, JournalRecord,
     KeptOperation, Key, KeyedEntry, MemberDetails, MembershipRecord, Mentions, Message,
     MessageChange, MessageKey, MessageName, MessageState, Meta, Milestone, NumberSet, Offset,
-    Operation, Part, Position, Prefs, Reaction, Reactions, RecordLocation, Recount, Resume, Rights,
-    Run, SavedMessage, SavedStream, SendCondition, SentMark, Skipped, SnapshotMeta, Stamp,
-    StreamHash, StreamHistory, StreamState, Tally, Timeline, Value, Version, Versioned,
+    Operation, Part, Position, Prefs, Process, Reaction, Reactions, RecordLocation, Recount,
+    Resume, Rights, Run, SavedMessage, SavedStream, SendCondition, SentMark, Skipped, SnapshotMeta,
+    Stamp, StreamHash, StreamHistory, StreamState, Tally, Timeline, Value, Version, Versioned,
 };
 use crate::util::trace::TraceContext;
 
@@ -458,6 +459,7 @@ fn orders() -> Vec<(&'static str, Request)> {
                 info: Some("2".into()),
             }),
         ),
+        ("ask for the owners", Request::Ask(Question::Owners)),
         ("ask about the node", Request::Ask(Question::Node)),
         (
             "ask for rooms",
@@ -525,6 +527,21 @@ fn requests_of_clients() -> Vec<(&'static str, Request)> {
             Request::Ask(Question::Clients { key, bytes_max }),
         ),
     ]
+}
+
+fn owner_table() -> OwnerTable {
+    let map = MapId {
+        generation: 2,
+        name: u64::MAX,
+    };
+    OwnerTable {
+        version: crate::map::Stamp { map, index: 300 },
+        processes: vec![Process {
+            started_ms: 300,
+            id: 7,
+        }],
+        indexes: vec![0, u32::MAX],
+    }
 }
 
 fn node_report() -> Answer {
@@ -824,8 +841,7 @@ fn requests_of_users() -> Vec<(&'static str, Request)> {
         (
             "registered",
             Request::Registered(Routing {
-                map: u64::MAX,
-                last_election: 300,
+                owners: owner_table().version,
                 ring: Digest(u64::MAX),
             }),
         ),
@@ -903,6 +919,7 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
         saved,
         restored,
         ("node", done(node_report())),
+        ("owners", done(Answer::Owners(Box::new(owner_table())))),
         ("rooms", done(room_list())),
         ("closed", done(Answer::Closed(300))),
         (

@@ -15,6 +15,8 @@ use crate::link::{
     Answer, Append, ClientReport, Delivery, Envelope, Extent, MemberReport, PresenceState,
     Question, Registration, Remove, Reply, Request, Routing, Traced,
 };
+use crate::map::{MapId, Stamp};
+use crate::partition::OwnerTable;
 use crate::protocol::api::user::{InboxReport, UserReport, UserSession};
 use crate::protocol::is_request_id;
 use crate::protocol::room::RosterPage;
@@ -192,8 +194,9 @@ impl Wire for Request {
             Self::TrimFeed(trim) => Kind::TrimFeed(trim.into_proto()),
             Self::Evict(eviction) => Kind::Evict(eviction.into_proto()),
             Self::Registered(routing) => Kind::Registered(request::Routing {
-                map: routing.map,
-                last_election: routing.last_election,
+                map: routing.owners.map.name,
+                generation: routing.owners.map.generation,
+                last_election: routing.owners.index,
                 ring: routing.ring.0,
             }),
             Self::UnderReplicated(streams, ring) => {
@@ -279,8 +282,7 @@ impl Wire for Request {
             Kind::TrimFeed(trim) => Self::TrimFeed(Wire::from_proto(trim)?),
             Kind::Evict(eviction) => Self::Evict(Wire::from_proto(eviction)?),
             Kind::Registered(routing) => Self::Registered(Routing {
-                map: routing.map,
-                last_election: number(routing.last_election)?,
+                owners: stamp(routing.generation, routing.map, routing.last_election)?,
                 ring: Digest(routing.ring),
             }),
             Kind::UnderReplicated(report) => {
@@ -680,6 +682,7 @@ impl Wire for Question {
             }),
             Self::Sessions(user) => question::Kind::Sessions(user.into_proto()),
             Self::AnnouncedUsers(room) => question::Kind::AnnouncedUsers(room.into_proto()),
+            Self::Owners => question::Kind::Owners(proto::Empty {}),
             Self::Node => question::Kind::Node(proto::Empty {}),
             Self::Rooms { pattern, part } => question::Kind::Rooms(question::Rooms {
                 pattern: pattern.map(Wire::into_proto),
@@ -736,6 +739,7 @@ impl Wire for Question {
                 question::Kind::AnnouncedUsers(room) => {
                     Self::AnnouncedUsers(RoomName::from_proto(room)?)
                 }
+                question::Kind::Owners(_) => Self::Owners,
                 question::Kind::Node(_) => Self::Node,
                 question::Kind::Rooms(rooms) => Self::Rooms {
                     pattern: optional(rooms.pattern)?,
@@ -977,6 +981,7 @@ impl Wire for Answer {
             Self::IndexNames(page) => reply::Answer::IndexNames(page.into_proto()),
             Self::Sessions(report) => reply::Answer::Sessions(report.into_proto()),
             Self::Closed(sessions) => reply::Answer::Closed(sessions),
+            Self::Owners(table) => reply::Answer::Owners(table.into_proto()),
             Self::Node(report) => reply::Answer::Node(report.into_proto()),
             Self::Rooms(list) => reply::Answer::Rooms(list.into_proto()),
             Self::Inspected(json) => reply::Answer::Inspected(json),
@@ -1022,6 +1027,7 @@ impl Wire for Answer {
             reply::Answer::IndexNames(page) => Self::IndexNames(Wire::from_proto(page)?),
             reply::Answer::Sessions(report) => Self::Sessions(Wire::from_proto(report)?),
             reply::Answer::Closed(sessions) => Self::Closed(number(sessions)?),
+            reply::Answer::Owners(table) => Self::Owners(Box::new(Wire::from_proto(table)?)),
             reply::Answer::Node(report) => Self::Node(Box::new(Wire::from_proto(report)?)),
             reply::Answer::Rooms(list) => Self::Rooms(Wire::from_proto(list)?),
             reply::Answer::Inspected(json) => Self::Inspected(json),
@@ -1142,6 +1148,35 @@ impl Wire for RosterPage {
             count: number(proto.count)?,
             users: Vec::from_proto(proto.users)?,
             more: proto.more,
+        })
+    }
+}
+
+fn stamp(generation: u32, name: u64, index: u64) -> Result<Stamp, WireError> {
+    Ok(Stamp {
+        map: MapId { generation, name },
+        index: number(index)?,
+    })
+}
+
+impl Wire for OwnerTable {
+    type Proto = proto::OwnerTable;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::OwnerTable {
+            map: self.version.map.name,
+            last_election: self.version.index,
+            generation: self.version.map.generation,
+            processes: self.processes.into_proto(),
+            indexes: self.indexes,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            version: stamp(proto.generation, proto.map, proto.last_election)?,
+            processes: Vec::from_proto(proto.processes)?,
+            indexes: proto.indexes,
         })
     }
 }

@@ -63,9 +63,6 @@ pub enum Excuse {
     GoneWhileApart,
     /// A transient message to a present user fails with `offline`: the node of that user had lost touch with another one.
     OfflineWhileApart,
-    /// The same, while the sender's node lacks the map of the user's nodes. That is a known fault: a node that starts in a cluster
-    /// without a majority gets no map, and goes by the ring while the others go by their last map.
-    OfflineWithoutMap,
     /// A session gets a message after the end of its token: its node has stood still since.
     ExpiredWhileApart,
 }

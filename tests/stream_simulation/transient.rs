@@ -13,7 +13,7 @@ use super::excuses::{CATCH_UP, Excuse};
 use super::ledger::{Target, number_in};
 use super::observer::Delivery;
 use super::rooms::Subscription;
-use super::world::{Pid, World};
+use super::world::World;
 
 /// All transient messages of a run. The id of each is `t` and its index.
 #[derive(Default)]
@@ -90,7 +90,7 @@ impl World {
         let is_right = match (error.map(code_of), to) {
             _ if is_refused && was_delivered => false,
             (Some("unknown" | "not sent" | "unreachable" | "rate_limited"), _) => true,
-            (Some("offline"), Target::User(user)) => self.may_be_offline(client, user, made_at),
+            (Some("offline"), Target::User(user)) => self.may_be_offline(user, made_at),
             (None, Target::Room(room)) if rests_on_membership => {
                 self.may_be_member(client, room, made_at)
             }
@@ -111,7 +111,7 @@ impl World {
     }
 
     /// Returns whether a user may count as offline: no session of it was open all the time from `since` on.
-    fn may_be_offline(&mut self, sender: usize, user: usize, since: u64) -> bool {
+    fn may_be_offline(&mut self, user: usize, since: u64) -> bool {
         let of_user = self.clients.iter().filter(|client| client.user == user);
         let connections = of_user.flat_map(|client| &client.connections);
         let nodes: Vec<_> = connections
@@ -124,19 +124,7 @@ impl World {
         self.note_who_is_apart();
         let since = since.saturating_sub(CATCH_UP);
         let were_apart = nodes.iter().all(|pid| self.was_apart(*pid, since));
-        let map_of = |pid: &Pid| {
-            self.process(*pid)
-                .map(|process| process.standing.map.stamp.map)
-        };
-        let mut senders = self.clients[sender]
-            .connections
-            .iter()
-            .map(|id| self.connections[*id].pid);
-        let have_other_maps =
-            senders.any(|sender| nodes.iter().all(|node| map_of(node) != map_of(&sender)));
-        nodes.is_empty()
-            || self.excuse(Excuse::OfflineWhileApart, were_apart)
-            || self.excuse(Excuse::OfflineWithoutMap, have_other_maps)
+        nodes.is_empty() || self.excuse(Excuse::OfflineWhileApart, were_apart)
     }
 
     /// Checks a transient message on a connection.

@@ -15,6 +15,7 @@ mod recovery;
 mod removal;
 mod rooms;
 mod slow_readers;
+mod stale_map;
 mod stale_owner;
 mod standstill;
 mod two_nodes;

@@ -9,7 +9,7 @@ use super::two_nodes::Pair;
 use super::{ask_as, ask_self, doubtful, doubtful_with, later, session, user_of, view, written};
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
-use crate::link::{Answer, Question, Registration, Reply, Request, Routing};
+use crate::link::{Answer, Question, Registration, Reply, Request};
 use crate::presence::Query;
 use crate::protocol::api::sessions::SessionOrder;
 use crate::protocol::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
@@ -133,14 +133,9 @@ fn a_new_owner_limits_sessions_once_it_knows_all_of_them() {
 fn a_new_owner_knows_all_sessions_once_the_other_nodes_have_registered_theirs_after_its_election() {
     let (router, _) = doubtful();
     let (user, own) = (user_of(&router), router.topology().routing());
-    let earlier = Routing {
-        last_election: own.last_election - 1,
-        ..own
-    };
-    let of_another_map = Routing {
-        map: own.map + 1,
-        ..own
-    };
+    let (mut earlier, mut of_another_map) = (own, own);
+    earlier.owners.index -= 1;
+    of_another_map.owners.map.name += 1;
     for (routing, expected) in [
         (earlier, (Outcome::NotOwner, Answer::None)),
         (of_another_map, (Outcome::NotOwner, Answer::None)),

@@ -211,17 +211,6 @@ fn an_open_message_is_closed_even_if_the_first_owner_after_the_loss_failed_to() 
 }
 
 #[test]
-fn a_restored_message_takes_no_appends() {
-    let mut chat = Chat::new();
-    chat.send(open("m", r#""a""#));
-    let append = change("2", Append, "m", r#""c""#);
-    assert_eq!(
-        restored(&mut chat).0.send(&room(), &[append]),
-        [INTERRUPTED]
-    );
-}
-
-#[test]
 fn a_long_answer_is_not_copied_for_each_few_words() {
     let mut node = Node::new();
     let rooms = &mut node.world.config.rooms;
