@@ -95,8 +95,9 @@ impl Readiness {
             Some(NotReady::WrongClock)
         } else if !router.cluster.has_joined() {
             Some(NotReady::NotJoined)
-        } else if router.disk_state() == Some(DiskState::Refusing)
-            && !router.cluster.others_can_store()
+        } else if (router.disk_state() == Some(DiskState::Refusing)
+            && !router.cluster.others_can_store())
+            || (obstacles.has_failed_log && router.cluster.is_cut_off())
         {
             Some(NotReady::DiskFails)
         } else if obstacles.missing_members > 0 {

@@ -119,7 +119,8 @@ pub(crate) struct MapFiles {
 impl MapFiles {
     /// Makes the files private, in case they were copied with other permissions. Reads nothing yet.
     pub fn new(directory: &Path, config: &Config) -> Self {
-        for name in [MAP, NEW_MAP, DOUBTED_MAP, TOKENS, NEW_TOKENS, RESERVE] {
+        let others = [MAP, NEW_MAP, DOUBTED_MAP, NEW_TOKENS, RESERVE];
+        for name in TOKEN_FILES.map(|(name, _)| name).into_iter().chain(others) {
             data_dir::restrict(&directory.join(name));
         }
         Self {

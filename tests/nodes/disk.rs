@@ -370,7 +370,7 @@ fn a_client_that_was_ahead_of_a_restored_directory_does_not_hear_recovered() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn a_node_starts_on_a_full_disk_and_writes_its_messages_once_there_is_space() {
+fn a_lone_node_that_cannot_write_its_raft_log_starts_and_serves_once_it_can() {
     let (mut cluster, directory) = started_with_disk("10ms");
     let node = &mut cluster.nodes[0];
     let mut alice = connect(node, "alice");
@@ -379,14 +379,22 @@ fn a_node_starts_on_a_full_disk_and_writes_its_messages_once_there_is_space() {
     stop(node);
     limit_files(node, "-S -f 0");
     node.start();
-    node.wait_ready();
-    assert!(node.metric("ringpost_disk_errors_total") > 0);
-    let mut alice = connect(node, "alice");
-    alice.store_accepted("bob", "during", "2");
+    wait_until(2 * PATIENCE, "the node blames its disk", || {
+        node.get_admin("/readyz")
+            .text()
+            .contains("the data directory cannot be written")
+    });
+    assert_eq!(node.metric("ringpost_disk_failed"), 1);
     assert!(!directory.join("complete").exists());
     let mut prlimit = std::process::Command::new("prlimit");
     prlimit.args(["--fsize=unlimited:", "--pid", &node.pid().to_string()]);
     assert!(prlimit.status().expect("prlimit of util-linux").success());
     node.log_with("the data directory works again");
-    assert_a_crash_leaves(node, &["before", "during"]);
+    node.wait_ready();
+    connect(node, "alice").store_accepted("bob", "after", "2");
+    stop(node);
+    node.runner.clear();
+    node.start();
+    node.wait_ready();
+    connect(node, "bob").expect_messages(&["before", "after"]);
 }
