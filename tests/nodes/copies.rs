@@ -150,16 +150,17 @@ fn nodes_that_leave_by_a_drain_do_not_count_until_they_come_back() {
 }
 
 #[test]
-fn nodes_that_have_stopped_in_turn_wait_for_the_last_one_and_lose_nothing() {
+fn nodes_that_have_stopped_in_turn_regain_a_quorum_without_the_last_one() {
     let mut cluster = with_disks(3, "100ms");
     send_to_all(&cluster.nodes[0], "first", 2);
     let positions = read_all(&cluster.nodes[0], "first");
     for index in [2, 1, 0] {
         drain(&mut cluster, index);
     }
-    // n1 was alone in the end, and may have accepted more.
     cluster.start_in_order(&[2, 1]);
-    cluster.nodes[1].wait_cut_off();
+    wait_until(settling(), "n2 and n3 have a quorum", || {
+        cluster.nodes[1].metric("ringpost_has_majority") == 1
+    });
     restart(&mut cluster, &[0]);
     assert_eq!(resume_all(&cluster.nodes[1], &positions, &[]), USERS);
 }
@@ -222,13 +223,17 @@ fn a_node_that_has_lost_its_disk_does_not_vouch_for_old_copies() {
     send_to_all(&cluster.nodes[1], "second", 2);
     kill(&mut cluster, &[1, 2]);
     std::fs::remove_dir_all(cluster.directory.join("n2")).expect("our own directory");
-    // These two found a map in doubt, which does not know where the second messages went.
+    // These two do not know where the second messages went, so they wait for n3.
     cluster.start_in_order(&[0, 1]);
-    wait_until(settling(), "the two nodes have a map again", || {
-        (cluster.running()).all(|node| node.metric("ringpost_has_majority") == 1)
-    });
-    restart(&mut cluster, &[2]);
-    assert_eq!(resume_all(&cluster.nodes[0], &positions, &["second"]), 0);
+    cluster.running().for_each(Node::wait_cut_off);
+    cluster.start_in_order(&[2]);
+    cluster.nodes[0].wait_ready();
+    // Partitions whose former replica cannot catch up still wait for n2's directory.
+    assert!(resume_all(&cluster.nodes[0], &positions, &["second"]) > USERS / 2);
+    assert_eq!(
+        cluster.nodes[0].metric("ringpost_partition_losses_total"),
+        0
+    );
 }
 
 #[test]
@@ -367,7 +372,9 @@ fn the_restart_of_a_stand_in_does_not_wait_for_a_repair_that_is_put_off() {
     let mut cluster = cluster_with_stand_ins(3);
     cluster.nodes[1].signal(Signal::Terminate);
     assert!(cluster.nodes[1].wait_exit(settling()).success());
-    send_to_all(&cluster.nodes[0], "after", 1);
+    cluster.start_in_order(&[1]);
+    cluster.running().for_each(Node::wait_ready);
+    send_to_all(&cluster.nodes[0], "after", 2);
 }
 
 #[test]
