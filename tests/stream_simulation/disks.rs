@@ -16,7 +16,7 @@ const DARK: u64 = 2 * SECOND;
 /// What a machine keeps without power.
 #[derive(Default)]
 pub struct Disk {
-    pub records: Vec<JournalRecord>,
+    records: Vec<JournalRecord>,
     /// The tokens of the last process. Empty unless the directory is intact.
     pub tokens: Vec<DirectoryToken>,
     /// Counts how often the directory was lost or put back.

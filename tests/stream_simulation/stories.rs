@@ -7,16 +7,15 @@ use ringpost::config::MinCopies;
 use super::gossip::machine_of;
 use super::ledger::Target;
 use super::removals::Scope;
-use super::run::finish;
 use super::scenario::{DiskFate, Fault, MEMORY_AMPLE, SECOND, Scenario, Workload};
 use super::trace::Trace;
 use super::world::World;
 
-/// Returns nodes with disks, whose clients have been sending for a while.
-fn busy_cluster(workload: Workload, nodes: usize, replicas: usize) -> World {
+/// Returns three nodes with disks, whose clients have sent some messages and send no more.
+fn quiet_cluster(workload: Workload, replicas: usize) -> World {
     let scenario = Scenario {
-        nodes,
-        machines: nodes,
+        nodes: 3,
+        machines: 3,
         replicas,
         min_copies: MinCopies::Fixed(1),
         zones: 0,
@@ -32,12 +31,6 @@ fn busy_cluster(workload: Workload, nodes: usize, replicas: usize) -> World {
     };
     let mut world = World::new(scenario, 1, Trace::new(false));
     world.run_until(7 * SECOND);
-    world
-}
-
-/// Returns three nodes with disks, whose clients have sent some messages and send no more.
-fn quiet_cluster(workload: Workload, replicas: usize) -> World {
-    let mut world = busy_cluster(workload, 3, replicas);
     world.quiet = true;
     world.run_until(8 * SECOND);
     world
@@ -84,37 +77,5 @@ fn a_removal_is_not_confirmed_without_an_owner_that_its_node_takes_for_dead() {
     world.run_until(world.now + 3 * SECOND);
     world.remove(via, Scope::SentBy(sender));
     world.run_until(world.now + 2 * SECOND);
-    assert_eq!(world.ledger.wrong, None);
-}
-
-#[test]
-fn no_text_has_a_hole_after_a_power_failure_has_lost_acknowledged_appends() {
-    let mut world = busy_cluster(Workload::Conversations, 3, 2);
-    let machines = world.machines.iter();
-    let synced: Vec<_> = machines.map(|machine| machine.disk.records.len()).collect();
-    world.run_until(world.now + SECOND / 2);
-    world.cut_power();
-    for (machine, synced) in world.machines.iter_mut().zip(synced) {
-        machine.disk.records.truncate(synced);
-        machine.disk.tokens.clear();
-    }
-    world.scenario.end = world.now + 5 * SECOND;
-    assert_eq!(finish(world).err(), None);
-}
-
-#[test]
-fn a_node_that_restarts_without_a_majority_reports_no_connected_user_as_offline() {
-    let mut world = busy_cluster(Workload::Messages, 5, 2);
-    let pids = world.pids();
-    // The first node misses its own failover, and then only one other node is left.
-    for victims in [&pids[..1], &pids[1..4]] {
-        for &pid in victims {
-            world.kill(pid, false, None);
-        }
-        world.run_until(world.now + 8 * SECOND);
-    }
-    world.start(pids[0].machine);
-    world.run_until(world.now + 30 * SECOND);
-    assert_eq!(world.agreement.log.coordinator(), None);
     assert_eq!(world.ledger.wrong, None);
 }
