@@ -19,8 +19,9 @@ use crate::support::{Cluster, Node, Signal, http, promised};
 
 /// Deadline for writes to succeed again after a fault.
 const FAILOVER: Duration = Duration::from_secs(40);
-/// Deadline for everything else. A node that has flapped waits 45 s or more for its partitions.
-const RECOVERY: Duration = Duration::from_secs(120);
+/// Deadline for everything else. A one-way block makes a node flap, after which it waits for up to
+/// four minutes to get its partitions back.
+const RECOVERY: Duration = Duration::from_secs(300);
 /// How long writes must keep succeeding. It exceeds the 10 s lease, which can mask a fault.
 const STEADY: Duration = Duration::from_secs(12);
 /// Long enough for a cluster to give up on missing nodes, if it were going to: 10 s for a ballot
