@@ -116,6 +116,8 @@ export interface Backend {
 
   /** Returns the cluster as one node sees it. */
   cluster(options?: CallOptions): Result<"cluster">;
+  /** Bootstraps a new cluster without waiting for missing seeds. Retry until `cluster_id` is set. */
+  bootstrap(options?: CallOptions): Result<"bootstrap">;
   /** Takes a node out of the cluster. Call it again until `state` is `gone`. */
   removeNode(member: string, options?: Query<"removeNode">): Result<"removeNode">;
   /** Erases removed data from the disks of all nodes. With much data, give it a longer `timeoutMs`. */

@@ -64,6 +64,7 @@ def test_the_calls_for_operators_work(backend: Backend, room: str) -> None:
     assert backend.cluster()["node"] == backend.get_config()["node"] == "n1"
     assert list(backend.get_stats()["nodes"]) == backend.compact()["nodes"] == ["n1"]
     assert backend.set_log_filter("warn", node="n1")["nodes"] == {"n1": "warn"}
+    assert backend.bootstrap()["cluster_id"] == backend.cluster()["cluster_id"]
     assert backend.remove_node("n9", dry_run=True)["state"] == "gone"
     with fails("not_allowed"):  # The step `begin`, at a cluster that is not empty.
         backend.restore(b"\x0912345678\x12\x00")

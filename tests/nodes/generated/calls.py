@@ -98,6 +98,7 @@ assert (room.last.mentions, room.last.reactions["👍"].users) == (["bob"], ["sh
 assert len(call("cluster").members) == 2
 for name in "get_stats", "get_config", "healthz", "readyz", "metrics", "compact":
     call(name)
+assert call("bootstrap").cluster_id == call("cluster").cluster_id
 assert call("remove_node", "n9").state == "gone"
 call("set_log_filter", body=models.SetLogFilterBody(filter_="info"))
 assert call("backup").payload.read()

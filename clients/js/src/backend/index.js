@@ -46,6 +46,7 @@ export function createBackend(options) {
     patchPrefs: call("PATCH", "/v1/rooms/{room}/members/{user}/prefs", { write: json, isKeyed }),
 
     cluster: call("GET", "/v1/cluster"),
+    bootstrap: call("POST", "/v1/cluster/bootstrap"),
     removeNode: call("DELETE", "/v1/cluster/members/{member}"),
     compact: call("POST", "/v1/compact"),
     backup: call("GET", "/v1/backup", { read: bytes }),

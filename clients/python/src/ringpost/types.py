@@ -6,6 +6,14 @@ from typing import Any, Literal, TypeAlias
 from typing_extensions import NotRequired, TypedDict
 
 
+class AcceptedLoss(TypedDict):
+    node: str
+    ts: int
+    """When it was accepted, in milliseconds since the Unix epoch."""
+    partitions: int
+    """The partitions that may have had a replica there."""
+
+
 class Alert(TypedDict):
     """A rule of `contrib/prometheus/alerts.yml` whose condition holds on this node."""
 
@@ -22,10 +30,33 @@ Alerts: TypeAlias = Literal["all", "mentions", "none"]
 """Which unread messages of a room count in the total, and cause the event `unread`."""
 
 
+class Bootstrap(TypedDict):
+    cluster_id: NotRequired[str]
+    """Absent until the cluster exists."""
+
+
 class Closed(TypedDict):
     user: str
     closed: int
     """How many sessions were closed."""
+
+
+class ClusterBootstrap(TypedDict):
+    """What the first bootstrap is waiting for. Absent if it is not waiting."""
+
+    missing_seeds: list[str]
+    """The seed addresses that have not responded."""
+    missing_members: int
+    """How many more nodes `--min-members` requires."""
+
+
+class ClusterConflict(TypedDict):
+    node: str
+    address: str
+    """Its peer address, or only its IP address if it was the caller."""
+    cluster_id: str
+    reason: Literal["other_cluster", "diverged", "forced_out"]
+    """`diverged`: both sides have continued the same cluster separately. `forced_out`: the cluster has continued without the data directory of that node, or of this one."""
 
 
 class Compacted(TypedDict):
@@ -114,6 +145,8 @@ class Member(TypedDict):
     """The node's `--zone`. Absent if it has none."""
     share: float
     under_replicated: int
+    disk: NotRequired[Literal["ok", "failed"]]
+    """`failed` if the disk is full, hung or reports errors. Absent without a data directory."""
 
 
 class MemberCount(TypedDict):
@@ -144,7 +177,7 @@ class NodeRemoval(TypedDict):
 
     member: str
     state: Literal["live", "leaving", "absent", "gone"]
-    """`gone`: the node is no member, or has never been one."""
+    """`gone`: the node is not a member. With `accept_loss` or `force`, a running node is `absent` while its previous data directory is missing."""
     generation: NotRequired[int]
     """That of the member's last process. Absent if it is gone."""
     copies: int
@@ -159,6 +192,8 @@ class Partitions(TypedDict):
     total: int
     unavailable: int
     """Partitions without a live owner that is in sync."""
+    at_risk: int
+    """Partitions without an in-sync replica on a running node. They can lose data if the absent nodes and the missing directories are given up."""
     waiting_for: dict[str, int]
     """For each member, the unavailable partitions that wait for it. A partition may wait for one of several."""
     copying: dict[str, int]
@@ -548,6 +583,10 @@ Activity = TypedDict(
 class Cluster(TypedDict):
     node: str
     """The node that answers."""
+    cluster_id: NotRequired[str]
+    """The cluster ID, as 16 hex digits. Absent until this node belongs to a cluster."""
+    bootstrap: NotRequired[ClusterBootstrap]
+    """What the first bootstrap is waiting for. Absent if it is not waiting."""
     digest: str
     """A fingerprint of the ring. Nodes with equal digests agree about every user."""
     sessions: int
@@ -560,7 +599,15 @@ class Cluster(TypedDict):
     majority: bool
     """Whether this node has a majority of the voters. Without one it stores nothing."""
     absent: list[str]
-    """The members of the partition map that are not live."""
+    """The members of the partition map that are not live, and removed ones that a partition still needs."""
+    missing_directories: NotRequired[list[str]]
+    """Running nodes whose previous data directory the cluster is waiting for. Absent if there is none."""
+    conflicts: NotRequired[list[ClusterConflict]]
+    """Peers that were rejected in the last 30 s. Absent if there is none."""
+    forced_out: NotRequired[bool]
+    """`true` if the cluster has continued without this node's data directory. Absent otherwise."""
+    accepted_losses: NotRequired[list[AcceptedLoss]]
+    """The last 64 losses that operators accepted, oldest first. Absent if there is none."""
     partitions: Partitions
     members: list[Member]
     failed_seeds: NotRequired[list[FailedSeed]]

@@ -351,6 +351,26 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/v1/cluster/bootstrap": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Bootstraps a new cluster without waiting for missing seeds
+         * @description Use it only if none of the missing nodes has the data of an existing cluster. It does nothing if the node already belongs to a cluster. The call waits for up to 2 s; retry until it returns 200.
+         */
+        post: operations["bootstrap"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/v1/cluster/members/{member}": {
         parameters: {
             query?: never;
@@ -363,7 +383,7 @@ export interface paths {
         post?: never;
         /**
          * Takes a node out of the cluster
-         * @description A live member drains and stops. An absent one is removed from the partition map. The call waits for up to 2 s; repeat it until `state` is `gone`.
+         * @description A live member drains and stops. An absent one is removed from the partition map. The call waits for up to 2 s; retry until it returns 200. With `accept_loss` or `force`, a running node stays a member, and only its missing data directories are given up.
          */
         delete: operations["removeNode"];
         options?: never;
@@ -497,6 +517,16 @@ export interface paths {
 export type webhooks = Record<string, never>;
 export interface components {
     schemas: {
+        AcceptedLoss: {
+            node: string;
+            /**
+             * Format: int64
+             * @description When it was accepted, in milliseconds since the Unix epoch.
+             */
+            ts: number;
+            /** @description The partitions that may have had a replica there. */
+            partitions: number;
+        };
         /** @description Something that has happened to a message or a session, as operators get it. */
         Activity: {
             /**
@@ -550,6 +580,10 @@ export interface components {
          * @enum {string}
          */
         Alerts: "all" | "mentions" | "none";
+        Bootstrap: {
+            /** @description Absent until the cluster exists. */
+            cluster_id?: string;
+        };
         Closed: {
             user: string;
             /**
@@ -561,6 +595,15 @@ export interface components {
         Cluster: {
             /** @description The node that answers. */
             node: string;
+            /** @description The cluster ID, as 16 hex digits. Absent until this node belongs to a cluster. */
+            cluster_id?: string;
+            /** @description What the first bootstrap is waiting for. Absent if it is not waiting. */
+            bootstrap?: {
+                /** @description The seed addresses that have not responded. */
+                missing_seeds: string[];
+                /** @description How many more nodes `--min-members` requires. */
+                missing_members: number;
+            };
             /** @description A fingerprint of the ring. Nodes with equal digests agree about every user. */
             digest: string;
             /** Format: int64 */
@@ -573,14 +616,33 @@ export interface components {
             voters: string[];
             /** @description Whether this node has a majority of the voters. Without one it stores nothing. */
             majority: boolean;
-            /** @description The members of the partition map that are not live. */
+            /** @description The members of the partition map that are not live, and removed ones that a partition still needs. */
             absent: string[];
+            /** @description Running nodes whose previous data directory the cluster is waiting for. Absent if there is none. */
+            missing_directories?: string[];
+            /** @description Peers that were rejected in the last 30 s. Absent if there is none. */
+            conflicts?: components["schemas"]["ClusterConflict"][];
+            /** @description `true` if the cluster has continued without this node's data directory. Absent otherwise. */
+            forced_out?: boolean;
+            /** @description The last 64 losses that operators accepted, oldest first. Absent if there is none. */
+            accepted_losses?: components["schemas"]["AcceptedLoss"][];
             partitions: components["schemas"]["Partitions"];
             members: components["schemas"]["Member"][];
             /** @description Seeds that do not answer this node. Absent if there is none. */
             failed_seeds?: components["schemas"]["FailedSeed"][];
             /** @description What an operator should correct, such as uneven zones, in sentences for people. Absent if there is nothing. */
             warnings?: string[];
+        };
+        ClusterConflict: {
+            node: string;
+            /** @description Its peer address, or only its IP address if it was the caller. */
+            address: string;
+            cluster_id: string;
+            /**
+             * @description `diverged`: both sides have continued the same cluster separately. `forced_out`: the cluster has continued without the data directory of that node, or of this one.
+             * @enum {string}
+             */
+            reason: "other_cluster" | "diverged" | "forced_out";
         };
         Compacted: {
             /** @description The ids of the nodes that are done, sorted. A node that is down is not among them. */
@@ -682,6 +744,11 @@ export interface components {
             share: number;
             /** Format: int64 */
             under_replicated: number;
+            /**
+             * @description `failed` if the disk is full, hung or reports errors. Absent without a data directory.
+             * @enum {string}
+             */
+            disk?: "ok" | "failed";
         };
         MemberCount: {
             room: string;
@@ -779,7 +846,7 @@ export interface components {
         NodeRemoval: {
             member: string;
             /**
-             * @description `gone`: the node is no member, or has never been one.
+             * @description `gone`: the node is not a member. With `accept_loss` or `force`, a running node is `absent` while its previous data directory is missing.
              * @enum {string}
              */
             state: "live" | "leaving" | "absent" | "gone";
@@ -799,6 +866,8 @@ export interface components {
             total: number;
             /** @description Partitions without a live owner that is in sync. */
             unavailable: number;
+            /** @description Partitions without an in-sync replica on a running node. They can lose data if the absent nodes and the missing directories are given up. */
+            at_risk: number;
             /** @description For each member, the unavailable partitions that wait for it. A partition may wait for one of several. */
             waiting_for: {
                 [key: string]: number;
@@ -3132,14 +3201,88 @@ export interface operations {
             };
         };
     };
+    bootstrap: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description The node belongs to a cluster */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Bootstrap"];
+                };
+            };
+            /** @description The bootstrap has not finished yet */
+            202: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Bootstrap"];
+                };
+            };
+            /** @description `bad_request`: a name, a parameter or a field is wrong or unknown, or the call takes no body and has one */
+            400: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Fault"];
+                };
+            };
+            /** @description `not_allowed`: the node has API keys, and the request has no valid one. `WWW-Authenticate` is `Bearer` */
+            401: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Fault"];
+                };
+            };
+            /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
+            403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Fault"];
+                };
+            };
+            /** @description `unreachable`: this node has not found its cluster yet. Also if this node has stood still, and has not begun the call */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Fault"];
+                };
+            };
+            /** @description `unknown`: this node has stood still during the call; repeat it */
+            504: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Fault"];
+                };
+            };
+        };
+    };
     removeNode: {
         parameters: {
             query?: {
                 /** @description Only report, and change nothing. */
                 dry_run?: boolean;
-                /** @description Remove an absent member although it has the only in-sync copies of some partitions. */
+                /** @description Give up an absent member, or the missing data directory of a running one, even if it has the only in-sync replicas of some partitions. That directory cannot rejoin afterwards. */
                 accept_loss?: boolean;
-                /** @description Remove an absent member also without a majority. Includes `accept_loss`. Only for a node that has ended. */
+                /** @description Like `accept_loss`, but also works without a quorum. */
                 force?: boolean;
             };
             header?: never;
@@ -3151,7 +3294,7 @@ export interface operations {
         };
         requestBody?: never;
         responses: {
-            /** @description The node is no member, or this was a dry run */
+            /** @description The removal is complete, or this was a dry run */
             200: {
                 headers: {
                     [name: string]: unknown;
@@ -3223,7 +3366,7 @@ export interface operations {
                     "application/json": components["schemas"]["Fault"];
                 };
             };
-            /** @description `unknown`: the member has not answered, and is not known to be down; repeat the call. Also if this node has stood still during the call; repeat it */
+            /** @description `unknown`: the member has not answered, and is not known to be down; retry. Also if this node has stood still during the call; repeat it */
             504: {
                 headers: {
                     [name: string]: unknown;

@@ -240,6 +240,10 @@ class AsyncBackend:
         """Returns the cluster as one node sees it."""
         return await self._json(types.Cluster, Call("GET", path("cluster")))
 
+    async def bootstrap(self) -> types.Bootstrap:
+        """Bootstraps a new cluster without waiting for missing seeds. Retry until `cluster_id` is set."""
+        return await self._json(types.Bootstrap, Call("POST", path("cluster", "bootstrap")))
+
     async def remove_node(self, member: str, **query: Unpack[types.RemoveNodeParametersQuery]) -> types.NodeRemoval:
         """Takes a node out of the cluster. Call it again until `state` is `gone`."""
         return await self._json(types.NodeRemoval, Call("DELETE", path("cluster", "members", member), query))

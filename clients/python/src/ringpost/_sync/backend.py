@@ -237,6 +237,10 @@ class Backend:
         """Returns the cluster as one node sees it."""
         return self._json(types.Cluster, Call("GET", path("cluster")))
 
+    def bootstrap(self) -> types.Bootstrap:
+        """Bootstraps a new cluster without waiting for missing seeds. Retry until `cluster_id` is set."""
+        return self._json(types.Bootstrap, Call("POST", path("cluster", "bootstrap")))
+
     def remove_node(self, member: str, **query: Unpack[types.RemoveNodeParametersQuery]) -> types.NodeRemoval:
         """Takes a node out of the cluster. Call it again until `state` is `gone`."""
         return self._json(types.NodeRemoval, Call("DELETE", path("cluster", "members", member), query))
