@@ -68,6 +68,11 @@ impl ClusterIdentity {
             .is_some_and(|directory| self.forced_out.contains(&directory))
     }
 
+    fn has_losses_unknown_to(&self, other: &Self) -> bool {
+        let mut losses = self.forced_out.iter();
+        losses.any(|directory| !other.forced_out.contains(directory))
+    }
+
     /// Returns true if the other map has a generation that cannot be part of this map's history.
     fn disowns(&self, other: &Self) -> bool {
         other.generations.iter().any(|theirs| {
@@ -249,10 +254,14 @@ impl PeerFilter {
             Some(ConflictKind::OtherCluster)
         } else if self.is_forced_out || peer.excludes(peer) {
             Some(ConflictKind::ForcedOut)
-        } else if excludes != is_excluded {
-            // If each side has forced the other out, neither stops: they have diverged.
-            self.is_forced_out = is_excluded;
-            Some(ConflictKind::ForcedOut)
+        } else if excludes || is_excluded {
+            if own.has_losses_unknown_to(peer) && peer.has_losses_unknown_to(own) {
+                // Operators have overruled each side on the other, so neither can stop its peer.
+                Some(ConflictKind::Diverged)
+            } else {
+                self.is_forced_out = is_excluded;
+                Some(ConflictKind::ForcedOut)
+            }
         } else {
             (own.disowns(peer) || peer.disowns(own)).then_some(ConflictKind::Diverged)
         };

@@ -136,3 +136,22 @@ fn both_sides_agree_that_a_directory_was_forced_out() {
         assert_eq!((a.is_forced_out(), b.is_forced_out()), (false, is_out));
     }
 }
+
+#[test]
+fn sides_that_gave_each_other_up_stay_apart_and_keep_running() {
+    let side = |names, directory, lost| ClusterIdentity {
+        directory: Some(DirectoryId(directory)),
+        forced_out: vec![DirectoryId(lost)],
+        ..identity(1, names)
+    };
+    let majority = side(&[1], 2, 1);
+    // Directory 3 joined the minority after the split.
+    for minority in [side(&[1, 2], 1, 2), side(&[1, 2], 3, 2)] {
+        for (own, peer) in [(&majority, &minority), (&minority, &majority)] {
+            let mut filter = filter(own);
+            let result = meet(&mut filter, "b", peer, Relation::Seed);
+            assert_eq!(result, Err(ConflictKind::Diverged.into()));
+            assert!(!filter.is_forced_out());
+        }
+    }
+}
