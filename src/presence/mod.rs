@@ -206,6 +206,10 @@ impl<S: SessionHandle> Presence<S> {
         }
         for room in self.mirrors.take_due(ctx.now) {
             let owner = ctx.owner_of(&StreamKey::Room(room.clone()));
+            if !ctx.links.is_connected(owner) {
+                self.mirrors.reconcile(ctx.now, &room, None);
+                continue;
+            }
             let request = Request::Ask(Question::AnnouncedUsers(room.clone()));
             let request = PeerRequest::new(ctx, owner, request, Some(Awaited::Roster(room)));
             self.effects.push(Effect::Request(request));

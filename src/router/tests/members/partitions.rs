@@ -119,6 +119,7 @@ fn a_session_that_has_missed_its_addition_can_retry() {
     let mut chat = Chat::new();
     let session = chat.connect();
     assert_eq!(chat.say(&session, 1), "not_allowed");
+    chat.pair.drops = |request| matches!(request, Request::Deliver(_) | Request::Announce(_));
     let change = chat.write(&adding(&chat.user, Rights::ReadWrite));
     chat.pair.run(SECOND);
     assert_eq!(session.member_status(&chat.room), MemberStatus::NoMember);
