@@ -482,7 +482,7 @@ impl Driver {
         match router.stats().count_streams_with_data() {
             0 => tracing::info!(%node, cluster_id, "{line}"),
             streams => {
-                tracing::warn!(%node, cluster_id, streams, "{line}: it gives up the inboxes and rooms in its memory")
+                tracing::warn!(%node, cluster_id, streams, "{line}: it gives up the inboxes and rooms in its memory");
             }
         }
         self.affiliation.reset();

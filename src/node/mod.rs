@@ -679,7 +679,7 @@ async fn log_two_voters(node: NodeId, mut standings: watch::Receiver<Standing>) 
         tokio::time::sleep(TWO_VOTERS_GRACE).await;
         if has_two(&standings.borrow()) {
             tracing::info!(%node,
-                "a cluster of two accepts no writes while either node is down: it takes three to survive that");
+                "a cluster of two accepts no writes without both nodes: it takes three to survive a failure");
         }
         drop(standings.wait_for(|standing| !has_two(standing)).await);
     }

@@ -462,9 +462,9 @@ impl GossipPool {
             if peer.packets.is_closed() {
                 peer.packets = carry(peer.client.clone());
             }
-            peer.packets.try_send(packet)
+            peer.packets.try_send(packet).is_ok()
         });
-        if !matches!(sent, Ok(Ok(()))) {
+        if !matches!(sent, Ok(true)) {
             self.gate.router.counters().gossip_dropped.add();
         }
     }

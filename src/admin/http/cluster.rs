@@ -15,6 +15,7 @@ use crate::ring::view::{DiskState, MemberState};
 use crate::router::Topology;
 
 #[derive(Serialize, ToSchema)]
+#[expect(clippy::struct_field_names, reason = "the field names are the API")]
 struct Cluster<'a> {
     /// The node that answers.
     node: &'a str,

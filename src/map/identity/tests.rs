@@ -150,7 +150,7 @@ fn sides_that_gave_each_other_up_stay_apart_and_keep_running() {
         for (own, peer) in [(&majority, &minority), (&minority, &majority)] {
             let mut filter = filter(own);
             let result = meet(&mut filter, "b", peer, Relation::Seed);
-            assert_eq!(result, Err(ConflictKind::Diverged.into()));
+            assert_eq!(result, Err(Rejection::Conflict(ConflictKind::Diverged)));
             assert!(!filter.is_forced_out());
         }
     }
