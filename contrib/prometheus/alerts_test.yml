@@ -201,3 +201,6 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 6m
         exp_samples: []
+    alert_rule_test:
+      # A conflict with a node that then joins lasts 30 s.
+      - { eval_time: 30s, alertname: RingpostClusterConflict, exp_alerts: [] }

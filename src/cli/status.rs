@@ -228,13 +228,13 @@ fn shown(cluster: &Value, asked: &str) -> String {
     let id = cluster["cluster_id"]
         .as_str()
         .map(|id| format!("cluster   {id}"));
-    let note = "note      a cluster of two accepts no writes while either node is down";
+    let caveat = "note      a cluster of two accepts no writes while either node is down";
     let lines = id
         .into_iter()
         .chain(incidents(cluster))
         .chain(availability(cluster))
         .chain(advice(cluster, asked))
-        .chain((voters.len() == 2).then(|| note.to_owned()));
+        .chain((voters.len() == 2).then(|| caveat.to_owned()));
     parts.extend(lines.map(|line| printable(&line)));
     for failed in &failed_seeds {
         let [seed, reason] = ["seed", "reason"].map(|field| printable(&text(&failed[field])));
