@@ -354,10 +354,14 @@ impl Rig {
         let held = |&node: &usize| self.ledger.bodies(&self.users_on(&[node]));
         let held: Vec<_> = removed.iter().map(held).collect();
         self.accept_loss(survivors);
+        // Each node finds out separately, and until then accepts the writes that others forward.
+        wait("all removed nodes report that they have stopped", || {
+            removed.iter().all(|&node| {
+                let view = self.view(node);
+                view["forced_out"] == true && view["majority"] == false && !self.is_ready(node)
+            })
+        });
         for &node in removed {
-            wait("the removed node reports that it was forced out", || {
-                self.view(node)["forced_out"] == true && !self.is_ready(node)
-            });
             let failed = self.ledger.write(self.node(node).admin, &all_users());
             assert_eq!(failed, all_users(), "a forced-out node accepts writes");
         }
