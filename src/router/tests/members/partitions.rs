@@ -127,10 +127,16 @@ fn a_session_that_has_missed_its_addition_can_retry() {
 
     chat.pair.is_silent = true;
     assert_eq!(chat.say(&session, 0), "unreachable");
-    for kind in ["join", "history", "presence"] {
-        let room = chat.room.as_str();
-        chat.request(&session, json!({"type": kind, "room": room}));
-        assert_eq!(values(&session, "/error/code"), ["unreachable"], "{kind}");
+    let room = chat.room.as_str();
+    let requests = [
+        json!({"type": "join", "room": room}),
+        json!({"type": "history", "stream": format!("room:{room}")}),
+        json!({"type": "presence", "room": room}),
+    ];
+    for request in requests {
+        chat.request(&session, request.clone());
+        let codes = values(&session, "/error/code");
+        assert_eq!(codes, ["unreachable"], "{request}");
     }
 
     reconnect(&mut chat.pair);
