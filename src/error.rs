@@ -240,7 +240,7 @@ impl Outcome {
     }
 }
 
-/// The WebSocket close codes that a node sends. Of 4000 to 4999, clients reconnect (with jitter) after codes below
+/// The WebSocket close codes that a node sends. Clients reconnect (with jitter) after codes below
 /// 4500, and do not after the others.
 ///
 /// With the feature `server`, `CloseCode::value_variants()` lists all.
@@ -302,9 +302,10 @@ pub const fn close_code_is_valid(code: u16) -> bool {
     matches!(code, 1000..=1003 | 1007..=1014 | 3000..=4999)
 }
 
-/// Returns true if a client should reconnect after this code; 1005 is a close without a code, 1006 no close at all.
+/// Returns true if a client should reconnect after this code. Only the codes from 4500 on are
+/// final: a proxy can send any standard code on its own.
 pub const fn close_means_reconnect(code: u16) -> bool {
-    matches!(code, 1001 | 1006 | 1012 | 1013 | 3000..=4499)
+    code < 4500
 }
 
 /// Why a running node has ended by itself.

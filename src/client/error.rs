@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use super::address::Target;
+use crate::error::close_means_reconnect;
 
 /// Why a connection failed. A client that ends with such an error does not reconnect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -26,7 +27,8 @@ pub enum Error {
     /// The node did not send its welcome in time.
     #[error("{node} did not answer within {after:?}")]
     Timeout { node: Target, after: Duration },
-    /// The server is not a Ringpost node, speaks another protocol, or redirects without end.
+    /// The server is not a Ringpost node, speaks another protocol, or redirects without end. This
+    /// includes a gateway's own 400, 401 or 403.
     #[error("{node} {reason}")]
     Strange {
         node: Target,
@@ -73,6 +75,15 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns whether a node has rejected the client, so that a retry would end in the same way.
+    pub(super) fn is_final(&self) -> bool {
+        match self {
+            Self::Refused { status, .. } => matches!(status, 400 | 401 | 403),
+            Self::Closed { code, .. } => !close_means_reconnect(*code),
+            _ => false,
+        }
+    }
+
     /// Creates the error for an answer that a Ringpost node would never give.
     pub(super) fn strange(node: &Target, reason: impl Into<String>) -> Self {
         let (node, reason) = (node.clone(), reason.into());

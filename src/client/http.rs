@@ -25,7 +25,7 @@ use super::address::Target;
 use super::error::Error;
 use crate::net::tls::{self, Advice, RootCertificates, Socket};
 use crate::util::json::parse_value;
-use crate::websocket::upgrade::{SUBPROTOCOL_JSON, accept};
+use crate::websocket::upgrade::{CLOSE_CODE_HEADER, SUBPROTOCOL_JSON, accept};
 
 /// Maximum size of an answer's body, in bytes. The cluster view of 1,000 members has about 200 KiB.
 const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -142,8 +142,22 @@ async fn redirect(target: &Target, response: Response<Incoming>) -> Result<Strin
     let location = location.and_then(|url| url.to_str().ok());
     let url = value["url"].as_str().or(location);
     let url = url.filter(|_| head.status.is_redirection());
-    let url = url.ok_or_else(|| refused(target, &head, &body))?;
+    let url = url.ok_or_else(|| handshake_error(target, &head, &body))?;
     Ok(url.to_owned())
+}
+
+/// Describes a failed handshake. A status that would end the client counts as a rejection only if
+/// a node has marked it as its own.
+fn handshake_error(target: &Target, head: &Head, body: &[u8]) -> Error {
+    let error = refused(target, head, body);
+    match &error {
+        Error::Refused { answer, .. }
+            if error.is_final() && !head.headers.contains_key(CLOSE_CODE_HEADER) =>
+        {
+            Error::strange(target, format!("answered {answer} (not from a node)"))
+        }
+        _ => error,
+    }
 }
 
 /// Describes an unexpected answer in one line: its status and the message in its body.
@@ -269,5 +283,21 @@ mod tests {
         };
         assert_eq!(wait_of("3"), Some(Duration::from_secs(3)));
         assert_eq!(wait_of("Fri, 31 Dec 1999 23:59:59 GMT"), None);
+    }
+
+    #[test]
+    fn only_a_status_that_a_node_has_marked_is_final() {
+        let is_final = |response: hyper::http::response::Builder| {
+            let (head, ()) = response.body(()).unwrap().into_parts();
+            let body = br#"{"error":{"code":"not_allowed","message":"no"}}"#;
+            handshake_error(&"a:1".parse().unwrap(), &head, body).is_final()
+        };
+        for status in [200, 302, 400, 401, 403, 404, 407, 426, 451, 500, 511] {
+            assert!(!is_final(Response::builder().status(status)), "{status}");
+        }
+        for (status, code) in [(400, 4500), (401, 4501), (403, 4503)] {
+            let response = Response::builder().status(status);
+            assert!(is_final(response.header(CLOSE_CODE_HEADER, code)));
+        }
     }
 }

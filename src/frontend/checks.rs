@@ -16,6 +16,8 @@ pub(super) const STARTING: &str =
     "this node has not found its cluster yet: try another, or again in a second";
 const STOPPING: &str = "this node is about to stop: try another";
 const OVERLOADED: &str = "this node has more logins than it can handle: try again later";
+/// Response headers that a page of another origin may read.
+const EXPOSED_HEADERS: &str = "Retry-After, Ringpost-Close-Code";
 /// Longest `Origin` in the log, in characters.
 const ORIGIN_CHARS_MAX: usize = 128;
 
@@ -89,7 +91,7 @@ impl Admitted {
                 &mut response,
                 &[
                     ("access-control-allow-origin", &origin),
-                    ("access-control-expose-headers", "Retry-After"),
+                    ("access-control-expose-headers", EXPOSED_HEADERS),
                     ("vary", "Origin"),
                 ],
             );

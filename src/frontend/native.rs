@@ -112,10 +112,9 @@ async fn websocket(client: &Admitted, head: &Parts) -> Result<Answer, Rejection>
         Err(refused) if refused.status == 503 || !refuses_in_frames => return Err(refused),
         Err(refused) => {
             client.count_refusal(&refused);
-            let (code, close) = match refused.status {
-                401 => (ErrorCode::NotAllowed, CloseCode::Unauthorized),
-                403 => (ErrorCode::NotAllowed, CloseCode::NotAllowed),
-                _ => (ErrorCode::RateLimited, CloseCode::TryLater),
+            let (code, close) = match refused.final_close_code() {
+                Some(close) => (ErrorCode::NotAllowed, close),
+                None => (ErrorCode::RateLimited, CloseCode::TryLater),
             };
             let close = Close::new(close.number(), &refused.message);
             let mut refusal = Refusal::new(code, refused.message);

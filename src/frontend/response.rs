@@ -8,6 +8,7 @@ use http_body_util::{Either, Full};
 use hyper::{Response, StatusCode};
 
 use crate::websocket::handshake::{self, Rejection, set_headers};
+use crate::websocket::upgrade::CLOSE_CODE_HEADER;
 
 /// The header of a response in plain text.
 pub(super) const TEXT: (&str, &str) = ("content-type", "text/plain; charset=utf-8");
@@ -24,7 +25,13 @@ pub(super) fn rejected(rejection: Rejection) -> Response<Body> {
     // After a bad handshake the connection is not read any further.
     let (status, close) = (rejection.status, [TEXT, ("connection", "close")]);
     let headers = [&close, handshake::headers_of(status)].concat();
-    response(status, &headers, rejection.message + "\n")
+    let final_code = rejection.final_close_code();
+    let mut response = response(status, &headers, rejection.message + "\n");
+    if let Some(code) = final_code {
+        let headers = response.headers_mut();
+        headers.insert(CLOSE_CODE_HEADER, code.number().into());
+    }
+    response
 }
 
 /// Tells a browser which requests a page of another origin may send.

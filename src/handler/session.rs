@@ -92,7 +92,8 @@ impl Connection {
     }
 
     /// Closes the connection after its queued messages. Returns false if it was already closing. The reason is cut to
-    /// the size that a Close frame allows.
+    /// the size that a Close frame allows. Clients reconnect unless the code is 4500 or higher, so
+    /// use [`CloseCode::Disconnected`] to send one away.
     pub fn close(&self, code: CloseCode, reason: &str) -> bool {
         self.close_as(code.number(), reason)
     }

@@ -6,6 +6,10 @@ use hyper::header::{HeaderValue, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WE
 /// The subprotocol of JSON text messages, and the default.
 pub const SUBPROTOCOL_JSON: &str = "ringpost.v1.json";
 
+/// Marks an HTTP response as a node's own final rejection, and contains the equivalent close code.
+/// The status alone proves nothing, because a gateway may send any status.
+pub(crate) const CLOSE_CODE_HEADER: &str = "ringpost-close-code";
+
 /// Returns the `Sec-WebSocket-Accept` for a key (RFC 6455, 4.2.2). fastwebsockets
 /// computes it only as part of an upgrade, so this makes a dummy request.
 ///

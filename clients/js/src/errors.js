@@ -68,7 +68,8 @@ export const broken = ({ host }, what) => new RingpostError("broken", `${host} $
 export const outcomeUnknown = ({ message }, kind) => refusal({ message: `perhaps delivered: ${message}`, retry: kind !== "call" });
 
 /**
- * Returns whether the client reconnects after this close code.
+ * Returns whether the client reconnects after this close code. A gateway can send any standard
+ * code, so only Ringpost's own codes from 4500 on are final.
  * @param {number} code
  */
-export const isReconnect = (code) => code < 4500 && ![1000, 1002, 1007, 1009, 1011].includes(code);
+export const isReconnect = (code) => code < 4500;

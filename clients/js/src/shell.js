@@ -104,8 +104,8 @@ export function createShell(settings, events) {
       const credentials = settings.tokenless ? "include" : "omit";
       const answer = await fetch(url, { headers, signal: link.abort.signal, cache: "no-store", credentials });
       const text = await answer.text();
-      // 400, 401 and 403 correspond to the close codes 4500, 4501 and 4503. A retry would not help.
-      const code = CLOSE_NAMES[answer.status + 4100];
+      // Only a node sends this header. A status without it may be a gateway's, and is not final.
+      const code = CLOSE_NAMES[Number(answer.headers.get("ringpost-close-code"))];
       if (code) throw new RingpostError(code, `${link.host} answered ${answer.status}: ${text.slice(0, 200).trim()}`);
       if (answer.ok) to = JSON.parse(text).url;
       // The node may refuse only lookups, so the client still connects. But scripts cannot see the header of a handshake.
@@ -137,8 +137,9 @@ export function createShell(settings, events) {
       // `close`, which is then ignored.
       socket.onerror = (/** @type {any} */ { message = "" }) => link.since || socket.onclose({ code: 1006, reason: message });
     } catch (error) {
-      // The platform would refuse this URL again, for example `ws:` from a page with TLS.
-      refused(link, asError(error, "unsupported", false));
+      // The platform would reject a configured URL again, for example `ws:` from a page with TLS.
+      // Any other URL may have come from a gateway.
+      refused(link, asError(error, "unsupported", !given));
     }
   }
 

@@ -119,8 +119,8 @@ describe("connecting", () => {
   });
 
   it("the close code decides whether the client reconnects", () => {
-    const final = [1000, 1002, 1007, 1009, 1011, 4500, 4501, 4503, 4509, 4510, 4511, 4999];
-    const passing = [1001, 1006, 1012, 1013, 4000, 4307, 4408, 4413, 4429, 4499];
+    const final = [4500, 4501, 4503, 4509, 4510, 4511, 4999];
+    const passing = [1000, 1001, 1002, 1005, 1006, 1007, 1008, 1009, 1011, 1012, 1013, 4000, 4307, 4408, 4413, 4429, 4499];
     for (const code of [...final, ...passing]) {
       const script = scripted();
       script.closed(script.connect(), code);

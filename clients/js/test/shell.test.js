@@ -29,6 +29,7 @@ async function opened(options, locate = {}) {
 }
 
 const welcome = { type: "welcome", user: "alice", session: "s", node: "n2", heartbeat_ms: 25_000 };
+const UNAUTHORIZED = { status: 401, headers: { "ringpost-close-code": "4501" } };
 
 describe("tokens", () => {
   it("go to /locate in a header, and the ticket in its answer is used to connect", async () => {
@@ -170,7 +171,7 @@ describe("tokens", () => {
   });
 
   it("end the client if they are refused, even if it does not follow redirects", async () => {
-    const { client, fetches, sockets } = await opened({ token: "bad", followRedirects: false }, { status: 401 });
+    const { client, fetches, sockets } = await opened({ token: "bad", followRedirects: false }, UNAUTHORIZED);
     await within("the end", assert.rejects(client.ready, { code: "unauthorized" }));
     assert.deepEqual([fetches.length, sockets.length], [1, 0]);
   });
@@ -202,7 +203,7 @@ describe("tokens", () => {
   });
 
   it("end the client if they are refused and the token is a string", async () => {
-    const { client } = await opened({ token: "bad" }, { status: 401, body: "the token has expired" });
+    const { client } = await opened({ token: "bad" }, { ...UNAUTHORIZED, body: "the token has expired" });
     const error = await within("the end", client.ready.catch((error) => error));
     assert.deepEqual([error.code, error.definite], ["unauthorized", true]);
     assert.match(error.message, /n1:1 answered 401: .*expired/);
@@ -211,7 +212,7 @@ describe("tokens", () => {
 
   it("are requested once more after a refusal, with the reason", async () => {
     const reasons = [];
-    const { client } = await opened({ token: ({ reason }) => `t${reasons.push(reason)}` }, { status: 401 });
+    const { client } = await opened({ token: ({ reason }) => `t${reasons.push(reason)}` }, UNAUTHORIZED);
     await within("the end", assert.rejects(client.ready, { code: "unauthorized" }));
     assert.deepEqual(reasons, ["connect", "refused"]);
   });
@@ -327,6 +328,16 @@ describe("a client", () => {
     }
     const { client } = await opened({ user: "alice", WebSocket }, { status: 0 });
     await within("the end", assert.rejects(client.ready, { code: "unsupported", message: /insecure/ }));
+  });
+
+  it("continues if the platform rejects a URL from /locate, which may be a gateway's", async () => {
+    const { WebSocket: Fake, sockets } = fakePlatform();
+    function WebSocket(url, protocols) {
+      if (url.includes("portal")) throw new Error("a blocked port");
+      return new Fake(url, protocols);
+    }
+    await opened({ user: "alice", WebSocket }, { body: { url: "http://portal:25/login" } });
+    assert.match((await until("a socket", () => sockets[0])).url, /^ws:\/\/n1:1\//);
   });
 
   it("reports the possible reason of a failed connection", async () => {

@@ -31,7 +31,7 @@ use super::messages::{Entry, Event, Message, Position, Stats, room_of};
 use super::messages::{Redirect, Reply, ServerMessage, Welcome, parse};
 use super::options::Options;
 use super::requests::{Request, RoomToJoin, id_from};
-use crate::error::{CloseCode, close_means_reconnect};
+use crate::error::CloseCode;
 use crate::id::ANONYMOUS_PREFIX;
 use crate::util::backoff::Backoff;
 use catch_up::CatchUp;
@@ -45,6 +45,8 @@ use surrogates::SplitSurrogates;
 const REDIRECTS_MAX: u8 = 5;
 /// A new client keeps trying for this long while a load balancer answers 502 to 504, as it does while its nodes restart.
 const GATEWAY_PATIENCE: Duration = Duration::from_secs(5);
+/// A connection that lasts this long resets the backoff, however it ends.
+const STABLE: Duration = Duration::from_secs(10);
 const REPLACED: u16 = CloseCode::Replaced.number();
 /// After a move, the old connection is read for at least this long, for messages in flight.
 const LINGER_MIN: Duration = Duration::from_millis(500);
@@ -262,6 +264,11 @@ pub struct Machine {
     /// Number of permanent refusals in a row. The client ends when each of `nodes` has refused it.
     refusals: usize,
     backoff: Backoff,
+    /// Time of the last welcome.
+    welcomed_at: Instant,
+    /// The last connection was closed soon after its welcome, for a reason that may recur, such as
+    /// a pending message that a gateway finds too large. The next welcome keeps the backoff.
+    is_flapping: bool,
     /// Nodes that refused a handshake with a time to retry, and the earliest time for the next attempt at each.
     busy: HashMap<Authority, Instant>,
     /// Time to try the next node. `None` while there is a trial.
@@ -327,6 +334,8 @@ impl Machine {
             tried: 0,
             refusals: 0,
             backoff: Backoff::spread(min, first, max),
+            welcomed_at: now,
+            is_flapping: false,
             busy: HashMap::new(),
             retry_at: Some(now),
             attempt: None,
@@ -596,7 +605,10 @@ impl Machine {
         if let Some(user) = welcome.user {
             self.user = user;
         }
-        self.backoff.reset();
+        self.welcomed_at = now;
+        if !self.is_flapping {
+            self.backoff.reset();
+        }
         let heartbeat = (welcome.heartbeat_ms).map_or(HEARTBEAT, Duration::from_millis);
         trial.heartbeat = heartbeat.clamp(Duration::from_millis(1), WAIT_MAX);
         trial.message_bytes_max = welcome.max_message_bytes.unwrap_or(usize::MAX);
@@ -1181,7 +1193,7 @@ impl Machine {
         // A failure after a redirect says nothing about the program's nodes: the ticket
         // may be used up, or the redirect was out of date.
         let is_given = redirects == 0;
-        let is_refused = is_given && is_final(&error);
+        let is_refused = is_given && error.is_final();
         self.refusals = if is_refused { self.refusals + 1 } else { 0 };
         let is_busy = is_given
             && matches!(&error, Error::Refused { status, .. } if (502..=504).contains(status))
@@ -1208,9 +1220,15 @@ impl Machine {
     fn connection_lost(&mut self, now: Instant, error: Error) {
         // "Replaced" is final, unless a trial is under way: the newer session may then be our own.
         let is_replaced = matches!(error, Error::Closed { code: REPLACED, .. });
-        if is_final(&error) && !(is_replaced && self.trial.is_some()) {
+        if error.is_final() && !(is_replaced && self.trial.is_some()) {
             return self.finish(error);
         }
+        let is_stable = now.saturating_duration_since(self.welcomed_at) >= STABLE;
+        if is_stable {
+            self.backoff.reset();
+        }
+        // The codes from 1012 on come from nodes that restart, or that name their reason.
+        self.is_flapping = !is_stable && matches!(error, Error::Closed { code: ..1012, .. });
         // If a redirect is waiting for its time, follow it now.
         self.start_move(now);
         if let Some(current) = self.current.take() {
@@ -1514,15 +1532,4 @@ impl Machine {
 fn encode_join(id: &str, room: &str, since: Option<&Position>) -> Vec<u8> {
     let room = RoomToJoin { room, since };
     Request::Join { id, room }.encode()
-}
-
-/// Returns whether another attempt would end in the same way.
-fn is_final(error: &Error) -> bool {
-    match error {
-        Error::Refused { status, .. } => {
-            matches!(status, 400..=499) && !matches!(status, 408 | 425 | 429)
-        }
-        Error::Closed { code, .. } => !close_means_reconnect(*code),
-        _ => false,
-    }
 }

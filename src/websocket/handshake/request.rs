@@ -3,6 +3,8 @@
 use hyper::HeaderMap;
 use hyper::header::AsHeaderName;
 
+use crate::error::CloseCode;
+
 /// An error response to a request on the client port.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
@@ -17,6 +19,16 @@ impl Rejection {
         Self {
             status,
             message: message.into(),
+        }
+    }
+
+    /// Returns the equivalent close code if the client should not retry.
+    pub(crate) fn final_close_code(&self) -> Option<CloseCode> {
+        match self.status {
+            400 => Some(CloseCode::NotTheProtocol),
+            401 => Some(CloseCode::Unauthorized),
+            403 => Some(CloseCode::NotAllowed),
+            _ => None,
         }
     }
 }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::thread;
 
 /// A node's answer to a ticket that was used before, or that an earlier process of the node has issued.
-pub const UNAUTHORIZED: &str = "HTTP/1.1 401 Unauthorized\r\n";
+pub const UNAUTHORIZED: &str = "HTTP/1.1 401 Unauthorized\r\nRingpost-Close-Code: 4501\r\n";
 
 /// Starts a server at this IP address. Each connection gets one answer and then ends. With an empty answer, the
 /// connection ends without a response.

@@ -312,6 +312,24 @@ async fn pings_are_answered_and_masked_frames_end_the_connection() {
 }
 
 #[tokio::test]
+async fn a_gateway_cannot_end_the_client_but_a_node_can() {
+    let server = Server::start().await;
+    let (client, mut first) = server.client(hasty("alice"), json!({})).await;
+    first.close(1000).await;
+    for status in ["400 No", "401 No", "403 No", "404 No", "200 OK"] {
+        server.accept().await.answer(status, "Server: vpn").await;
+    }
+    let node = server.accept().await;
+    node.answer("403 No", "Ringpost-Close-Code: 4503").await;
+    let end = event(&client, "the end", |event| match event {
+        Event::Ended(error) => Some(error),
+        _ => None,
+    })
+    .await;
+    assert!(matches!(end, Error::Refused { status: 403, .. }), "{end}");
+}
+
+#[tokio::test]
 async fn a_final_close_code_ends_the_client_and_fails_its_sends() {
     let server = Server::start().await;
     let (client, mut connection) = server.client(hasty("alice"), json!({})).await;

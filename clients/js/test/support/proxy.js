@@ -1,4 +1,4 @@
-// A TCP proxy that can cut connections or silently drop data.
+// A TCP proxy that can cut connections, silently drop data, or respond in place of the node.
 
 import { connect, createServer } from "node:net";
 
@@ -9,6 +9,7 @@ export class Proxy {
   target = 0;
   #isOpen = true;
   #isSilent = false;
+  #response;
   /** Number of accepted connections. */
   accepted = 0;
 
@@ -24,6 +25,8 @@ export class Proxy {
   #accept(client) {
     if (!this.#isOpen) return client.destroy();
     this.accepted += 1;
+    const response = this.#response;
+    if (response) return client.on("error", () => {}).once("data", () => client.end(response));
     const server = connect(this.target, "127.0.0.1");
     const pair = [client, server];
     this.#pairs.add(pair);
@@ -40,6 +43,17 @@ export class Proxy {
   /** Cuts all connections. */
   cut() {
     for (const socket of [...this.#pairs].flat()) socket.destroy();
+  }
+
+  /** Ends all connections with a Close frame. They must be idle WebSockets. */
+  close(code) {
+    for (const [client] of this.#pairs) client.end(Buffer.from([0x88, 2, code >> 8, code & 0xff]));
+  }
+
+  /** Cuts all connections and sends this HTTP response to new ones. `undefined` forwards them again. */
+  respond(response) {
+    this.#response = response;
+    if (response) this.cut();
   }
 
   /** Cuts all connections and refuses new ones. */

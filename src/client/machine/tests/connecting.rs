@@ -124,6 +124,23 @@ fn node_restarts_do_not_increase_the_wait() {
 }
 
 #[test]
+fn a_gateway_that_closes_each_connection_increases_the_wait_until_one_lasts() {
+    let (mut script, mut connection) = Script::welcomed(|_| {});
+    let mut longest = Duration::ZERO;
+    for _ in 0..10 {
+        script.closed(connection, 1009);
+        longest = longest.max(script.machine.next_deadline().unwrap() - script.now);
+        script.pass_to_deadline();
+        connection = script.connects_to("a:1");
+        script.welcome_at(connection, "e", 0);
+    }
+    assert!(longest > 5 * SECOND, "{longest:?}");
+    script.pass(10 * SECOND);
+    script.closed(connection, 1000);
+    assert!(script.machine.next_deadline().unwrap() - script.now <= SECOND);
+}
+
+#[test]
 fn a_connection_without_a_welcome_times_out() {
     let mut script = Script::of(&["a:1"], |_| {});
     let first = script.connects_to("a:1");
@@ -136,12 +153,14 @@ fn a_connection_without_a_welcome_times_out() {
 #[test]
 fn the_close_code_decides_whether_the_client_reconnects() {
     for (code, again) in [
-        (1000, false),
+        (1000, true),
         (1001, true),
-        (1002, false),
-        (1005, false),
+        (1002, true),
+        (1005, true),
         (1006, true),
-        (1009, false),
+        (1008, true),
+        (1009, true),
+        (1011, true),
         (1012, true),
         (1013, true),
         (4307, true),
@@ -188,7 +207,7 @@ fn after_a_lost_connection_the_client_resumes_through_its_own_nodes() {
 
 #[test]
 fn only_a_permanent_refusal_ends_the_client() {
-    for (status, again) in [(401, false), (404, false), (429, true), (503, true)] {
+    for (status, again) in [(401, false), (404, true), (429, true), (503, true)] {
         let (mut script, connection) = Script::welcomed(|_| {});
         script.broken(connection);
         script.pass_to_deadline();

@@ -480,7 +480,7 @@ fn a_full_queue_drops_notices_but_not_the_last_event() {
     for _ in 0..100 {
         script.text(first, r#"{"type":"news"}"#);
     }
-    script.closed(first, 1000);
+    script.closed(first, 4510);
     let events = script.events();
     assert_eq!(events.len(), 1 + NOTICES_AHEAD + 1);
     assert!(matches!(events.last(), Some(Event::Ended(_))));
