@@ -214,7 +214,7 @@ export interface Options {
   backoffMaxMs?: number;
   /** The client pings the node after this silence. Default: the node's setting, or 25000. */
   pingAfterMs?: number;
-  /** Maximum time for the answer to a ping. Default: 10000. */
+  /** Time for the reply to a ping. A large transfer on a slow link gets more. Default: 10000. */
   pongWithinMs?: number;
 }
 

@@ -27,6 +27,10 @@ const NORMAL_CLOSURE: u16 = 1000;
 const NO_STATUS: u16 = 1005;
 /// Maximum time to write the last texts, and again from sending Close to the end of the connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The client sends an unsolicited pong once it has received this many bytes, and at most once in
+/// this interval. A node waits 10 s for a sign of life by default.
+const KEEP_ALIVE_BYTES: usize = 16 * 1024;
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The state machine of a client, which its handles and its tasks share.
 #[derive(Debug)]
@@ -160,15 +164,23 @@ impl Shared {
     ) -> Option<time::Instant> {
         let (id, node, texts) = (attempt.id, &attempt.node, &mut attempt.texts);
         let report = |input| self.with(|machine| machine.handle(now(), id, input));
+        let (pings, pinged) = watch::channel(Bytes::new());
+        let (keep_alive, mut unanswered_bytes, mut answered_at) = (pings.clone(), 0, now());
         // A large message may take long to arrive, so any bytes count as a sign of life.
-        let heard = InspectReader::new(received.as_ref().chain(incoming), |bytes: &[u8]| {
+        let heard = InspectReader::new(received.as_ref().chain(incoming), move |bytes: &[u8]| {
             if !bytes.is_empty() {
                 report(Input::Heard);
+            }
+            // On a slow link the node's ping waits behind a backlog, so answer it in advance
+            // (RFC 6455, 5.5.3).
+            unanswered_bytes += bytes.len();
+            if unanswered_bytes >= KEEP_ALIVE_BYTES && now() >= answered_at + KEEP_ALIVE_INTERVAL {
+                (unanswered_bytes, answered_at) = (0, now());
+                keep_alive.send_modify(|_| {});
             }
         });
         let (reader, writer) =
             websocket::reader_and_writer(heard, outgoing, self.message_bytes_max);
-        let (pings, pinged) = watch::channel(Bytes::new());
         // Pinned, so that it can finish its frame when the reader has ended.
         let mut writing = pin!(writer.run(texts, pinged));
         // The writer may be blocked on a node that reads nothing. Give up on it a while

@@ -5,6 +5,7 @@
 // replies.
 
 import { broken, closedError, isReconnect, refusal, RingpostError } from "./errors.js";
+import { Heartbeat } from "./heartbeat.js";
 import { Link } from "./link.js";
 import { createRoute } from "./route.js";
 import { locateUrl, resolve, withQuery } from "./urls.js";
@@ -39,8 +40,6 @@ const STABLE_MS = 10_000;
 const LINGER_MIN_MS = 500;
 /** Maximum time for which the old connection is kept while a reply is missing that can only come there. */
 const LINGER_MAX_MS = 5_000;
-/** The client pings a node after this silence, unless the `welcome` gives another time. */
-const HEARTBEAT_MS = 25_000;
 /** Close code of a session that was replaced by a newer one of the same user. */
 const REPLACED = 4511;
 /** Close code of a node that restarts. */
@@ -64,21 +63,27 @@ export function createConnections(settings, host, session) {
   /** @type {Link | undefined} */
   let leaving;
   let redirects = 0;
+  /** Number of connections in a row that have timed out. */
+  let timeouts = 0;
 
   /** The next attempt also waits for the time that its node has named. */
   const nextTryAt = () => (retryAt < Infinity ? Math.max(retryAt, route.freeAt()) : retryAt);
 
   const leaveAt = () => (leaving ? (session.dependsOn(leaving) ? leaving.by : leaving.notBefore) : Infinity);
 
-  /** Scripts cannot see a node's WebSocket pings, so the client sends `ping` messages of its own after a silence. */
-  const beatAt = () => (current ? (current.answerBy ?? current.heard + current.quietMs) : Infinity);
+  const deadAt = () => current?.heartbeat?.deadAt() ?? Infinity;
+  const pingAt = () => current?.heartbeat?.pingAt() ?? Infinity;
+
+  /** Scripts cannot see WebSocket pings, so the client sends `ping` messages. @param {Link} link */
+  function ping(link) {
+    link.heartbeat?.pinged(host.now());
+    host.write(link, textOf({ type: "ping" }));
+  }
 
   function beat() {
-    if (!current || beatAt() > host.now()) return;
-    if (current.answerBy === undefined) {
-      current.answerBy = host.now() + settings.pongWithinMs;
-      return host.write(current, textOf({ type: "ping" }));
-    }
+    if (!current) return;
+    if (deadAt() > host.now()) return void (pingAt() <= host.now() && ping(current));
+    timeouts += 1;
     host.close(current, true);
     route.avoid(current.host);
     lost(broken(current, "did not answer"), true);
@@ -163,8 +168,8 @@ export function createConnections(settings, host, session) {
 
   /** Makes the trial the current connection. @param {Link} link @param {any} welcome */
   function welcome(link, welcome) {
-    link.since = link.heard = host.now();
-    link.quietMs = Math.min(settings.pingAfterMs, welcome.heartbeat_ms || HEARTBEAT_MS);
+    link.since = host.now();
+    link.heartbeat = new Heartbeat(settings, link.since, welcome.heartbeat_ms, timeouts);
     link.bytesMax = welcome.max_message_bytes || Infinity;
     link.dedupeMs = welcome.dedupe_window_ms || Infinity;
     if (current) {
@@ -230,11 +235,22 @@ export function createConnections(settings, host, session) {
     current: () => current,
     redirects: () => redirects,
 
+    /**
+     * Sends a request on the current connection, which must exist.
+     * @param {string} text @param {{type: string, id?: string, bytes?: number}} request
+     */
+    write(text, { type, id, bytes = text.length }) {
+      const link = /** @type {Link} */ (current);
+      if (link.heartbeat?.requested(type, id, bytes)) ping(link);
+      host.write(link, text);
+    },
+
     /** Returns when `tick` has to be called next. */
     deadline: () =>
       Math.min(
         trial?.by ?? Math.min(nextTryAt(), current?.moving?.at ?? Infinity),
-        beatAt(),
+        pingAt(),
+        deadAt(),
         leaveAt(),
       ),
 
@@ -256,7 +272,7 @@ export function createConnections(settings, host, session) {
 
     /** The network may be back: pings the current connection now, and shortens the wait for the next attempt. */
     wake() {
-      if (current) current.heard = -Infinity;
+      current?.heartbeat?.wake();
       route.backoff.reset();
       if (retryAt < Infinity) retryAt = Math.min(retryAt, host.now() + route.wait());
     },
@@ -293,8 +309,8 @@ export function createConnections(settings, host, session) {
       if (link === trial) return trialSaid(link, said);
       const late = link === leaving;
       if (!late && link !== current) return;
-      link.heard = host.now();
-      link.answerBy = undefined;
+      link.heartbeat?.heard(host.now(), said, text.length);
+      if (!late) timeouts = link.heartbeat?.timeouts ?? 0;
       if (said?.type === "redirect") {
         link.moving = { at: host.now() + (said.after_ms || 0), url: said.url, reason: said.reason };
       } else if (said) {

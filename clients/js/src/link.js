@@ -22,12 +22,8 @@ export class Link {
   rejected;
   /** If this attempt fails, the node wants no other for this time. @type {number | undefined} */
   retryAfterMs;
-  /** Time of the last message from the node. */
-  heard = 0;
-  /** The client pings after this silence. */
-  quietMs = 0;
-  /** Deadline for the answer to a ping. @type {number | undefined} */
-  answerBy;
+  /** Present from the `welcome` on. @type {import("./heartbeat.js").Heartbeat | undefined} */
+  heartbeat;
   /** Maximum size of a message to the node. */
   bytesMax = Infinity;
   /** The time for which the node recognises the repeat of a change. */

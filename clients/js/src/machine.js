@@ -403,12 +403,12 @@ export function createMachine(settings, host) {
     request.written = link;
     request.sequence = pace.wrote();
     request.refused = undefined;
-    host.write(link, text);
+    connections.write(text, { type: kind, id, bytes });
   }
 
-  /** Sends a message of the client's own on the current connection, which must exist. @param {object} message */
+  /** Sends a message of the client's own on the current connection, which must exist. @param {any} message */
   function post(message) {
-    host.write(/** @type {Link} */ (current()), textOf(message));
+    connections.write(textOf(message), message);
   }
 
   /** Requests what the current connection lacks: rooms, subscriptions, a new token. */

@@ -1,4 +1,4 @@
-// A gateway between the client and a real node. Only the node's own rejections are final.
+// A gateway or a slow link between the client and a real node.
 
 import assert from "node:assert/strict";
 import { after, before, describe, it } from "node:test";
@@ -72,5 +72,28 @@ describe("behind a gateway", { skip: withoutCluster }, () => {
         await within(code, assert.rejects(ready, { code }));
       }
     }
+  });
+});
+
+describe("on a slow link", { skip: withoutCluster }, () => {
+  it("an upload, a backlog and a page each outlast both heartbeats", async (test) => {
+    const link = await Proxy.start();
+    test.after(() => link.stop());
+    const flags = ["--heartbeat-interval", "1s", "--heartbeat-timeout", "1s"];
+    const cluster = await Cluster.start(1, flags, [link]);
+    test.after(() => cluster.stop());
+    const fast = listen({ url: link.url, user: "ben", catchUp: false });
+    test.after(() => fast.close());
+    await within("a welcome", fast.ready);
+    link.bytesPerS = 20_000;
+    const slow = listen({ url: link.url, user: "ann", catchUp: false, pongWithinMs: 1_000 });
+    test.after(() => slow.close());
+
+    await within("the upload", slow.send({ room: "large" }, "x".repeat(60_000)));
+    await within("the page", slow.history("room:large"));
+    await within("the join", slow.join("busy"));
+    for (let count = 0; count < 20; count += 1) await fast.send({ room: "busy" }, "x".repeat(4_000));
+    await until("the backlog", () => slow.heard.messages.length === 20);
+    assert.equal(slow.stats.reconnects, 0);
   });
 });

@@ -469,15 +469,66 @@ describe("liveness", () => {
   it("the client pings after a silence, and reconnects if there is no answer", () => {
     const script = scripted();
     const link = script.connect();
-    assert.deepEqual(script.at(24_999).written(), []);
-    assert.deepEqual(script.at(25_000).written(), [{ type: "ping" }]);
+    assert.deepEqual(script.at(24_999).frames(), []);
+    assert.deepEqual(script.at(25_000).frames(), [{ type: "ping" }]);
     script.now = 30_000;
     script.said(link, { type: "pong" });
     script.at(54_999);
-    assert.deepEqual(script.at(55_000).written(), [{ type: "ping" }]);
+    assert.deepEqual(script.at(55_000).frames(), [{ type: "ping" }]);
     assert.deepEqual(script.at(64_999).done("close"), []);
     assert.deepEqual(script.at(65_000).done("close"), [["close", link, true]]);
     assert.ok(script.machine.deadline() < Infinity);
+  });
+
+  /** Lets time pass in silence until the client gives up, and returns how long that took. */
+  function silence(script) {
+    const start = script.now;
+    while (script.machine.connections.current()) script.at(script.machine.deadline());
+    script.done();
+    return script.now - start;
+  }
+
+  for (const [request, allowedMs] of [
+    [{ type: "history", stream: "inbox" }, 65_536],
+    [{ type: "rooms" }, 65_536],
+    [{ type: "members", room: "a" }, 65_536],
+    [{ type: "send", body: "x".repeat(800_000 - 34) }, 100_000],
+  ]) {
+    it(`a large ${request.type} gets extra time, but only on a link that was alive at its start`, () => {
+      const silenceAfter = (...frames) => {
+        const script = scripted();
+        const link = script.connect();
+        void outcomeOf(script.machine.request(request, { id: "r" }));
+        assert.deepEqual(script.frames().map(({ type }) => type), ["ping", request.type]);
+        for (const frame of frames) script.said(link, frame);
+        return silence(script);
+      };
+      assert.equal(silenceAfter(), 35_000);
+      assert.equal(silenceAfter({ type: "pong" }), allowedMs);
+      assert.equal(silenceAfter({ type: "pong" }, { type: "receipt", id: "r" }), 35_000);
+    });
+  }
+
+  it("each timeout in a row doubles the tolerated silence, until a ping gets through", () => {
+    const script = scripted();
+    const reconnect = () => script.at(script.machine.deadline()).connect();
+    const silences = Array.from({ length: 6 }, () => reconnect() && silence(script) / 35_000);
+    assert.deepEqual(silences, [1, 2, 4, 8, 16, 16]);
+    const link = reconnect();
+    assert.deepEqual(script.at(script.now + 5_000).frames(), [{ type: "ping" }]);
+    script.said(link, { type: "pong" });
+    assert.equal(silence(script), 35_000);
+  });
+
+  it("a client that reads a backlog pings every 5 s, so that the node keeps the connection", () => {
+    const script = scripted();
+    const link = script.connect();
+    const pingedAt = [];
+    for (let second = 1; second <= 20; second += 1) {
+      script.message(link, undefined, { id: `m${second}`, body: "x".repeat(10_000) });
+      if (script.at(second * 1000).frames().length) pingedAt.push(second);
+    }
+    assert.deepEqual(pingedAt, [5, 10, 15, 20]);
   });
 
   for (const [silent, other] of [["n1:1", "n2:2"], ["n2:2", "n1:1"]]) {
@@ -495,7 +546,7 @@ describe("liveness", () => {
     const script = scripted();
     const link = script.connect();
     script.machine.connections.wake();
-    assert.deepEqual(script.at(0).written(), [{ type: "ping" }]);
+    assert.deepEqual(script.at(0).frames(), [{ type: "ping" }]);
     script.closed(link, 1006);
     for (let tries = 0; tries < 6; tries += 1) {
       script.at(script.machine.deadline());

@@ -73,7 +73,7 @@ describe("requests to an overloaded node", () => {
     send(script, "a");
     script.machine.auth("fresh");
     script.machine.ack({ epoch: "e", offset: 1 });
-    assert.deepEqual(script.at(25_000).written().map(({ type }) => type), ["auth", "ping", "ack"]);
+    assert.deepEqual(script.at(25_000).frames().map(({ type }) => type), ["auth", "ping", "ack"]);
   });
 
   it("a new connection gets all waiting requests at once, and their failures are definite", async () => {

@@ -312,6 +312,19 @@ async fn pings_are_answered_and_masked_frames_end_the_connection() {
 }
 
 #[tokio::test]
+async fn a_client_that_reads_a_large_message_slowly_shows_that_it_is_alive() {
+    let server = Server::start().await;
+    let (_client, mut slow) = server.client(hasty("alice"), json!({})).await;
+    let mut pace = tokio::time::interval(Duration::from_millis(100));
+    // 10 KB/s for 4 s, and the message is still incomplete.
+    for chunk in frame(TEXT, &vec![b' '; 50_000]).chunks(1000).take(40) {
+        pace.tick().await;
+        slow.bytes(chunk).await.unwrap();
+    }
+    assert_eq!(slow.hear().await.0, PONG);
+}
+
+#[tokio::test]
 async fn a_gateway_cannot_end_the_client_but_a_node_can() {
     let server = Server::start().await;
     let (client, mut first) = server.client(hasty("alice"), json!({})).await;

@@ -162,7 +162,11 @@ impl Connection {
 
     /// Returns the client's next message.
     pub async fn json(&mut self) -> Value {
-        let (opcode, payload) = self.hear().await;
+        let (mut opcode, mut payload) = self.hear().await;
+        // A client that receives much data sends unsolicited pongs.
+        while opcode == PONG {
+            (opcode, payload) = self.hear().await;
+        }
         assert_eq!(opcode, TEXT, "{payload:?}");
         serde_json::from_slice(&payload).unwrap()
     }

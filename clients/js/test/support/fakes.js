@@ -17,8 +17,10 @@ export function scripted(options = {}) {
     machine,
     /** Returns the actions since the last call, or only those of one kind. */
     done: (kind) => done.splice(0).filter(([name]) => !kind || name === kind),
-    /** Returns the requests that were written since the last call. */
-    written: () => script.done("write").map(([, , text]) => JSON.parse(text)),
+    /** Returns the frames that were written since the last call. */
+    frames: () => script.done("write").map(([, , text]) => JSON.parse(text)),
+    /** The same without pings. */
+    written: () => script.frames().filter(({ type }) => type !== "ping"),
     /** Sets the time and calls `tick`. */
     at(now) {
       script.now = now;

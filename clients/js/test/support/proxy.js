@@ -1,6 +1,17 @@
-// A TCP proxy that can cut connections, silently drop data, or respond in place of the node.
+// A TCP proxy that can cut connections, drop or delay data, or respond in place of the node.
 
 import { connect, createServer } from "node:net";
+
+/** Returns a function that writes to a socket at a limited rate. */
+function throttled(socket, bytesPerS) {
+  let queued = Buffer.alloc(0);
+  const timer = setInterval(() => {
+    if (queued.length) socket.write(queued.subarray(0, bytesPerS / 50));
+    queued = queued.subarray(bytesPerS / 50);
+  }, 20);
+  socket.on("close", () => clearInterval(timer));
+  return (data) => (queued = Buffer.concat([queued, data]));
+}
 
 export class Proxy {
   #server;
@@ -10,6 +21,8 @@ export class Proxy {
   #isOpen = true;
   #isSilent = false;
   #response;
+  /** Limits new connections in each direction. The proxy buffers the rest. */
+  bytesPerS = Infinity;
   /** Number of accepted connections. */
   accepted = 0;
 
@@ -31,7 +44,8 @@ export class Proxy {
     const pair = [client, server];
     this.#pairs.add(pair);
     for (const [from, to] of [pair, [server, client]]) {
-      from.on("data", (data) => this.#isSilent || to.write(data));
+      const write = this.bytesPerS < Infinity ? throttled(to, this.bytesPerS) : (data) => to.write(data);
+      from.on("data", (data) => this.#isSilent || write(data));
       from.on("error", () => {});
       from.on("close", () => {
         this.#pairs.delete(pair);
