@@ -1,5 +1,7 @@
 // The state of one connection, from `/locate` to its end.
 
+import { hostOf } from "./urls.js";
+
 /** @typedef {import("./errors.js").RingpostError} RingpostError */
 
 export class Link {
@@ -46,6 +48,6 @@ export class Link {
 
   /** The host for error messages. They must not contain the query, which may have secrets. */
   get host() {
-    return new URL(this.url).host;
+    return hostOf(this.url);
   }
 }

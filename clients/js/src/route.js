@@ -2,6 +2,7 @@
 
 import { createBackoff } from "./backoff.js";
 import { jittered } from "./pace.js";
+import { hostOf } from "./urls.js";
 
 /** @param {import("./options.js").Settings} settings @param {() => number} random */
 export function createRoute({ nodes, token, backoffMinMs, backoffFirstMs, backoffMaxMs }, random) {
@@ -42,7 +43,7 @@ export function createRoute({ nodes, token, backoffMinMs, backoffFirstMs, backof
     },
 
     /** Returns the time from which a node may be asked, by default the next one. @param {string} [host] */
-    freeAt: (host = new URL(nodes[next]).host) => busy.get(host) ?? 0,
+    freeAt: (host = hostOf(nodes[next])) => busy.get(host) ?? 0,
 
     /** Returns the next node, and counts the attempt. */
     take() {
@@ -73,7 +74,7 @@ export function createRoute({ nodes, token, backoffMinMs, backoffFirstMs, backof
      * @param {string} host
      */
     avoid(host) {
-      if (new URL(nodes[next]).host === host) next = (next + 1) % nodes.length;
+      if (hostOf(nodes[next]) === host) next = (next + 1) % nodes.length;
     },
 
     /** Selects the next node. Returns the wait before the next attempt. */

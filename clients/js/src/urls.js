@@ -1,23 +1,40 @@
 // URLs of nodes, from options and redirects.
+//
+// These are plain string operations, because React Native's `URL` cannot parse or modify them.
 
 import { RingpostError } from "./errors.js";
+
+/** Matches the start of a URL that has a scheme, a host or an absolute path. */
+const ROOTED = /^([a-z][a-z\d+.-]*:)?\//i;
+/** Captures the `s` of a secure scheme, the credentials, the host, the path and the query. */
+const PARTS = /^(?:ws|http)(s?):\/\/([^/?#]*@)?((?:\[[^\]/]+\]|[^\s/?#:@[\]\\]+)(?::\d+)?)(\/[^?#]*)?(\?[^#]*)?(?:#|$)/i;
+
+/**
+ * Splits a WebSocket or HTTP URL. Returns `undefined` if it is invalid.
+ * @param {string} url
+ * @param {string} [base] supplies the scheme and the host if `url` starts with a slash
+ */
+function parse(url, base = "") {
+  const [origin = "", scheme = ""] = /^([^/]*)\/\/[^/?#]*/.exec(base) ?? [];
+  const parts = PARTS.exec(url.startsWith("//") ? scheme + url : url.startsWith("/") ? origin + url : url);
+  if (!parts) return undefined;
+  const [, secure, credentials = "", authority, path = "/", query = ""] = parts;
+  const host = authority.toLowerCase().replace(secure ? /:443$/ : /:80$/, "");
+  return { origin: `${secure ? "wss" : "ws"}://${credentials}${host}`, host, path, query };
+}
+
+/** Returns the host and the port of a URL. @param {string} url */
+export const hostOf = (url) => parse(url)?.host ?? "";
 
 /**
  * Returns the URL of `/ws` at a node. Accepts `ws://host:port`, `https://host/base`, `host:port` and, in a page, `/`.
  * @param {string} text
  */
 export function nodeUrl(text) {
-  try {
-    const absolute = /^([a-z][a-z\d+.-]*:)?\//i.test(text) ? text : `ws://${text ?? ""}`;
-    const url = new URL(absolute, globalThis.location?.href);
-    url.protocol = url.protocol.replace("http", "ws");
-    url.pathname = url.pathname.replace(/(\/ws)?\/?$/, "/ws");
-    url.hash = "";
-    if (/^wss?:$/.test(url.protocol)) return url.href;
-  } catch {
-    // The error follows.
-  }
-  throw new RingpostError("bad_url", `url is ${text}, not ws://host:port or wss://host`);
+  const given = String(text ?? "").trim();
+  const url = parse(ROOTED.test(given) ? given : `ws://${given}`, globalThis.location?.href);
+  if (!url) throw new RingpostError("bad_url", `url is ${text}, not ws://host:port or wss://host`);
+  return url.origin + url.path.replace(/(\/ws)?\/?$/, "/ws") + url.query;
 }
 
 /**
@@ -26,12 +43,15 @@ export function nodeUrl(text) {
  * @param {Record<string, string | number | undefined>} parameters
  */
 export function withQuery(url, parameters) {
-  const changed = new URL(url);
+  const [address] = url.split("?");
+  const given = url.slice(address.length + 1).split("&");
+  const pairs = given.filter((pair) => pair && !Object.hasOwn(parameters, pair.split("=")[0]));
   for (const [name, value] of Object.entries(parameters)) {
-    if (value === undefined) changed.searchParams.delete(name);
-    else changed.searchParams.set(name, String(value));
+    // `encodeURIComponent` throws for a lone surrogate.
+    const text = String(value).replace(/[\ud800-\udfff]/gu, "\ufffd");
+    if (value !== undefined) pairs.push(`${name}=${encodeURIComponent(text)}`);
   }
-  return changed.href;
+  return pairs.length ? `${address}?${pairs.join("&")}` : address;
 }
 
 /**
@@ -46,14 +66,7 @@ export const locateUrl = (url) => url.replace(/^ws/, "http").replace(/\/ws(?=\?|
  * @param {string} from the URL of the current connection
  */
 export function resolve(to, from) {
-  try {
-    if (!/^([a-z][a-z\d+.-]*:)?\//i.test(to)) return undefined;
-    const url = new URL(to, from);
-    url.protocol = url.protocol.replace("http", "ws");
-    const secure = url.protocol === "wss:";
-    if (secure || (url.protocol === "ws:" && !from.startsWith("wss:"))) return url.href;
-  } catch {
-    // Not a URL.
-  }
-  return undefined;
+  const url = parse(String(to), from);
+  if (!url || (from.startsWith("wss:") && !url.origin.startsWith("wss:"))) return undefined;
+  return url.origin + url.path + url.query;
 }

@@ -12,9 +12,17 @@ export function untyped({ type, ...fields }) {
   return fields;
 }
 
+let idCount = 0;
+
 /** Returns a unique id with 128 random bits. */
 export function newId() {
-  return crypto.getRandomValues(new Uint32Array(4)).join("-");
+  if (typeof globalThis.crypto?.getRandomValues === "function") {
+    return crypto.getRandomValues(new Uint32Array(4)).join("-");
+  }
+  // React Native has no `crypto`. An id need not be secret, but `Math.random` may be poorly seeded,
+  // so the time and a counter are added.
+  const words = Array.from({ length: 4 }, () => Math.floor(Math.random() * 2 ** 32));
+  return [...words, Date.now(), ++idCount].map((word) => word.toString(36)).join("-");
 }
 
 /** @param {object} message */
@@ -26,8 +34,16 @@ export function textOf(message) {
   }
 }
 
-/** Returns the size in UTF-8. @param {string} text */
-export const byteLength = (text) => new TextEncoder().encode(text).length;
+/** Returns the size in UTF-8. jsdom and older React Native lack `TextEncoder`. @param {string} text */
+export function byteLength(text) {
+  let bytes = 0;
+  for (let index = 0; index < text.length; index += 1) {
+    const point = /** @type {number} */ (text.codePointAt(index));
+    bytes += point < 0x80 ? 1 : point < 0x800 ? 2 : point < 0x10000 ? 3 : 4;
+    if (point >= 0x10000) index += 1;
+  }
+  return bytes;
+}
 
 /** Removes an entry and returns it. @template T @param {Map<string, T>} map @param {string} key */
 export function take(map, key) {
