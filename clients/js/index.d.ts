@@ -226,6 +226,11 @@ export interface SendOptions {
   qos?: 0 | 1;
   /** A unique id of 1 to 64 bytes. Default: 128 random bits. */
   id?: string;
+  /**
+   * `false`: make a single attempt, now, for a caller with its own queue. Without a connection or
+   * while the node is overloaded, it fails immediately. Default: true.
+   */
+  retry?: boolean;
   /** Report the delivery with the event `delivered`. */
   notify?: boolean;
   /** `false`: do not send the message back to this client if it is in the room. */
@@ -243,6 +248,8 @@ export interface SendOptions {
 export interface ChangeOptions {
   /** A unique id of the change, of 1 to 64 bytes. Default: 128 random bits. */
   id?: string;
+  /** As in `SendOptions`. */
+  retry?: boolean;
 }
 
 /** The outcome of a message. */
@@ -363,6 +370,8 @@ export interface Client<Body = any> extends AsyncIterable<Message<Body>> {
   readonly error: RingpostError | undefined;
   /** The user, as the node has named it. */
   readonly user: string | undefined;
+  /** The option `url`. */
+  readonly url: Options["url"];
   /** The id of the current node. */
   readonly node: string | undefined;
   /** The position of the last message that the program has taken. Store it for `resume`. */
@@ -470,7 +479,8 @@ export declare class RingpostError extends Error {
   closeCode?: number;
   /**
    * Set if the node is overloaded: it has done nothing, and wants no request for this time. The client waits and repeats
-   * the request by itself, unless it is a call or a message with qos 0, or the client is closed meanwhile.
+   * the request by itself, unless it is a call, has qos 0 or `retry: false`, or the client is
+   * closed meanwhile.
    */
   retryAfterMs?: number;
   /** If an append or a cancel fails with `closed`: the state of its message. Missing if that is complete. */

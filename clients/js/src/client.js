@@ -51,6 +51,10 @@ class Client {
     return this.#state.error;
   }
 
+  get url() {
+    return this.#settings.url;
+  }
+
   get node() {
     return this.#state.node;
   }
@@ -91,44 +95,45 @@ class Client {
   }
 
   /** @type {Api["send"]} */
-  async send(to, body, { qos = 1, id, notify, echo, open, timeoutS, mentions, silent } = {}) {
+  async send(to, body, { qos = 1, id, retry = true, notify, echo, open, timeoutS, mentions, silent } = {}) {
     if (body === undefined) throw new RingpostError("bad_request", "no body");
     if (qos !== 0 && qos !== 1) throw new RingpostError("bad_request", "`qos` must be 0 or 1");
-    const repeatable = qos === 1 && to !== "everyone";
-    const message = { type: "send", to, body, qos: +repeatable, notify, echo, open, timeout_s: timeoutS, mentions, silent };
+    const isStored = qos === 1 && to !== "everyone";
+    const message = { type: "send", to, body, qos: +isStored, notify, echo, open, timeout_s: timeoutS, mentions, silent };
     const unechoedIn = echo === false ? Object(to).room : undefined;
-    return this.#do((machine) => machine.request(message, { id, repeatable, unechoedIn }));
+    const repeatable = isStored && retry;
+    return this.#do((machine) => machine.request(message, { id, retry, repeatable, unechoedIn }));
   }
 
   /** @type {Api["edit"]} */
-  async edit(to, target, body, { id, mentions } = {}) {
+  async edit(to, target, body, { id, retry, mentions } = {}) {
     if (body === undefined) throw new RingpostError("bad_request", "no body");
-    return this.#request({ type: "edit", to, target, body, mentions }, id);
+    return this.#request({ type: "edit", to, target, body, mentions }, id, retry);
   }
 
   /** @type {Api["delete"]} */
-  async delete(to, target, { id } = {}) {
-    return this.#request({ type: "delete", to, target }, id);
+  async delete(to, target, { id, retry } = {}) {
+    return this.#request({ type: "delete", to, target }, id, retry);
   }
 
   /** @type {Api["append"]} */
-  async append(to, target, text, { id, parts, done } = {}) {
-    return this.#request({ type: "append", to, target, parts, text, done }, id);
+  async append(to, target, text, { id, retry, parts, done } = {}) {
+    return this.#request({ type: "append", to, target, parts, text, done }, id, retry);
   }
 
   /** @type {Api["cancel"]} */
-  async cancel(to, target, { id, author } = {}) {
-    return this.#request({ type: "cancel", to, target, author }, id);
+  async cancel(to, target, { id, retry, author } = {}) {
+    return this.#request({ type: "cancel", to, target, author }, id, retry);
   }
 
   /** @type {Api["react"]} */
-  async react(to, target, name, { id, author, on } = {}) {
-    return this.#request({ type: "react", to, author, target, name, on }, id);
+  async react(to, target, name, { id, retry, author, on } = {}) {
+    return this.#request({ type: "react", to, author, target, name, on }, id, retry);
   }
 
   /** @type {Api["prefs"]} */
-  async prefs(room, { alerts, data }, { id } = {}) {
-    return this.#request({ type: "prefs", room, alerts, data }, id);
+  async prefs(room, { alerts, data }, { id, retry } = {}) {
+    return this.#request({ type: "prefs", room, alerts, data }, id, retry);
   }
 
   /** @type {Api["rooms"]} */
@@ -208,9 +213,13 @@ class Client {
     return this.#closed;
   }
 
-  /** Sends a request that is repeated after a reconnect. @param {{type: string, [field: string]: any}} request @param {string} [id] */
-  #request(request, id) {
-    return this.#do((machine) => machine.request(request, { id }));
+  /**
+   * Sends a request, which by default is retried after a reconnect.
+   * @param {{type: string, [field: string]: any}} request
+   * @param {string} [id] @param {boolean} [retry]
+   */
+  #request(request, id, retry) {
+    return this.#do((machine) => machine.request(request, { id, retry }));
   }
 
   /** @param {any} of @param {boolean} [subscribe] */

@@ -64,7 +64,11 @@ import { byteLength, newId, roomOf, take, textOf, untyped } from "./wire.js";
  *   random: () => number,
  * }} Host
  */
-/** @typedef {Partial<Pick<Request, "id" | "repeatable" | "room" | "rewinds" | "keys" | "subscribe" | "unechoedIn">>} RequestOptions */
+/**
+ * - `retry`: `false` if the caller retries. The request is then written immediately or never.
+ * @typedef {Partial<Pick<Request, "id" | "repeatable" | "room" | "rewinds" | "keys" | "subscribe" | "unechoedIn">>
+ *   & {retry?: boolean}} RequestOptions
+ */
 /** @typedef {ReturnType<typeof createMachine>} Machine */
 
 const ID_BYTES_MAX = 64;
@@ -486,7 +490,7 @@ export function createMachine(settings, host) {
      * @returns {Promise<any>} the reply
      * @throws {RingpostError} the request was refused at once
      */
-    request({ type, ...fields }, { id = newId(), repeatable = true, ...rest } = {}) {
+    request({ type, ...fields }, { id = newId(), retry = true, repeatable = retry, ...rest } = {}) {
       const { size } = requests;
       if (phase !== "running") throw why;
       if (typeof id !== "string" || !id || byteLength(id) > ID_BYTES_MAX) {
@@ -495,6 +499,11 @@ export function createMachine(settings, host) {
       if (requests.has(id)) throw new RingpostError("id_in_use", "this id has a pending request");
       if (size >= outstandingMax) {
         throw new RingpostError("queue_full", `${size} requests wait for a reply`, { retry: true });
+      }
+      if (!retry && !current()) throw new RingpostError("broken", "no connection", { retry: true });
+      if (!retry && (held.length || !pace.mayWrite())) {
+        const retryAfterMs = Math.max(Math.ceil(pace.pausedUntil() - host.now()), 0);
+        throw new RingpostError("rate_limited", "the node is overloaded", { retry: true, retryAfterMs });
       }
       const text = textOf({ type, id, ...fields });
       return new Promise((resolve, reject) => {
