@@ -113,9 +113,17 @@ export interface Chat<Body = any> extends Store<ChatSnapshot<Body>> {
   send: (body: Body, options?: ChatSendOptions) => string;
   /** Sends a `failed` message again, behind those that are pending. */
   retry: (id: string) => void;
-  /** Forgets an unsent message. One that was already on its way may still arrive. */
+  /**
+   * Removes an unsent message in all tabs. It is never sent again, and if a node has already
+   * received it, it is deleted from the room.
+   * @throws {RingpostError} `queue_full` if 1,024 discards are unconfirmed; the message then stays
+   */
   discard: (id: string) => void;
-  /** Adds or removes a reaction of the user. Without `on` it does the opposite of the reaction's `mine`. */
+  /**
+   * Adds or removes a reaction of the user. Without `on` it does the opposite of the reaction's
+   * `mine`. The snapshot shows the change immediately, and rolls it back if a node rejects it. If
+   * the client ends first, the promise rejects with `definite: false`, and the next one sends it.
+   */
   react: (message: MessageRef, name: string, on?: boolean) => Promise<Receipt>;
   /**
    * Tells the others whether the user is typing. Call it for each input: it sends at most one signal in 3 s. They see it for
@@ -145,7 +153,7 @@ export interface Chat<Body = any> extends Store<ChatSnapshot<Body>> {
 export interface Conversations<Body = any> extends Store<ListSnapshot<Body>> {
   /** Begins to follow the messages of a conversation. A room may be open several times. */
   open: (room: string, options?: ChatOptions) => Chat<Body>;
-  /** Stops following the list and its open conversations. Unsent messages stay in the storage. The client stays connected. */
+  /** Stops following the list and its open conversations. Unsent messages stay in the outbox. The client stays connected. */
   close: () => void;
 }
 

@@ -1,10 +1,19 @@
 // The public types of `ringpost/storage`. The type check compares the sources with them.
 
-import type { Conversation } from "./index.js";
+import type { Conversation, MessageRef, Receipt } from "./index.js";
 import type { ChatSnapshot, SentMessage, UnsentMessage } from "./live.js";
 
 export type SavedChat = Pick<ChatSnapshot, "hasOlder" | "members" | "memberCount"> & { messages: readonly SentMessage[] };
-export type SavedMessage = Omit<UnsentMessage, "error"> & { error?: { code: string; message: string; definite: boolean } };
+export type SavedError = { code: string; message: string; definite: boolean };
+export type SavedMessage = Omit<UnsentMessage, "error"> & { type?: undefined; error?: SavedError };
+type SavedChange = Pick<UnsentMessage, "from" | "id" | "to" | "ts">;
+export type SavedReaction = SavedChange & { type: "react"; target: MessageRef; name: string; on: boolean };
+/** Deletes the discarded message with the id `target`, in case a node has received it. */
+export type SavedDiscard = SavedChange & { type: "delete"; target: string };
+/** A record of the outbox. It is JSON, and a storage keeps it unchanged under its `id`. */
+export type SavedOperation = SavedMessage | SavedReaction | SavedDiscard;
+/** The node's response to an operation. */
+export type Outcome = { receipt?: Receipt; error?: SavedError };
 
 /**
  * What one user's live lists keep over a reload. Only `conversations` calls these functions; implement them for a platform
@@ -15,14 +24,19 @@ export interface Storage {
   readonly user: string;
   loadList(): Promise<readonly Conversation[] | undefined>;
   loadChat(room: string): Promise<SavedChat | undefined>;
-  loadOutbox(): Promise<SavedMessage[]>;
+  loadOutbox(): Promise<SavedOperation[]>;
   /** These two are called for each change, so they should write only from time to time. */
   saveList(rooms: readonly Conversation[]): void;
   saveChat(room: string, chat: SavedChat): void;
-  saveUnsent(message: SavedMessage): void;
-  dropUnsent(id: string): void;
-  /** Calls the listener when another tab has dropped an unsent message. Returns a function that removes it. */
-  onDropped(listener: (id: string) => void): () => void;
+  saveUnsent(operation: SavedOperation): void;
+  dropUnsent(id: string, outcome?: Outcome): void;
+  /**
+   * Calls the listener with the arguments of each `dropUnsent` in another tab, and without an id
+   * after a logout. Returns a function that removes the listener.
+   */
+  onDropped(listener: (id?: string, outcome?: Outcome) => void): () => void;
+  /** The same for `saveUnsent`. Without it, a tab finds the others' operations when it connects. */
+  onSaved?(listener: (operation: SavedOperation) => void): () => void;
 }
 
 export interface IndexedStorageOptions {
@@ -35,7 +49,10 @@ export interface IndexedStorageOptions {
 }
 
 export interface IndexedStorage extends Storage {
-  /** Deletes all that is kept for the user, and ends the saving in all tabs. Call it when the user logs out. */
+  /**
+   * Deletes the user's database. All tabs drop their unsent messages and stop saving. Call it at
+   * logout, on any storage with the same `user` and `name`.
+   */
   clear(): Promise<void>;
 }
 

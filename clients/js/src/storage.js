@@ -1,12 +1,12 @@
 // Keeps a user's unsent messages and last lists in IndexedDB, for `ringpost/live`. README.md describes it.
 //
-// All tabs of a user share one database. Each unsent message is a record of its own, so tabs do not overwrite each other's.
-// Two tabs may both send one, which nodes recognise by its id. Of the lists, the copy that was written last is kept.
+// All tabs of a user share one database. Each operation of the outbox is a separate record, so tabs
+// do not overwrite each other's, and each write is broadcast. Of the lists, the last write wins.
 
 /** The lists are only a cache: they are dropped if the disk is full. The messages in the outbox exist nowhere else. */
 const [OUTBOX, LISTS] = ["outbox", "lists"];
 /** The version of the records. A tab with an older one stops saving when another tab upgrades the database. */
-const VERSION = 1;
+const VERSION = 2;
 /** The key of the list of conversations. That of a chat is the name of its room, which is never empty. */
 const LIST = "";
 /** Lists are written at most once in this time, and when the page is hidden. */
@@ -17,6 +17,14 @@ const MESSAGES_MAX = 50;
 const ROOMS_MAX = 1_000;
 /** Maximum length of the messages of a chat or of the rooms of the list, as JSON. The oldest are left out. */
 const CHARACTERS_MAX = 1024 * 1024;
+
+/**
+ * What tabs tell each other: an operation was saved or dropped, or the user has logged out.
+ * @typedef {{
+ *   saved?: import("../storage.d.ts").SavedOperation,
+ *   dropped?: string, outcome?: import("../storage.d.ts").Outcome, isCleared?: boolean,
+ * }} Change
+ */
 
 /** Returns the first items, as many as fit into a record. @template T @param {readonly T[]} items @param {number} max */
 function first(items, max) {
@@ -36,21 +44,60 @@ export function indexedStorage({ user, name = "ringpost", onError }) {
   const unsaved = new Map();
   /** @type {ReturnType<typeof setTimeout> | undefined} */
   let timer;
-  /** One for each listener. They tell the other tabs the ids of dropped messages. @type {Set<BroadcastChannel>} */
-  const channels = new Set();
+  /** @type {Set<(change: Change) => void>} */
+  const listeners = new Set();
+  /** Open while there are listeners. @type {BroadcastChannel | undefined} */
+  let channel;
+
+  // Node has channels but no tabs, and an open channel would keep its process alive.
+  const openChannel = () =>
+    globalThis.indexedDB && globalThis.BroadcastChannel && new BroadcastChannel(title);
+
+  /** @param {Change} change */
+  function receive(change) {
+    if (change.isCleared) end();
+    for (const listener of listeners) listener(change);
+  }
+
+  /** Reports a change to all listeners, in this tab and in the others. @param {Change} change */
+  function broadcast(change) {
+    const sender = channel ?? openChannel();
+    sender?.postMessage(change);
+    if (sender !== channel) sender?.close();
+    receive(change);
+  }
+
+  /** @param {(change: Change) => void} listener */
+  function listen(listener) {
+    channel ??= openChannel();
+    if (channel) channel.onmessage = ({ data }) => receive(data);
+    listeners.add(listener);
+    return () => {
+      if (!listeners.delete(listener) || listeners.size) return;
+      channel?.close();
+      channel = undefined;
+    };
+  }
+
+  function end() {
+    hasEnded = true;
+    unsaved.clear();
+  }
 
   /** @returns {Promise<IDBDatabase>} */
   function open() {
     return new Promise((resolve, reject) => {
       const request = indexedDB.open(title, VERSION);
-      request.onupgradeneeded = () => {
+      request.onupgradeneeded = ({ oldVersion }) => {
+        // Version 1 has the same stores, but its tabs would take any operation for a message.
+        if (oldVersion) return;
         request.result.createObjectStore(OUTBOX);
         request.result.createObjectStore(LISTS).createIndex("savedAt", "savedAt");
       };
       request.onerror = () => reject(request.error);
       request.onsuccess = () => {
         request.result.onversionchange = () => {
-          hasEnded = true;
+          end();
           request.result.close();
         };
         resolve(request.result);
@@ -81,6 +128,7 @@ export function indexedStorage({ user, name = "ringpost", onError }) {
 
   /** @param {string} key @param {() => unknown} make */
   function save(key, make) {
+    if (hasEnded) return;
     unsaved.set(key, make);
     timer ??= setTimeout(flush, SAVE_MS);
     globalThis.document?.addEventListener("visibilitychange", flush);
@@ -122,6 +170,8 @@ export function indexedStorage({ user, name = "ringpost", onError }) {
     },
 
     saveUnsent(message) {
+      // After a logout, the other tabs may already belong to the next login.
+      if (hasEnded) return;
       const { id } = message;
       const put = () => transact(OUTBOX, "readwrite", (outbox) => outbox.put(message, id));
       saving.set(id, message);
@@ -133,27 +183,20 @@ export function indexedStorage({ user, name = "ringpost", onError }) {
         })
         .catch(report)
         .finally(() => saving.get(id) === message && saving.delete(id));
+      broadcast({ saved: message });
     },
 
-    dropUnsent(id) {
+    dropUnsent(id, outcome) {
       saving.delete(id);
       transact(OUTBOX, "readwrite", (outbox) => outbox.delete(id)).catch(report);
-      // A channel does not hear itself.
-      const [channel] = channels;
-      channel?.postMessage(id);
+      broadcast({ dropped: id, outcome });
     },
 
-    onDropped(listener) {
-      if (!globalThis.indexedDB || !globalThis.BroadcastChannel) return () => {};
-      const channel = new BroadcastChannel(title);
-      channel.onmessage = ({ data }) => listener(data);
-      channels.add(channel);
-      return () => void (channels.delete(channel) && channel.close());
-    },
+    onSaved: (listener) => listen(({ saved }) => saved && listener(saved)),
+    onDropped: (listener) => listen(({ saved, dropped, outcome }) => saved || listener(dropped, outcome)),
 
     async clear() {
-      hasEnded = true;
-      unsaved.clear();
+      broadcast({ isCleared: true });
       if (!globalThis.indexedDB) return;
       const request = indexedDB.deleteDatabase(title);
       await new Promise((resolve, reject) => {

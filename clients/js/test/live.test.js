@@ -134,12 +134,176 @@ describe("an unsent message", () => {
     assert.deepEqual([0, 1, 2].map(() => script.answer("send", {}).body), ["early", "late", "new"]);
   });
 
+  it("fails if it has waited for over a day in an open page", () => {
+    const { chat, model, take, shown } = scripted();
+    chat.send("hi");
+    take("send", DAY_MS + 1);
+    model.online();
+    assert.deepEqual([take("send"), shown()], [[], ["hi failed"]]);
+  });
+
+  it("waits for the storage to load, but not forever", () => {
+    const { chat, model, take } = scripted([message(1)]);
+    model.outbox.awaitRestore();
+    chat.send("hi");
+    assert.deepEqual([take("send").length, take("send", 2_000).length], [0, 1]);
+  });
+
+  it("of another tab is left to that tab at first, and keeps its place", () => {
+    const { chat, model, answer, take } = scripted([message(1)]);
+    const to = { room: "a" };
+    model.outbox.savedElsewhere({ state: "pending", from: "alice", id: "o", to, body: "other", ts: 0 });
+    chat.send("own");
+    assert.deepEqual(take("send"), []);
+    assert.deepEqual([2_000, 0].map((ms) => answer("send", {}, ms).body), ["other", "own"]);
+  });
+
   it("is refused at once if it is no JSON, or if too many wait", () => {
     const { chat } = scripted();
     for (const body of [undefined, 1n]) assert.throws(() => chat.send(body), { code: "bad_request" });
     for (let id = 0; id < 256; id += 1) chat.send("", { id: `${id}` });
     assert.throws(() => chat.send("", { id: "0" }), { code: "id_in_use" });
     assert.throws(() => chat.send(""), { code: "queue_full" });
+  });
+});
+
+describe("a discarded message", () => {
+  const NOT_FOUND = { code: "not_found" };
+
+  it("is never retried, and is deleted in case a node has received it", () => {
+    const { chat, model, answer, take, shown, saved } = scripted([message(1)]);
+    const id = chat.send("secret");
+    const [{ done }] = take("send");
+    model.outbox.discard(id);
+    done(refusal({ retry: true }));
+    assert.deepEqual([shown(), JSON.stringify([...saved.values()]).includes("secret")], [[1], false]);
+    answer("delete", { code: "unreachable", retry: true });
+    assert.equal(answer("delete", {}, 200).target, id);
+    assert.deepEqual([take("send", 60_000), take("delete"), saved.size], [[], [], 0]);
+  });
+
+  it("is deleted if it arrives after the first attempt to delete it, and blocks nothing meanwhile", () => {
+    const { chat, model, answer, take, hear, saved } = scripted([message(1)]);
+    const [late, lost] = [chat.send("late"), chat.send("lost")];
+    for (const id of [late, lost]) model.outbox.discard(id);
+    assert.deepEqual([0, 1].map(() => answer("delete", NOT_FOUND).target), [late, lost]);
+    chat.send("next");
+    assert.deepEqual([answer("send", {}).body, take("delete", 30_000)], ["next", []]);
+    hear(message(2, { from: "alice", id: late, to: { room: "a" } }));
+    assert.equal(answer("delete", {}).target, late);
+    assert.equal(answer("delete", NOT_FOUND, 90_000).target, lost);
+    assert.equal(saved.size, 0);
+  });
+
+  it("does not come back from a load or a tab that is behind", () => {
+    const { chat, model, answer, take, shown, saved } = scripted([message(1)]);
+    const id = chat.send("secret");
+    const before = { ...saved.get(id) };
+    model.outbox.discard(id);
+    model.outbox.savedElsewhere(before);
+    assert.deepEqual(shown(), [1]);
+    answer("delete", {});
+    model.outbox.restore([before]);
+    assert.deepEqual([shown(), take("send", 5_000)], [[1], []]);
+  });
+
+  it("stays discarded if the storage has both it and its discard", () => {
+    const first = scripted();
+    const id = first.chat.send("secret");
+    const records = [first.saved.get(id)];
+    first.model.outbox.discard(id);
+    records.push(...first.saved.values());
+    for (const order of [records, records.toReversed()]) {
+      const { model, take, shown } = scripted([message(1)]);
+      model.outbox.restore(order);
+      assert.deepEqual([shown(), take("send"), take("delete").length], [[1], [], 1]);
+    }
+  });
+
+  it("does not take a new message with its id along", () => {
+    const { chat, model, answer, take } = scripted([message(1)]);
+    model.outbox.discard(chat.send("draft", { id: "m" }));
+    chat.send("final", { id: "m" });
+    assert.deepEqual([answer("send", {}).body, take("delete")], ["final", []]);
+  });
+
+  it("makes room for another, and stays if too many discards are unconfirmed", () => {
+    const { chat, model, shown } = scripted();
+    for (let count = 0; count < 1024; count += 1) model.outbox.discard(chat.send(""));
+    assert.throws(() => model.outbox.discard(chat.send("stays")), { code: "queue_full" });
+    assert.deepEqual(shown(), ["stays pending"]);
+  });
+});
+
+describe("a reaction of the user", () => {
+  const target = { from: "bob", id: "m1" };
+  const others = { x: { count: 1, users: ["bob"] } };
+  const reacted = (offset, on) => ({
+    ...{ type: "reacted", stream: "room:a", ...at(offset), author: "bob", target: "m1" },
+    ...{ from: "alice", name: "x", on, count: 1 + on },
+  });
+  const [ON, OFF] = [
+    { count: 2, users: ["bob", "alice"], mine: true },
+    { count: 1, users: ["bob"], mine: false },
+  ];
+  function withMessage() {
+    const script = scripted([message(1, { reactions: others })]);
+    return { ...script, reaction: () => script.chat.snapshot().messages[0].reactions.x };
+  }
+
+  it("shows immediately, counts once, and does not flicker between receipt and event", async () => {
+    const { chat, answer, hear, reaction } = withMessage();
+    const receipt = chat.react(target, "x");
+    const [first] = chat.snapshot().messages;
+    assert.deepEqual(reaction(), ON);
+    answer("react", { status: "accepted" });
+    hear(message(2));
+    assert.equal(chat.snapshot().messages[0], first);
+    hear(reacted(3, true));
+    assert.deepEqual([reaction(), await receipt], [ON, { status: "accepted" }]);
+    // Another device removes it.
+    hear(reacted(4, false));
+    assert.deepEqual(reaction(), OFF);
+  });
+
+  it("is rolled back if the node rejects it", async () => {
+    const { chat, answer, reaction, saved } = withMessage();
+    const receipt = chat.react(target, "x");
+    answer("react", { code: "too_large" });
+    assert.deepEqual([reaction(), saved.size], [OFF, 0]);
+    await assert.rejects(receipt, { code: "too_large" });
+  });
+
+  it("is undone by a second tap, which waits for the outcome of the first", () => {
+    const { chat, answer, take, hear, reaction } = withMessage();
+    chat.react(target, "x");
+    answer("react", { code: "unknown", retry: true });
+    chat.react(target, "x");
+    assert.deepEqual([reaction(), take("react")], [OFF, []]);
+    assert.deepEqual([200, 0].map((ms) => answer("react", {}, ms).options.on), [true, false]);
+    assert.deepEqual(reaction(), OFF);
+    hear(reacted(2, true), reacted(3, false));
+    assert.deepEqual(reaction(), OFF);
+  });
+
+  it("costs one request for any number of taps without a connection", async () => {
+    const { chat, model, answer, take, reaction } = withMessage();
+    model.offline();
+    const receipts = Array.from({ length: 301 }, () => chat.react(target, "x"));
+    assert.deepEqual(reaction(), ON);
+    model.online();
+    assert.deepEqual([answer("react", {}).options.on, take("react")], [true, []]);
+    await Promise.all(receipts);
+  });
+
+  it("waits for its unsent message, and is bounded", () => {
+    const { chat, answer, take } = withMessage();
+    const id = chat.send("hi");
+    for (let name = 0; name < 256; name += 1) chat.react({ from: "alice", id }, `${name}`);
+    assert.throws(() => chat.react(target, "x"), { code: "queue_full" });
+    assert.deepEqual(take("react"), []);
+    answer("send", {});
+    assert.equal(answer("react", {}).name, "0");
   });
 });
 

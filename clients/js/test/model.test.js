@@ -119,8 +119,10 @@ function listsIn(world) {
     ...model,
     reply: (reply) => take(waiting, reply.id).done(reply.error && refusal(reply.error), reply.online ?? reply),
     online() {
-      // The client repeats the sends that have no receipt.
-      world.requests.push(...[...waiting.values()].map(({ request }) => request).filter(({ type }) => type === "send"));
+      // The client does not retry for the outbox: a send without a receipt has an unknown outcome.
+      for (const [id, { request }] of waiting) {
+        if (request.type === "send") take(waiting, id).done(refusal({ retry: true }));
+      }
       model.online();
     },
   };

@@ -8,6 +8,7 @@ import { indexedStorage } from "../src/storage.js";
 import { Page } from "./support/browser.js";
 import { Cluster } from "./support/cluster.js";
 import { withoutBrowser } from "./support/platform.js";
+import { Proxy } from "./support/proxy.js";
 import { until } from "./support/wait.js";
 
 /** No node listens there. */
@@ -51,18 +52,19 @@ describe("the storage in a browser", { skip: withoutBrowser }, () => {
   }
 
   /** Makes a client with lists and a storage of its own, as a tab has, in the variable `name`. */
-  function tab(name, url, user, connectsAs = user) {
-    return page.run(`(async () => {
+  function tab(name, url, user, connectsAs = user, where = page) {
+    return where.run(`(async () => {
       const [{ connect }, { conversations }, { indexedStorage }] = await Promise.all(["index", "live/index", "storage"].map((path) => import("/src/" + path + ".js")));
-      const errors = [];
+      const [errors, options] = [[], { followRedirects: false, backoffMaxMs: 1000 }];
       const storage = indexedStorage({ user: "${user}", onError: ({ name }) => errors.push(name) });
-      const list = conversations(connect({ url: "${url}", user: "${connectsAs}", catchUp: false }), { storage });
+      const list = conversations(connect({ url: "${url}", user: "${connectsAs}", catchUp: false, ...options }), { storage });
       window.${name} = { storage, errors, list, chat: list.open("${user}") };
     })()`);
   }
 
   async function becomes(expression, expected) {
-    await until(expression, async () => isDeepStrictEqual(await page.run(expression), expected)).catch(async () => assert.deepEqual(await page.run(expression), expected));
+    const read = typeof expression === "function" ? expression : () => page.run(expression);
+    await until("the value", async () => isDeepStrictEqual(await read(), expected)).catch(async () => assert.deepEqual(await read(), expected));
   }
 
   const shows = (name, status, ...bodies) =>
@@ -97,10 +99,111 @@ describe("the storage in a browser", { skip: withoutBrowser }, () => {
     await page.run(`one.chat.send("of one", { id: "1" }), two.chat.send("of two", { id: "2" })`);
     await hasUnsent("ben", 2);
     await tab("three", NOWHERE, "ben");
-    await becomes("three.chat.snapshot().messages.length", 2);
+    for (const name of ["one", "two", "three"]) await becomes(`${name}.chat.snapshot().messages.length`, 2);
     await page.run(`three.chat.discard("1")`);
-    await shows("one", "loading");
-    await shows("two", "loading", "of two pending");
+    for (const name of ["one", "two"]) await shows(name, "loading", "of two pending");
+  });
+
+  /** Opens a real second tab whose connection goes through a proxy. The proxy is offline. */
+  async function secondTab(test, user) {
+    const [other, proxy] = [await page.openTab(), await Proxy.start()];
+    proxy.target = +new URL(node.url).port;
+    proxy.offline();
+    test.after(() => Promise.all([other.close(), proxy.stop()]));
+    await tab("one", proxy.url, user, user, other);
+    return { other, proxy };
+  }
+
+  it("an open tab sends the messages of a closed one, in order and once", async (test) => {
+    await fill("hal");
+    await tab("one", node.url, "hal");
+    await shows("one", "live", "hello");
+    const { other } = await secondTab(test, "hal");
+    await other.run(`for (const text of ["a", "b", "c"]) one.chat.send(text)`);
+    await becomes("one.chat.snapshot().messages.length", 4);
+    await other.close();
+    await page.run(`void one.chat.send("d")`);
+    await shows("one", "live", "hello", "a", "b", "c", "d");
+    await hasUnsent("hal", 0);
+    assert.deepEqual(await stored("hal"), ["bot: hello", "hal: a", "hal: b", "hal: c", "hal: d"]);
+  });
+
+  it("a message that one tab has in flight is not retried after another tab discards it", async (test) => {
+    await fill("ida");
+    await tab("one", NOWHERE, "ida");
+    const { other, proxy } = await secondTab(test, "ida");
+    proxy.online();
+    await other.until("it is live", `one.chat.snapshot().status === "live"`);
+    proxy.silent(true);
+    await other.run(`one.chat.send("oops", { id: "x" }), one.chat.send("kept")`);
+    await page.until("it is mirrored", `one.chat.snapshot().messages.some(({ id }) => id === "x")`);
+    await page.run(`one.chat.discard("x")`);
+    await other.until("it is gone", `!one.chat.snapshot().messages.some(({ id }) => id === "x")`);
+    proxy.cut();
+    proxy.silent(false);
+    await becomes(() => stored("ida"), ["bot: hello", "ida: kept"]);
+  });
+
+  it("a tab without a connection learns the outcome of its reaction from the tab that sends it", async (test) => {
+    await fill("jo");
+    await tab("one", node.url, "jo");
+    const { other } = await secondTab(test, "jo");
+    const react = (id) =>
+      other.run(`one.chat.react({ from: "bot", id: "${id}" }, "x").then(({ status }) => status, ({ code }) => code)`);
+    assert.deepEqual(await Promise.all([react("m"), react("none")]), ["accepted", "not_found"]);
+    await becomes("one.chat.snapshot().messages[0].reactions?.x.mine", true);
+  });
+
+  it("reactions and discards survive a reload, also a discard after the client has ended", async () => {
+    await fill("kim");
+    await tab("one", NOWHERE, "kim");
+    await page.run(`one.chat.react({ from: "bot", id: "m" }, "x"), one.chat.send("oops", { id: "x" })`);
+    // A node has received the message, but its receipt was lost.
+    await call("POST", "/v1/send", { from: "kim", to: { room: "kim" }, id: "x", body: "oops" });
+    await page.run(`one.list.close(), one.chat.discard("x"), one.storage.loadOutbox()`);
+    await page.reload();
+    await tab("one", node.url, "kim");
+    await shows("one", "live", "hello", "null deleted");
+    await hasUnsent("kim", 0);
+    assert.equal((await node.admin("/v1/rooms/kim/messages")).messages[0].reactions.x.count, 1);
+  });
+
+  it("sends the messages that version 1 of the database has", async () => {
+    await fill("lu");
+    await page.run(`new Promise((resolve) => {
+      const request = indexedDB.open(JSON.stringify(["ringpost", "lu"]), 1);
+      const message = { state: "pending", from: "lu", id: "x", to: { room: "lu" }, body: "old", ts: Date.now() };
+      request.onupgradeneeded = () => {
+        request.result.createObjectStore("outbox").put(message, "x");
+        request.result.createObjectStore("lists").createIndex("savedAt", "savedAt");
+      };
+      request.onsuccess = () => resolve(request.result.close());
+    })`);
+    await tab("one", node.url, "lu");
+    await shows("one", "live", "hello", "old");
+  });
+
+  it("a logout with saves in flight leaves no database, and no tab sends what was pending", async (test) => {
+    await fill("max");
+    await tab("one", NOWHERE, "max");
+    const { other, proxy } = await secondTab(test, "max");
+    await other.run(`one.chat.send("pending")`);
+    await shows("one", "loading", "pending pending");
+    await page.run(`(async () => {
+      const fresh = ${disk("max")};
+      one.chat.send("being saved");
+      one.storage.saveList([{ room: "max" }]);
+      one.list.close();
+      await fresh.clear();
+      document.dispatchEvent(new Event("visibilitychange"));
+    })()`);
+    await other.until("its outbox is empty", "!one.chat.snapshot().messages.length");
+    proxy.online();
+    await other.run(`one.chat.send("later")`);
+    await becomes(() => stored("max"), ["bot: hello", "max: later"]);
+    await other.run(`document.dispatchEvent(new Event("visibilitychange")), one.storage.loadOutbox()`);
+    const names = await page.run("indexedDB.databases().then((all) => all.map(({ name }) => name))");
+    assert.deepEqual(names.filter((name) => name.includes("max")), []);
   });
 
   it("another user in the same browser neither sees nor sends what the first has left", async () => {

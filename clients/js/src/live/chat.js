@@ -2,11 +2,14 @@
 
 import { isReached } from "../position.js";
 import { Presence, Typing } from "./activity.js";
+import { keyOf, reactionOf, withReaction } from "./entries.js";
 import { Marker, Readers } from "./readers.js";
 import { Timeline } from "./timeline.js";
 import { cached } from "./view.js";
 
 /** @typedef {import("../../index.d.ts").RingpostError} RingpostError */
+/** @typedef {import("../../live.d.ts").SentMessage} SentMessage */
+/** @typedef {import("../../index.d.ts").MessageRef} MessageRef */
 /**
  * What all chats of a client share.
  * - `outage`: why there is no connection
@@ -23,6 +26,11 @@ export class Chat {
   /** It stays only until its read position is accepted. */
   isClosed = false;
   #shared;
+  /**
+   * Keeps a message with unconfirmed reactions the same object between snapshots.
+   * @type {WeakMap<SentMessage, () => SentMessage>}
+   */
+  #reacted = new WeakMap();
 
   /** @param {Shared} shared @param {string} room @param {import("../../live.d.ts").ChatOptions} [options] */
   constructor(shared, room, { pageSize = 50, messagesMax = 1000 } = {}) {
@@ -35,7 +43,10 @@ export class Chat {
     this.room = room;
     this.isMember = !list.lacks(room);
     const unsent = () => (timeline.hasNewer ? [] : outbox.to(room).filter((message) => !timeline.get(message)));
-    const messages = cached(() => [timeline.version, ...unsent()], () => [...timeline.all(), ...unsent()]);
+    const messages = cached(
+      () => [timeline.version, ...unsent(), ...outbox.reactionsIn(room)],
+      () => [...this.#sent(), ...unsent()],
+    );
     const online = cached(() => [presence.version], () => presence.all());
     const typists = cached(() => [typing.version], () => typing.all());
     /** @type {() => import("../../live.d.ts").ChatSnapshot} */
@@ -92,6 +103,30 @@ export class Chat {
     this.typing.sent();
     if (this.timeline.hasNewer) this.timeline.jumpTo(undefined, () => {});
     return id;
+  }
+
+  /** @param {MessageRef} message @param {string} name @param {boolean} [on] */
+  react(message, name, on) {
+    const last = this.#reactionsTo(message).filter((reaction) => reaction.name === name).at(-1);
+    on ??= !(last ? last.on : reactionOf(this.timeline.get(message), name)?.mine);
+    return this.#shared.outbox.react(this.room, message, name, on);
+  }
+
+  /** Returns the room's messages, with the user's unconfirmed reactions applied. */
+  #sent() {
+    const targets = new Set(this.#shared.outbox.reactionsIn(this.room).map(({ target }) => keyOf(target)));
+    return this.timeline.all().map((message) => {
+      if (!targets.size || !targets.has(keyOf(message))) return message;
+      const reactions = () => this.#reactionsTo(message);
+      const get = this.#reacted.get(message) ?? cached(reactions, () => reactions().reduce(withReaction, message));
+      this.#reacted.set(message, get);
+      return get();
+    });
+  }
+
+  /** @param {MessageRef} message */
+  #reactionsTo(message) {
+    return this.#shared.outbox.reactionsIn(this.room).filter(({ target }) => keyOf(target) === keyOf(message));
   }
 
   /** @param {import("../../index.d.ts").MessageRef | undefined} message @param {(isShown: boolean) => void} done */

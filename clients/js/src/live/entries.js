@@ -52,6 +52,16 @@ export function changed(before, change, user) {
   return { ...before, body };
 }
 
+/**
+ * Returns a message as it will be after the user's own unconfirmed reaction.
+ * @param {SentMessage} message @param {import("../../storage.d.ts").SavedReaction} reaction
+ */
+export function withReaction(message, { from, name, on }) {
+  const { count = 0, mine = false } = reactionOf(message, name) ?? {};
+  if (mine === on || message.state === "deleted") return message;
+  return reacted(message, { type: "reacted", from, name, on, count: count + (on ? 1 : -1) }, from);
+}
+
 /** @param {SentMessage} before @param {Frame} change @param {string} user @returns {SentMessage} */
 function reacted({ reactions, ...message }, { from, name, on, count }, user) {
   let users = reactionOf({ reactions }, name)?.users ?? [];

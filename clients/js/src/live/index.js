@@ -3,10 +3,15 @@
 // This file connects the model to a client, a timer, the storage and the subscribers.
 
 import { RingpostError } from "../errors.js";
-import { reactionOf } from "./entries.js";
+import { memoryStorage } from "./memory.js";
 import { createModel } from "./model.js";
 
 export { keyOf } from "./entries.js";
+
+/**
+ * `outboxKey` is for `ringpost/react`, which knows the user before a node has confirmed it.
+ * @typedef {import("../../live.d.ts").ConversationsOptions & {outboxKey?: string}} Options
+ */
 
 const now = () => performance.now();
 
@@ -14,12 +19,18 @@ const now = () => performance.now();
 export const readersOf = ({ members }, { from, offset = Infinity }) =>
   members.filter(({ user, read }) => user !== from && read.offset >= offset).map(({ user }) => user);
 
-/** @type {typeof import("../../live.d.ts").conversations} */
-export function conversations(client, { storage } = {}) {
+/**
+ * @param {import("../../index.d.ts").Client} client @param {Options} [options]
+ * @returns {ReturnType<typeof import("../../live.d.ts").conversations>}
+ */
+export function conversations(client, { storage, outboxKey } = {}) {
   /** Each calls one subscriber if its snapshot has changed. @type {Set<() => void>} */
   const subscribers = new Set();
   /** @type {ReturnType<typeof setTimeout> | undefined} */
   let timer;
+  /** Where the outbox is kept. @type {import("./memory.js").OutboxStorage | undefined} */
+  let outboxStorage;
+  let unmirror = () => {};
 
   /** @type {import("./view.js").Host} */
   const host = {
@@ -29,12 +40,14 @@ export function conversations(client, { storage } = {}) {
     random: Math.random,
     user: () => client.user ?? storage?.user ?? "",
     request({ type, room, stream, ...fields }, done) {
-      const { epoch, offset, to, body, options } = fields;
+      const { epoch, offset, to, target, name, body, options } = fields;
       const reply =
         type === "rooms" ? client.rooms(fields)
         : type === "members" ? client.members(room, fields)
         : type === "read" ? client.read(room, { epoch, offset })
-        : type === "send" ? client.send(to, body, options)
+        : type === "send" ? client.send(to, body, { ...options, retry: false })
+        : type === "react" ? client.react(to, target, name, { ...options, retry: false })
+        : type === "delete" ? client.delete(to, target, { ...options, retry: false })
         : type === "subscribe" ? client.subscribe({ room, members: true })
         : type === "unsubscribe" ? client.unsubscribe({ room, members: true })
         : client.history(stream, fields);
@@ -80,15 +93,49 @@ export function conversations(client, { storage } = {}) {
     loading?.then((saved) => saved && host.storage && run(() => take(saved)));
   }
 
+  /** Shares the outbox with the other tabs and clients. @param {typeof outboxStorage} next */
+  function mirror(next) {
+    unmirror();
+    model.outbox.use((outboxStorage = next));
+    // Deferred, because a storage may call its listeners in the middle of this outbox's own write.
+    const runSoon = () => queueMicrotask(() => run(() => {}));
+    const removers = [
+      next?.onSaved?.((operation) => {
+        model.outbox.savedElsewhere(operation);
+        runSoon();
+      }),
+      next?.onDropped((id, outcome) => {
+        model.outbox.droppedElsewhere(id, outcome);
+        runSoon();
+      }),
+    ];
+    unmirror = () => removers.splice(0).forEach((remove) => remove?.());
+  }
+
+  /** Picks up what earlier pages and clients have left. */
+  function loadOutbox() {
+    const from = outboxStorage;
+    if (!from) return;
+    model.outbox.awaitRestore();
+    from.loadOutbox().then((saved) => from === outboxStorage && run(() => model.outbox.restore(saved)));
+  }
+
   /** @param {import("../../index.d.ts").State} now */
   function follow({ state, error }) {
     // Somebody else has logged in. The saved messages must not go out in that user's name.
     if (host.storage && host.storage.user !== host.user()) {
       host.storage = undefined;
       model.forget();
+      mirror(undefined);
     }
-    if (state === "closed") run(() => model.end(error ?? new RingpostError("closed", "the program has closed it")));
-    else run(state === "connected" ? model.online : () => model.offline(error));
+    if (!outboxStorage && client.user) mirror(memoryStorage(JSON.stringify([client.url, client.user])));
+    if (state === "closed") {
+      unmirror();
+      run(() => model.end(error ?? new RingpostError("closed", "the program has closed it")));
+    } else if (state === "connected") {
+      loadOutbox();
+      run(model.online);
+    } else run(() => model.offline(error));
   }
 
   const listeners = [
@@ -96,13 +143,13 @@ export function conversations(client, { storage } = {}) {
     client.on("frame", (frame) => frame.type === "presence_change" || run(() => model.hear(frame))),
     client.on("presence_change", (change) => run(() => model.hear({ ...change, type: "presence_change" }))),
     client.on("state", follow),
-    storage?.onDropped((id) => run(() => model.outbox.forget(id))),
   ];
+  if (storage || outboxKey) mirror(storage ?? memoryStorage(/** @type {string} */ (outboxKey)));
   follow(client);
+  if (client.state !== "connected") loadOutbox();
 
   const { snapshot, subscribe } = storeOf(model.snapshot);
   restore(host.storage?.loadList(), (rooms) => model.list.restore(rooms));
-  restore(host.storage?.loadOutbox(), (unsent) => model.outbox.restore(unsent));
   if (storage) subscribe(({ status, rooms }) => status === "live" && host.storage?.saveList(rooms));
 
   return {
@@ -122,8 +169,12 @@ export function conversations(client, { storage } = {}) {
         send: (body, options) => run(() => chat.send(body, options)),
         retry: (id) => run(() => model.outbox.retry(id)),
         discard: (id) => run(() => model.outbox.discard(id)),
-        react(message, name, on = !reactionOf(chat.timeline.get(message), name)?.mine) {
-          return client.react({ room }, message.id, name, { author: message.from, on });
+        react(message, name, on) {
+          try {
+            return run(() => chat.react(message, name, on));
+          } catch (error) {
+            return Promise.reject(error);
+          }
         },
         setTyping: (isTyping) => chat.setTyping(isTyping),
         loadOlder: () => run(() => chat.timeline.loadOlder()),
@@ -139,7 +190,7 @@ export function conversations(client, { storage } = {}) {
     },
     close() {
       subscribers.clear();
-      for (const remove of listeners) remove?.();
+      for (const remove of listeners) remove();
       follow({ state: "closed" });
     },
   };

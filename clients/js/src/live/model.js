@@ -2,7 +2,7 @@
 
 import { roomOf } from "../wire.js";
 import { Chat } from "./chat.js";
-import { isLoss } from "./entries.js";
+import { isLoss, reactionOf } from "./entries.js";
 import { alertsOf, List } from "./list.js";
 import { Outbox } from "./outbox.js";
 import { cached } from "./view.js";
@@ -23,6 +23,14 @@ export function createModel(host) {
   const views = () => (shared.isOnline ? [list, ...[...chats].flatMap(({ isMember, views }) => (isMember ? views : []))] : []);
   /** Returns the chats that show a room. @param {string} room */
   const chatsOf = (room) => [...chats].filter((chat) => chat.room === room && chat.isMember && !chat.isClosed);
+
+  /** @type {Parameters<Outbox["settle"]>[0]} */
+  const areShown = (operation) =>
+    chatsOf(operation.to.room).map(({ timeline }) => {
+      if (!operation.type) return !!timeline.get(operation);
+      const message = timeline.get(operation.target);
+      return !message || !!reactionOf(message, operation.name)?.mine === operation.on;
+    });
 
   /** Empties the chats of rooms that the user has lost, and fills those of rooms that it has got. */
   function followList() {
@@ -94,6 +102,7 @@ export function createModel(host) {
       const isForAll = room === undefined && (isLoss(frame) || frame.type === "presence_change");
       if (!shared.isOnline || (room === undefined && !isForAll)) return;
       list.hear(frame);
+      outbox.hear(frame);
       // The frames of a new membership do not continue those of the last one, and it may hide messages.
       const isNew = frame.type === "member" && frame.user === host.user();
       for (const chat of chats) {
@@ -113,7 +122,7 @@ export function createModel(host) {
     tick() {
       followList();
       unwatch();
-      outbox.settle((message) => chatsOf(message.to.room).map(({ timeline }) => !!timeline.get(message)));
+      outbox.settle(areShown, shared.isOnline);
       if (shared.isOnline) outbox.tick();
       for (const view of views()) view.tick();
       for (const { room, isClosed, timeline, presence, typing } of chats) {

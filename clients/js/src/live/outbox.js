@@ -1,176 +1,480 @@
-// The user's messages that their rooms do not have yet.
+// The user's messages, reactions and discards that the cluster has not confirmed yet.
 //
-// Each room has one message on its way at a time. A node does not hold a message back behind one that it has refused, so
-// with more of them the repeat of a refused one would come out of order.
+// Only the outbox retries them. The client makes one attempt at a time and queues nothing, so
+// whatever is removed here is never written again.
+//
+// Each room has one message in flight. A node does not hold a message back behind one that it has
+// rejected, so with more of them the retry would be out of order.
+//
+// All tabs of a user mirror one outbox through their storage. There is no leader, because a tab can
+// freeze or lose its connection unnoticed. Any tab may send any operation: they all send in the
+// same order, and nodes deduplicate by id.
 
 import { createBackoff } from "../backoff.js";
 import { refusal, RingpostError } from "../errors.js";
 import { newId, textOf } from "../wire.js";
 
-/** @typedef {import("../../live.d.ts").UnsentMessage} UnsentMessage */
-/** @typedef {import("../../index.d.ts").RingpostError} Failure */
+/** @import { MessageRef, Receipt, RingpostError as Failure } from "../../index.d.ts" */
+/** @import { ChatSendOptions, UnsentMessage } from "../../live.d.ts" */
+/** @import { Outcome, SavedError, SavedMessage, SavedOperation } from "../../storage.d.ts" */
+/** @import { SavedReaction, Storage } from "../../storage.d.ts" */
+/** @typedef {Pick<Storage, "saveUnsent" | "dropUnsent">} Writer */
 /**
- * - `dueAt`: the time of the next attempt; once the message is accepted, the time at which it is forgotten
- * - `mayBeAccepted`: the outcome of an attempt is unknown
+ * An operation, and what this tab knows about it.
+ * - `shown`: a message as snapshots show it
+ * - `dueAt`: the time of the next attempt, or after acceptance, the time at which it is forgotten
+ * - `mayBeAccepted`: the outcome of an attempt is unknown, or another tab may have made one
+ * - `watchUntil`: when a discard that has found no message makes its last attempt
+ * - `caller`: the promise that `react` has returned
  * @typedef {{
- *   message: UnsentMessage, dueAt: number, retry: ReturnType<typeof createBackoff>, isOnItsWay?: boolean, isAccepted?: boolean,
- *   mayBeAccepted?: boolean,
+ *   operation: SavedOperation, shown?: UnsentMessage, dueAt: number,
+ *   backoff: ReturnType<typeof createBackoff>, isInFlight?: boolean, isAccepted?: boolean,
+ *   mayBeAccepted?: boolean, watchUntil?: number, caller?: ReturnType<typeof deferred>,
  * }} Item
  */
 
-/** With this many messages, a further `send` throws. */
-const UNSENT_MAX = 256;
+/** Maximum number of operations of each type. One more fails with `queue_full`. */
+const OPERATIONS_MAX = { send: 256, react: 256, delete: 1024 };
+/** Number of removed ids that are remembered. The oldest is forgotten first. */
+const REMOVED_MAX = 2048;
 const RETRY_MIN_MS = 200;
 const RETRY_MAX_MS = 5_000;
-/** A receipt can overtake its message. So that the message does not vanish meanwhile, it stays for at most this long. */
+/** A receipt can overtake its event. An accepted operation stays visible for at most this long. */
 const ACCEPTED_MS = 10_000;
-/** An older message from the storage is not sent unasked. It may be out of date, and nodes may no longer recognise a repeat. */
+/** Older operations may be out of date, and nodes may no longer recognize a duplicate. */
 const AGE_MAX_MS = 24 * 3600 * 1000;
+/** How long a new operation is left to the tab that made it. */
+const TAKEOVER_MS = 2_000;
+/** Maximum time for which sending waits for the storage, which may have earlier messages. */
+const LOAD_MS = 2_000;
+/** A dead connection can still deliver a message this much later: TCP's longest retransmit wait. */
+const WATCH_MS = 120_000;
+
+const typeOf = (/** @type {SavedOperation} */ { type }) => type ?? "send";
+/** @param {SavedError} error */
+const savedError = ({ code, message, definite }) => ({ code, message, definite });
+/** @param {SavedError} error */
+const restoredError = ({ code, message, definite }) =>
+  new RingpostError(/** @type {any} */ (code), message, { definite });
+
+function deferred() {
+  /** @type {{resolve: (receipt: Receipt) => void, reject: (error: Failure) => void}} */
+  const settle = /** @type {any} */ ({});
+  /** @type {Promise<Receipt>} */
+  const promise = new Promise((resolve, reject) => Object.assign(settle, { resolve, reject }));
+  // The snapshot shows the rollback, so the program may ignore the promise.
+  promise.catch(() => {});
+  return { ...settle, promise };
+}
 
 export class Outbox {
-  /** By id, in the order of sending. @type {Map<string, Item>} */
+  /** By id. @type {Map<string, Item>} */
   #items = new Map();
-  /** Why nothing is sent any more. @type {Failure | undefined} */
+  /** A load that began before an operation was removed must not bring it back. */
+  #removed = new Set();
+  /** Why this tab sends nothing any more. @type {Failure | undefined} */
   #end;
+  /** The user that a node has confirmed. */
+  #user = "";
+  #pausedUntil = 0;
+  /** @type {Writer | undefined} */
+  #storage;
   #host;
 
   /** @param {import("./view.js").Host} host */
   constructor(host) {
     this.#host = host;
+    this.#storage = host.storage;
   }
 
-  /** Returns the messages to a room. @param {string} room */
+  /** Returns the unsent messages to a room, in order. @param {string} room */
   to(room) {
-    return [...this.#items.values()].map(({ message }) => message).filter(({ to }) => to.room === room);
+    return this.#inOrder().flatMap(({ shown }) => (shown?.to.room === room ? [shown] : []));
   }
 
-  /** Adds a message, and returns its id. @param {string} room @param {unknown} body @param {import("../../live.d.ts").ChatSendOptions} [options] */
+  /** Returns the unconfirmed reactions in a room, in order. @param {string} room */
+  reactionsIn(room) {
+    return this.#inOrder().flatMap(({ operation }) =>
+      operation.type === "react" && operation.to.room === room ? [operation] : [],
+    );
+  }
+
+  /**
+   * Adds a message, and returns its id.
+   * @param {string} room @param {unknown} body @param {ChatSendOptions} [options]
+   */
   add(room, body, { id = newId(), mentions, silent } = {}) {
     // The copy is what the room will have, and the program cannot change it.
     const fields = JSON.parse(textOf({ body, mentions, silent }));
     if (fields.body === undefined) throw new RingpostError("bad_request", "no body");
     if (this.#items.has(id)) throw new RingpostError("id_in_use", "an unsent message has this id");
-    if (this.#items.size >= UNSENT_MAX) throw new RingpostError("queue_full", `${UNSENT_MAX} messages are unsent`, { retry: true });
-    this.#show(this.#put({ ...fields, from: this.#host.user(), id, to: { room }, ts: this.#nextTime() }), this.#end);
+    const message = { ...this.#create("send", room), ...fields, id, state: "pending" };
+    // The program reuses the id of a discarded message. That discard would delete the new one.
+    const discard = this.#discardOf(message);
+    if (discard) this.#drop(discard);
+    this.#save(message);
     return id;
   }
 
-  /** Puts the messages of an earlier page ahead of the others. @param {import("../../storage.d.ts").SavedMessage[]} saved */
-  restore(saved) {
-    const later = this.#items;
-    this.#items = new Map();
-    for (const { error, ...message } of saved.sort((one, other) => one.ts - other.ts)) {
-      const isOld = this.#host.date() - message.ts > AGE_MAX_MS;
-      const why = error ?? this.#end ?? (isOld && refusal({ message: "perhaps delivered, and too old to repeat unasked" }));
-      const failure = why && new RingpostError(/** @type {any} */ (why.code), why.message, { definite: !!error?.definite });
-      this.#put(failure ? { ...message, state: "failed", error: failure } : message).mayBeAccepted = true;
-    }
-    for (const [id, item] of later) this.#items.set(id, item);
+  /**
+   * Adds or removes a reaction. It replaces a waiting change of the same reaction, and the two
+   * share their outcome.
+   * @param {string} room @param {MessageRef} target @param {string} name @param {boolean} on
+   */
+  react(room, { from, id }, name, on) {
+    const fields = JSON.parse(textOf({ target: { from, id }, name, on }));
+    const reaction = { ...this.#create("react", room), ...fields, type: "react" };
+    const last = this.#sameReaction(reaction).at(-1);
+    // One that a node may have received needs its outcome first, or it could arrive last.
+    const isReplaced = last?.caller && !(last.isInFlight || last.mayBeAccepted || last.isAccepted);
+    const caller = (isReplaced && last.caller) || deferred();
+    if (isReplaced) this.#drop(Object.assign(last, { caller: undefined }));
+    this.#save(reaction).caller = caller;
+    if (this.#end) caller.reject(this.#unconfirmed(this.#end));
+    return caller.promise;
   }
 
-  /** @param {string} id */
+  /** Moves a failed message to the end of the queue. @param {string} id */
   retry(id) {
     const item = this.#items.get(id);
-    if (item?.message.state !== "failed" || this.#end) return;
-    this.#items.delete(id);
-    this.#show(Object.assign(this.#put({ ...item.message, ts: this.#nextTime() }), { mayBeAccepted: item.mayBeAccepted }));
-  }
-
-  /** Forgets a message, also in the storage. @param {string} id */
-  discard(id) {
-    const item = this.#items.get(id);
-    if (item && !item.isAccepted && !this.#end) this.#host.storage?.dropUnsent(id);
-    this.forget(id);
-  }
-
-  /** Forgets a message, or without an id all, and leaves the storage as it is. @param {string} [id] */
-  forget(id) {
-    if (id === undefined) this.#items.clear();
-    else this.#items.delete(id);
+    if (!item || item.operation.type || !item.operation.error) return;
+    const { error: _, ...message } = item.operation;
+    item.dueAt = 0;
+    this.#save({ ...message, state: "pending", ts: this.#nextTime() });
   }
 
   /**
-   * Forgets the messages that have arrived.
-   * @param {(message: UnsentMessage) => boolean[]} areShown returns for each open chat of the room whether it has the message
+   * Removes a message. Unless it was rejected, this or another tab may have delivered it, so a
+   * request to delete it takes its place.
+   * @param {string} id
    */
-  settle(areShown) {
-    for (const [id, { message, isAccepted, dueAt }] of this.#items) {
-      const shown = areShown(message);
-      const isOver = isAccepted && (!shown.length || dueAt <= this.#host.now());
-      if (isOver || (shown.length && !shown.includes(false))) this.discard(id);
+  discard(id) {
+    const item = this.#items.get(id);
+    if (!item || item.operation.type) return;
+    const { from, to, error } = item.operation;
+    if (!error?.definite) {
+      this.#save({ ...this.#create("delete", to.room), from, type: "delete", target: id });
     }
+    this.#drop(item);
   }
 
-  /** Gives the messages their sender, and has them sent at once, on a new connection. */
-  online() {
+  /** Saves all operations in this storage from now on. @param {Writer | undefined} storage */
+  use(storage) {
+    this.#storage = storage;
+    for (const { operation } of this.#queued()) storage?.saveUnsent(operation);
+  }
+
+  /** Pauses sending until `restore`. */
+  awaitRestore() {
+    this.#pausedUntil = this.#host.now() + LOAD_MS;
+  }
+
+  /** Adds what the storage has loaded. @param {readonly SavedOperation[]} saved */
+  restore(saved) {
+    this.#pausedUntil = 0;
+    for (const operation of saved) {
+      const isKnown = this.#items.has(operation.id) || this.#removed.has(operation.id);
+      if (!isKnown) this.savedElsewhere(operation, 0);
+    }
+    this.#expire();
+  }
+
+  /** Mirrors an operation that another tab has saved. @param {SavedOperation} operation */
+  savedElsewhere(operation, waitMs = TAKEOVER_MS) {
+    const known = this.#items.get(operation.id);
+    if (known?.operation === operation || known?.isAccepted || this.#isOfOther(operation)) return;
+    // The other tab saved the message before it learned of the discard.
+    if (this.#discardOf(operation)) return this.#storage?.dropUnsent(operation.id);
+    const item = this.#put(operation);
+    item.mayBeAccepted = true;
+    item.dueAt = this.#host.now() + waitMs;
+    const discarded = operation.type === "delete" && this.#items.get(operation.target);
+    if (discarded && this.#discardOf(discarded.operation)) this.#drop(discarded);
+  }
+
+  /**
+   * Mirrors the removal of an operation by another tab, or without an id, a logout.
+   * @param {string} [id] @param {Outcome} [outcome]
+   */
+  droppedElsewhere(id, outcome) {
+    if (id === undefined) return this.forget();
+    const item = this.#items.get(id);
+    if (!item) this.#remember(id);
+    else if (outcome?.receipt) this.#accept(item, outcome.receipt);
+    else if (!item.isAccepted) this.#remove(item, outcome?.error && restoredError(outcome.error));
+  }
+
+  /** Forgets all operations, and leaves the storage as it is. */
+  forget() {
+    for (const item of this.#items.values()) this.#remove(item);
+  }
+
+  /** Deletes a discarded message that arrives late. @param {import("./view.js").Frame} frame */
+  hear({ type, from, id, to }) {
+    const isOwn = type === "message" && from === this.#user && to;
+    const discard = isOwn && this.#discardOf({ id, to });
+    if (discard) discard.dueAt = 0;
+  }
+
+  /**
+   * Forgets the operations that the open chats show by themselves.
+   * @param {(operation: SavedMessage | SavedReaction) => boolean[]} areShown returns for each open
+   *   chat of the room whether it has the effect of the operation
+   * @param {boolean} isOnline
+   */
+  settle(areShown, isOnline) {
+    this.#expire();
     for (const item of this.#items.values()) {
-      if (!item.isAccepted) item.dueAt = 0;
-      if (!item.message.from) item.message = { ...item.message, from: this.#host.user() };
+      const { operation, isAccepted, dueAt } = item;
+      if (operation.type === "delete" || (operation.type && !isAccepted)) continue;
+      const shown = areShown(operation);
+      const isEverywhere = !shown.includes(false);
+      if (isAccepted) {
+        if (isEverywhere || (isOnline && dueAt <= this.#host.now())) this.#remove(item);
+      } else if (isEverywhere && shown.length) {
+        this.#drop(item, { receipt: { id: operation.id, status: "accepted" } });
+      }
     }
   }
 
-  /** Fails the pending messages. The storage keeps them pending, for the next page. @param {Failure} error */
+  /** Makes all operations due on a new connection, in the name of its user. */
+  online() {
+    const isFirst = !this.#user;
+    this.#user = this.#host.user();
+    for (const item of this.#inOrder()) {
+      const { operation, isAccepted } = item;
+      item.dueAt = isAccepted ? this.#host.now() + ACCEPTED_MS : 0;
+      item.backoff.reset();
+      // After the first connection, only an anonymous client can change its user.
+      if (isFirst && this.#isOfOther(operation)) this.#remove(item);
+      else if (operation.from !== this.#user && !isAccepted) {
+        this.#save({ ...operation, from: this.#user });
+      }
+    }
+  }
+
+  /**
+   * Shows the pending messages as failed. They stay pending in the storage, for the next client.
+   * @param {Failure} error
+   */
   end(error) {
     this.#end = error;
-    for (const item of this.#items.values()) if (!item.isAccepted && !item.message.error) this.#show(item, error);
+    for (const { operation, caller } of this.#queued()) {
+      this.#put(operation);
+      caller?.reject(this.#unconfirmed(error));
+    }
   }
 
   /** Returns when `settle` or `tick` has to be called next, while there is a connection. */
   deadline() {
     const accepted = [...this.#items.values()].filter(({ isAccepted }) => isAccepted);
-    return Math.min(...[...this.#next(), ...accepted].map(({ dueAt }) => dueAt));
+    return Math.min(
+      ...accepted.map(({ dueAt }) => dueAt),
+      ...this.#next().map(({ dueAt }) => Math.max(dueAt, this.#pausedUntil)),
+    );
   }
 
-  /** Sends the messages that are due. */
+  /** Sends the operations that are due. */
   tick() {
     for (const item of this.#next()) {
-      if (item.dueAt > this.#host.now()) continue;
-      const { id, to, body, mentions, silent } = item.message;
-      item.isOnItsWay = true;
-      this.#host.request({ type: "send", to, body, options: { id, mentions, silent } }, (error) => this.#answered(item, error));
+      if (Math.max(item.dueAt, this.#pausedUntil) > this.#host.now()) continue;
+      item.isInFlight = true;
+      item.dueAt = Infinity;
+      this.#host.request(requestOf(item.operation), (error, receipt) => {
+        item.isInFlight = false;
+        if (this.#items.get(item.operation.id) !== item || item.isAccepted) return;
+        if (error) return this.#failed(item, error);
+        this.#accept(item, receipt);
+        this.#storage?.dropUnsent(item.operation.id, { receipt });
+      });
     }
   }
 
-  /** Returns the first pending message of each room, unless it is on its way. */
+  /** Returns the next operation of each queue that has none in flight. */
   #next() {
-    const pending = [...this.#items.values()].filter(({ message, isAccepted }) => !isAccepted && !message.error);
-    const first = new Map(pending.reverse().map((item) => [item.message.to.room, item]));
-    return [...first.values()].filter(({ isOnItsWay }) => !isOnItsWay);
-  }
-
-  /** @param {Item} item @param {Failure} [error] */
-  #answered(item, error) {
-    const { id } = item.message;
-    item.isOnItsWay = false;
-    if (this.#items.get(id) !== item || this.#end) return;
-    if (!error) {
-      Object.assign(item, { isAccepted: true, dueAt: this.#host.now() + ACCEPTED_MS });
-      return this.#host.storage?.dropUnsent(id);
+    const pending = this.#queued().filter(({ operation }) => operation.type || !operation.error);
+    const ids = new Set(pending.map(({ operation }) => operation.id));
+    /** One queue for each room and type. @type {Map<string, Item>} */
+    const heads = new Map();
+    for (const item of pending) {
+      const { operation, isInFlight, dueAt } = item;
+      // A reaction to an unsent message waits for that message.
+      if (operation.type === "react" && ids.has(operation.target.id)) continue;
+      const queue = `${typeOf(operation)} ${operation.to.room}`;
+      const head = heads.get(queue);
+      // Discards need no order, and one that waits for a late message must not block the others.
+      const isSooner = operation.type === "delete" && head && !head.isInFlight && dueAt < head.dueAt;
+      if (!head || isInFlight || isSooner) heads.set(queue, item);
     }
+    return [...heads.values()].filter(({ isInFlight }) => !isInFlight);
+  }
+
+  /** @param {Item} item @param {Failure} error */
+  #failed(item, error) {
+    const now = this.#host.now();
     item.mayBeAccepted ||= !error.definite;
-    error.definite = !item.mayBeAccepted;
-    if (error.retry) item.dueAt = this.#host.now() + item.retry.next(this.#host.random());
-    else this.#show(item, error);
+    if (this.#end) return;
+    // These two come from the client: it is closing, or has another attempt with this id.
+    if (error.retry || error.code === "closed" || error.code === "id_in_use") {
+      item.dueAt = now + (error.retryAfterMs ?? 0) + item.backoff.next(this.#host.random());
+      return;
+    }
+    if (item.operation.type === "delete" && error.code === "not_found") {
+      item.watchUntil ??= now + WATCH_MS;
+      // A finite time means that the message has arrived while this attempt was in flight.
+      if (item.dueAt < Infinity) return;
+      item.dueAt = item.watchUntil;
+      if (item.dueAt > now) return;
+    }
+    this.#reject(item, error);
   }
 
-  /** Returns the time of a new message. No two have the same, because after a reload their times give their order. */
+  /** Fails the operations that are too old to send without asking the user. */
+  #expire() {
+    for (const item of this.#items.values()) {
+      const { operation, isInFlight, isAccepted } = item;
+      const isOld = this.#host.date() - operation.ts > AGE_MAX_MS;
+      if (!isOld || isInFlight || isAccepted || operation.type === "delete") continue;
+      if (operation.type || !operation.error) {
+        this.#reject(item, refusal({ message: "possibly delivered, and too old to retry" }));
+      }
+    }
+  }
+
+  /** @param {Item} item @param {Receipt} receipt */
+  #accept(item, receipt) {
+    const { operation } = item;
+    item.isAccepted = true;
+    item.dueAt = this.#host.now() + ACCEPTED_MS;
+    item.caller?.resolve(receipt);
+    if (item.shown?.error) this.#put(operation);
+    if (operation.type === "delete") return this.#remove(item);
+    if (operation.type !== "react") return;
+    // Earlier changes of the reaction would show again when this one is forgotten.
+    for (const other of this.#sameReaction(operation)) {
+      if (other.isAccepted && other !== item) this.#remove(other);
+    }
+  }
+
+  /** Fails a message, and drops anything else. @param {Item} item @param {Failure} error */
+  #reject(item, error) {
+    const { operation, caller, mayBeAccepted } = item;
+    error.definite &&= !mayBeAccepted;
+    caller?.reject(error);
+    if (operation.type) this.#drop(item, { error: savedError(error) });
+    else this.#save({ ...operation, state: "failed", error: savedError(error) });
+  }
+
+  /** Returns the common fields. @param {keyof typeof OPERATIONS_MAX} type @param {string} room */
+  #create(type, room) {
+    const count = this.#queued().filter(({ operation }) => typeOf(operation) === type).length;
+    if (count >= OPERATIONS_MAX[type]) {
+      throw new RingpostError("queue_full", `${count} ${type} requests are unsent`, { retry: true });
+    }
+    return { from: this.#host.user(), id: newId(), to: { room }, ts: this.#nextTime() };
+  }
+
+  /** Returns the time of a new operation. Times give the order, so it is later than all others. */
   #nextTime() {
-    return Math.max(this.#host.date(), ...[...this.#items.values()].map(({ message }) => message.ts + 1));
+    const times = [...this.#items.values()].map(({ operation }) => operation.ts + 1);
+    return Math.max(this.#host.date(), ...times);
   }
 
-  /** Adds a message at the end. @param {UnsentMessage} message */
-  #put(message) {
+  /** Returns the items in an order on which all tabs agree. */
+  #inOrder() {
+    return [...this.#items.values()].sort(
+      ({ operation: one }, { operation: other }) => one.ts - other.ts || (one.id < other.id ? -1 : 1),
+    );
+  }
+
+  #queued() {
+    return this.#inOrder().filter(({ isAccepted }) => !isAccepted);
+  }
+
+  /** @param {{id: string, to: {room: string}}} message */
+  #discardOf({ id, to }) {
+    return [...this.#items.values()].find(
+      ({ operation: other }) =>
+        other.type === "delete" && other.target === id && other.to.room === to.room,
+    );
+  }
+
+  /** @param {SavedReaction} reaction */
+  #sameReaction({ to, target, name }) {
+    return this.#inOrder().filter(
+      ({ operation: other }) =>
+        other.type === "react" && other.to.room === to.room && other.name === name &&
+        other.target.id === target.id && other.target.from === target.from,
+    );
+  }
+
+  /** @param {SavedOperation} operation */
+  #isOfOther({ from }) {
+    return !!from && !!this.#user && from !== this.#user;
+  }
+
+  /** The next client may still send a reaction. @param {Failure} error */
+  #unconfirmed(error) {
+    return restoredError({ ...savedError(error), definite: false });
+  }
+
+  /** Adds or replaces an operation in this tab. @param {SavedOperation} operation */
+  #put(operation) {
     /** @type {Item} */
-    const item = { message, dueAt: 0, retry: createBackoff(RETRY_MIN_MS, RETRY_MIN_MS, RETRY_MAX_MS) };
-    this.#items.set(message.id, item);
+    const item = this.#items.get(operation.id) ?? {
+      operation,
+      dueAt: 0,
+      backoff: createBackoff(RETRY_MIN_MS, RETRY_MIN_MS, RETRY_MAX_MS),
+    };
+    item.operation = operation;
+    if (!operation.type) {
+      const { error: saved, ...message } = operation;
+      const error = !item.isAccepted && (saved ? restoredError(saved) : this.#end);
+      item.shown = error ? { ...message, state: "failed", error } : { ...message, state: "pending" };
+    }
+    this.#items.set(operation.id, item);
     return item;
   }
 
-  /** Shows and saves a message as failed, or without an error as pending. @param {Item} item @param {Failure} [error] */
-  #show(item, error) {
-    const { error: _, ...message } = { ...item.message, state: /** @type {UnsentMessage["state"]} */ (error ? "failed" : "pending") };
-    item.message = error ? { ...message, error } : message;
-    if (this.#end) return;
-    this.#host.storage?.saveUnsent(error ? { ...message, error: { code: error.code, message: error.message, definite: error.definite } } : message);
+  /** Adds or replaces an operation in all tabs. @param {SavedOperation} operation */
+  #save(operation) {
+    const item = this.#put(operation);
+    this.#storage?.saveUnsent(operation);
+    return item;
   }
+
+  /** Removes an operation from this tab. @param {Item} item @param {Failure} [error] */
+  #remove({ operation, caller }, error) {
+    this.#items.delete(operation.id);
+    this.#remember(operation.id);
+    caller?.reject(error ?? refusal({ message: "removed from the outbox without an outcome" }));
+  }
+
+  /** Removes an operation from all tabs. @param {Item} item @param {Outcome} [outcome] */
+  #drop(item, outcome) {
+    this.#remove(item);
+    this.#storage?.dropUnsent(item.operation.id, outcome);
+  }
+
+  /** @param {string} id */
+  #remember(id) {
+    const [oldest] = this.#removed.add(id);
+    if (this.#removed.size > REMOVED_MAX) this.#removed.delete(oldest);
+  }
+}
+
+/** @param {SavedOperation} operation @returns {import("./view.js").Frame} */
+function requestOf(operation) {
+  const { id, to } = operation;
+  if (operation.type === "delete") {
+    return { type: "delete", to, target: operation.target, options: { id } };
+  }
+  if (operation.type === "react") {
+    const { target, name, on } = operation;
+    // An unsent message has no sender before the first connection. The default is the user.
+    const options = { id, author: target.from || undefined, on };
+    return { type: "react", to, target: target.id, name, options };
+  }
+  const { body, mentions, silent } = operation;
+  return { type: "send", to, body, options: { id, mentions, silent } };
 }

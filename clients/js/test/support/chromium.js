@@ -75,6 +75,23 @@ export class Browser {
       await this.stop();
       return this.#launch();
     });
+    await this.#attach(devTools, url);
+  }
+
+  /** Opens another tab of this browser with the same page. Its `close` closes only the tab. */
+  async openTab() {
+    const tab = new Browser();
+    tab.errors = this.errors;
+    const targetId = await tab.#attach(this.#socket.url, await this.run("location.href"));
+    const isLoaded = `location.protocol !== "about:" && document.readyState === "complete"`;
+    await until("the tab", () => tab.run(isLoaded).catch(() => false));
+    let closing;
+    const close = () => (closing ??= this.call("Target.closeTarget", { targetId }).then(() => tab.stop()));
+    return Object.assign(tab, { close });
+  }
+
+  /** Opens a tab, and returns its id. @param {string} devTools @param {string} url */
+  async #attach(devTools, url) {
     this.#socket = new WebSocket(devTools);
     this.#socket.onmessage = ({ data }) => this.#hear(JSON.parse(data));
     const opened = new Promise((resolve, reject) => {
@@ -86,6 +103,7 @@ export class Browser {
     this.#session = (await this.call("Target.attachToTarget", { targetId, flatten: true })).sessionId;
     for (const domain of ["Page", "Runtime", "Log"]) await this.call(`${domain}.enable`);
     await this.call("Page.navigate", { url });
+    return targetId;
   }
 
   #hear({ id, result, error, method, params }) {

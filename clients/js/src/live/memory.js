@@ -1,0 +1,57 @@
+// Keeps outboxes in memory if there is no storage, so that they outlive their clients.
+
+/** @import { Outcome, SavedOperation, Storage } from "../../storage.d.ts" */
+/**
+ * @typedef {Pick<Storage, "loadOutbox" | "saveUnsent" | "dropUnsent" | "onSaved" | "onDropped">
+ * } OutboxStorage
+ */
+/**
+ * @typedef {{
+ *   operations: Map<string, SavedOperation>,
+ *   onSaved: Set<(operation: SavedOperation) => void>,
+ *   onDropped: Set<(id: string, outcome?: Outcome) => void>,
+ * }} Entry
+ */
+
+/** Maximum number of outboxes without a client. With one more, the least recently used is lost. */
+const ABANDONED_MAX = 64;
+
+/** Those with operations or listeners, in the order of use. @type {Map<string, Entry>} */
+const entries = new Map();
+
+/** @template T @param {string} key @param {(entry: Entry) => T} use */
+function withEntry(key, use) {
+  const entry = entries.get(key) ?? { operations: new Map(), onSaved: new Set(), onDropped: new Set() };
+  entries.delete(key);
+  entries.set(key, entry);
+  const result = use(entry);
+  if (entry.onSaved.size || entry.onDropped.size) return result;
+  if (!entry.operations.size) entries.delete(key);
+  const abandoned = [...entries].filter(([, { onSaved }]) => !onSaved.size);
+  if (abandoned.length > ABANDONED_MAX) entries.delete(abandoned[0][0]);
+  return result;
+}
+
+/** @param {string} key names the cluster and the user @returns {OutboxStorage} */
+export function memoryStorage(key) {
+  /** @param {"onSaved" | "onDropped"} event */
+  const subscriber = (event) => (/** @type {any} */ listener) => {
+    withEntry(key, (entry) => entry[event].add(listener));
+    return () => void withEntry(key, (entry) => entry[event].delete(listener));
+  };
+  return {
+    loadOutbox: async () => [...(entries.get(key)?.operations.values() ?? [])],
+    saveUnsent: (operation) =>
+      withEntry(key, ({ operations, onSaved }) => {
+        operations.set(operation.id, operation);
+        for (const listener of onSaved) listener(operation);
+      }),
+    dropUnsent: (id, outcome) =>
+      withEntry(key, ({ operations, onDropped }) => {
+        operations.delete(id);
+        for (const listener of onDropped) listener(id, outcome);
+      }),
+    onSaved: subscriber("onSaved"),
+    onDropped: subscriber("onDropped"),
+  };
+}

@@ -1,0 +1,144 @@
+// The outbox of the live lists with a real node, across lost connections and replaced clients.
+
+import assert from "node:assert/strict";
+import { after, before, describe, it } from "node:test";
+import { isDeepStrictEqual } from "node:util";
+
+import { createBackend } from "../src/backend/index.js";
+import { connect } from "../src/index.js";
+import { conversations } from "../src/live/index.js";
+import { Cluster } from "./support/cluster.js";
+import { WebSocket, withoutCluster } from "./support/platform.js";
+import { until } from "./support/wait.js";
+
+async function becomes(read, expected) {
+  await until("the value", async () => isDeepStrictEqual(await read(), expected)).catch(async () =>
+    assert.deepEqual(await read(), expected),
+  );
+}
+
+describe("the outbox", { skip: withoutCluster }, () => {
+  let cluster, backend;
+  before(async () => {
+    cluster = await Cluster.start(1);
+    backend = createBackend({ nodes: `http://${cluster.nodes[0].adminAddress}` });
+  });
+  after(() => cluster?.stop());
+
+  const stored = async (room) =>
+    (await backend.getRoomMessages(room)).messages.map(({ body }) => body);
+
+  /** Opens a live chat. `network.intercept` can take a request before it is written. */
+  async function open(test, room, { user = room, url = cluster.nodes[0].url } = {}) {
+    await backend.addMember(room, user);
+    const network = { intercept: () => false, sent: [] };
+    class Socket extends WebSocket {
+      constructor(...args) {
+        network.socket = super(...args);
+      }
+      send(text) {
+        const request = JSON.parse(text);
+        if (request.type === "send") network.sent.push(request.body);
+        if (!network.intercept(request, () => super.send(text))) super.send(text);
+      }
+    }
+    const client = connect({ url, user, WebSocket: Socket, catchUp: false, backoffFirstMs: 50 });
+    const list = conversations(client);
+    const chat = list.open(room);
+    test.after(() => (list.close(), client.close()));
+    await until("the chat is live", () => chat.snapshot().status === "live");
+    const shown = () => chat.snapshot().messages.map(({ body, state }) => state ?? body);
+    return { client, list, chat, network, shown };
+  }
+
+  const dropSends = ({ type }) => type === "send";
+  const overload = (network, id, retry_after_ms) => {
+    const error = { code: "rate_limited", retry: true, retry_after_ms };
+    const data = JSON.stringify({ type: "receipt", id, status: "failed", error });
+    queueMicrotask(() => network.socket.onmessage({ data }));
+    return true;
+  };
+
+  it("retries no discarded message after a reconnect, while `client.send` retries its own", async (test) => {
+    const { client, chat, network } = await open(test, "tunnel");
+    network.intercept = dropSends;
+    const id = chat.send("discarded");
+    const plain = client.send({ room: "tunnel" }, "plain");
+    chat.send("kept");
+    chat.discard(id);
+    network.intercept = () => false;
+    network.socket.terminate();
+    await plain;
+    await becomes(() => stored("tunnel"), ["plain", "kept"]);
+  });
+
+  it("deletes a discarded message whose receipt was lost", async (test) => {
+    const { chat, network, shown } = await open(test, "receipt");
+    network.socket.onmessage = () => {};
+    const id = chat.send("oops");
+    await becomes(() => stored("receipt"), ["oops"]);
+    network.intercept = () => true;
+    chat.discard(id);
+    network.intercept = () => false;
+    network.socket.terminate();
+    await becomes(async () => [shown(), await stored("receipt")], [["deleted"], [null]]);
+  });
+
+  it("deletes a discarded message that arrives late", async (test) => {
+    const { client, chat, network } = await open(test, "late");
+    let deliver;
+    network.intercept = (request, write) => dropSends(request) && (deliver = write);
+    const notFound = client.events("frame");
+    chat.discard(chat.send("oops"));
+    for await (const { error } of notFound) if (error?.code === "not_found") break;
+    deliver();
+    await becomes(() => stored("late"), [null]);
+  });
+
+  it("keeps the order under overload, and sends nothing that is discarded during the pause", async (test) => {
+    const { client, chat, network } = await open(test, "overload");
+    let rejections = 2;
+    network.intercept = (request) => dropSends(request) && rejections-- > 0 && overload(network, request.id, 300);
+    const frames = client.events("frame");
+    const ids = ["a", "b", "c", "d"].map((body) => chat.send(body));
+    for await (const { error } of frames) if (error) break;
+    for (const id of ids.slice(0, 2)) chat.discard(id);
+    await becomes(() => stored("overload"), ["c", "d"]);
+    assert.deepEqual(network.sent, ["a", "c", "c", "d"]);
+  });
+
+  it("passes from a client that has ended to the next one of the same user only", async (test) => {
+    const first = await open(test, "ended");
+    first.network.intercept = dropSends;
+    const [, second] = ["one", "discarded"].map((body) => first.chat.send(body));
+    await cluster.nodes[0].admin("/v1/users/ended/sessions", { method: "DELETE" });
+    await becomes(first.shown, ["failed", "failed"]);
+    first.chat.discard(second);
+    first.chat.send("two");
+    const other = await open(test, "ended", { user: "other" });
+    const elsewhere = await open(test, "ended", { url: `${cluster.nodes[0].url}/` });
+    assert.deepEqual([other.shown(), elsewhere.shown(), await stored("ended")], [[], [], []]);
+    const next = await open(test, "ended");
+    await becomes(next.shown, ["one", "two"]);
+  });
+
+  it("keeps a message that is written while the client closes", async (test) => {
+    const first = await open(test, "closing");
+    // The client stays open until this has its reply.
+    first.client.rooms();
+    const closed = first.client.close();
+    first.chat.send("last words");
+    await closed;
+    await becomes((await open(test, "closing")).shown, ["last words"]);
+  });
+
+  it("`retry: false` makes one attempt, and never waits for a connection", async (test) => {
+    const { client, network } = await open(test, "once");
+    network.intercept = dropSends;
+    const send = () => client.send({ room: "once" }, "hi", { retry: false });
+    const lost = send();
+    network.socket.terminate();
+    await assert.rejects(lost, { code: "unknown", retry: true, definite: false });
+    await assert.rejects(send(), { code: "broken", retry: true, definite: true });
+  });
+});
