@@ -6,8 +6,9 @@ import type { Chat, ChatOptions, ChatSnapshot, ListSnapshot } from "./live.js";
 import type { Storage } from "./storage.js";
 
 /**
- * The options of `connect`, with `catchUp` off by default. A new `url`, or a new `token` that is a string, makes a new
- * client. Functions may be written inline: the latest `token` is called. All else is read when a client is made.
+ * The options of `connect`, with `catchUp` off by default. A new `url` makes a new client. A new
+ * `token` string does so only if there is no `user`, or the current client cannot use it. Functions
+ * may be written inline: the latest `token` is called. All else is read when a client is made.
  */
 export interface RingpostProviderProps extends Options {
   /**
@@ -15,7 +16,10 @@ export interface RingpostProviderProps extends Options {
    * stays on the screen. With `token` or `tokenless` it is not sent to the node.
    */
   user?: string;
-  /** Returns the storage for a new client: see `ringpost/storage`. It is never called on a server. */
+  /**
+   * Returns the storage for a new client: see `ringpost/storage`. It is never called on a server.
+   * Unmounting keeps its data, so call its `clear` at logout.
+   */
   storage?: () => Storage;
   children?: ReactNode;
 }

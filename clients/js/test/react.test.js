@@ -4,11 +4,13 @@ import assert from "node:assert/strict";
 import { after, before, describe, test } from "node:test";
 
 import { WebSocket, withoutCluster } from "./support/platform.js";
+import { Proxy } from "./support/proxy.js";
 import { hydrateRoot, mount } from "./support/react.js";
 import { startTokenNode } from "./support/token_node.js";
-import { until } from "./support/wait.js";
+import { until, within } from "./support/wait.js";
 import { createElement as h, lazy, Suspense, useEffect } from "react";
 import { renderToString } from "react-dom/server";
+import { signToken } from "ringpost/backend";
 import { RingpostProvider, useClient, useConversation, useConversations } from "ringpost/react";
 
 describe("the hooks", { skip: withoutCluster }, () => {
@@ -102,6 +104,102 @@ describe("the hooks", { skip: withoutCluster }, () => {
     await until("it is sent", () => container.textContent === "in-b,early");
     assert.equal(sends.size, 1);
   });
+
+  /** Returns a live chat of alice behind a proxy, in a new room that she shares with bob. */
+  async function chatBehindProxy(t, room, props) {
+    await node.backend.updateMembers(room, { add: ["alice", "bob"] });
+    const proxy = await Proxy.start();
+    proxy.target = +new URL(node.url).port;
+    t.after(() => proxy.stop());
+    const now = {};
+    function View() {
+      Object.assign(now, { chat: useConversation(room), client: useClient() });
+    }
+    const times = { backoffFirstMs: 50, backoffMaxMs: 100, closeTimeoutMs: 50 };
+    const options = { url: proxy.url, WebSocket, followRedirects: false, ...times };
+    const element = (more) => h(RingpostProvider, { ...options, ...props, ...more }, h(View));
+    const shown = () => now.chat?.messages.map(({ from, body, state }) => state ?? `${from}: ${body}`).join();
+    return {
+      ...{ proxy, now, element },
+      shows: (text) => until(text, () => shown() === text).catch(() => assert.equal(shown(), text)),
+      stored: async () => (await node.backend.getRoomMessages(room)).messages.map(({ body }) => body),
+      async writeOffline() {
+        await until("the chat is live", () => now.chat?.status === "live");
+        proxy.offline();
+        await until("the chat is offline", () => now.chat.status !== "live");
+        for (const text of ["one", "two"]) now.chat.send(text);
+        await until("both are pending", () => shown() === "pending,pending");
+      },
+    };
+  }
+
+  const SENT = "alice: one,alice: two";
+  let tokens = 0;
+  const freshToken = (sub) => signToken({ sub, jti: `${(tokens += 1)}` }, node.secret);
+
+  test("a new token string of the same user keeps the client and its pending messages", async (t) => {
+    const { proxy, now, element, shows, writeOffline } = await chatBehindProxy(t, "renewed", { user: "alice" });
+    const page = mount(t, element({ token: await freshToken("alice") }));
+    await writeOffline();
+    const { client } = now;
+    const auth = t.mock.method(client, "auth");
+    const token = await freshToken("alice");
+    page.render(element({ token }));
+    await until("the client has the token", () => auth.mock.calls[0]?.arguments[0] === token);
+    proxy.online();
+    await shows(SENT);
+    assert.equal(now.client, client);
+  });
+
+  for (const [change, user, next] of [
+    ["a remount", "alice", (token) => ({ token, key: "again" })],
+    ["a new url", "alice", (token) => ({ token, url: node.url })],
+    ["a token function in place of a string", "alice", (token) => ({ token: () => token })],
+    ["a new token without `user`", undefined, (token) => ({ token })],
+  ]) {
+    test(`pending messages outlive ${change}`, async (t) => {
+      const { proxy, now, element, shows, writeOffline } = await chatBehindProxy(t, `room-${tokens}`, { user });
+      const page = mount(t, element({ token: await freshToken("alice") }));
+      await writeOffline();
+      const { client } = now;
+      page.render(element(next(await freshToken("alice"))));
+      await until("the client is replaced", () => client.state === "closed");
+      proxy.online();
+      await shows(SENT);
+    });
+  }
+
+  test("what is written before and after a token is rejected goes out with the next token", async (t) => {
+    const { proxy, now, element, shows } = await chatBehindProxy(t, "expired", { user: "alice" });
+    proxy.offline();
+    const page = mount(t, element({ token: "not.a.token" }));
+    await until("it is mounted", () => now.client);
+    now.chat.send("one");
+    proxy.online();
+    await shows("failed");
+    now.chat.send("two");
+    page.render(element({ token: await freshToken("alice") }));
+    await shows(SENT);
+  });
+
+  for (const [user, nextUser] of [["alice", "bob"], ["alice", "alice"], []]) {
+    test(`bob's token sends none of alice's messages if \`user\` goes from ${user} to ${nextUser}`, async (t) => {
+      const { proxy, now, element, shows, stored, writeOffline } = await chatBehindProxy(t, `room-${tokens}`);
+      const page = mount(t, element({ user, token: await freshToken("alice") }));
+      await writeOffline();
+      const { client } = now;
+      const auth = t.mock.method(client, "auth");
+      page.render(element({ user: nextUser, token: await freshToken("bob") }));
+      await until("the token is in use", () => auth.mock.callCount() || client.state === "closed");
+      // An attempt that has begun with alice's token would still log in as alice.
+      if (client.state !== "closed") await within("a failed attempt", client.events("state").next());
+      proxy.online();
+      await until("bob is live", () => now.client?.user === "bob" && now.chat.status === "live");
+      now.chat.send("mine");
+      await shows("bob: mine");
+      assert.deepEqual(await stored(), ["mine"]);
+    });
+  }
 
   test("a hook without a provider says what is missing", () => {
     assert.throws(() => renderToString(h(application().View)), /RingpostProvider/);

@@ -2,7 +2,7 @@
 
 "use client";
 
-import { createElement, useEffect, useMemo } from "react";
+import { createElement, useEffect, useMemo, useReducer, useState } from "react";
 
 import { SessionContext, useLatest, useMarkRead, useOpenRoom, useRoom, useSession, useStore } from "./hooks.js";
 import { createSession } from "./session.js";
@@ -18,11 +18,19 @@ export function RingpostProvider(props) {
 /** @param {Api.RingpostProviderProps} props */
 function ProviderOfUser({ children, ...options }) {
   const latest = useLatest(options);
-  const { url, token, tokenless } = options;
-  const identity = JSON.stringify([url, typeof token === "function" || token, tokenless]);
-  const session = useMemo(() => createSession(() => settingsOf(latest)), [identity]);
+  const { url, user, token, tokenless } = options;
+  // The outbox stays with this provider if its `url` changes.
+  const [outboxKey] = useState(() => user && JSON.stringify([url, user]));
+  const [generation, replaceClient] = useReducer((count) => count + 1, 0);
+  // Without `user`, a new token may belong to somebody else.
+  const login = user || typeof token === "function" ? [typeof token, !token] : token;
+  const identity = JSON.stringify([url, login, tokenless, generation]);
+  const session = useMemo(() => createSession(() => settingsOf(latest), outboxKey), [identity]);
   // The client stays while no hook is mounted, as between two routes.
   useEffect(() => session.state.subscribe(() => {}), [session]);
+  useEffect(() => {
+    if (typeof token === "string") return session.renew(token, replaceClient);
+  }, [session, token]);
   return createElement(SessionContext.Provider, { value: session }, children);
 }
 

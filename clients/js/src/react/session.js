@@ -81,13 +81,24 @@ function stateOf(client) {
   return { snapshot: () => snapshot, subscribe: (listener) => client.on("state", () => listener(snapshot)) };
 }
 
-/** @param {() => Options & {storage?: () => Storage}} settings */
-export function createSession(settings) {
+/**
+ * @param {() => Options & {storage?: () => Storage}} settings
+ * @param {string} [outboxKey] names the user's outbox if there is no storage
+ */
+export function createSession(settings, outboxKey) {
+  /**
+   * Made once. A late call of a chat's function opens the session again, and a new storage would
+   * recreate the database that a logout has deleted.
+   * @type {Storage | undefined}
+   */
+  let storage;
   const shared = new Shared(
     () => {
-      const { storage, ...options } = settings();
+      const { storage: createStorage, ...options } = settings();
       const client = connect(options);
-      return { client, state: stateOf(client), list: conversations(client, { storage: storage?.() }) };
+      storage ??= createStorage?.();
+      const list = conversations(client, { storage, outboxKey });
+      return { client, token: options.token, state: stateOf(client), list };
     },
     ({ client, list }) => {
       list.close();
@@ -95,7 +106,27 @@ export function createSession(settings) {
     },
   );
   const state = shared.store(({ state }) => state, {});
-  return { shared, state, list: shared.store(({ list }) => list, LOADING_LIST) };
+  return {
+    shared,
+    state,
+    list: shared.store(({ list }) => list, LOADING_LIST),
+
+    /**
+     * Gives the client a new token. Returns a function that cancels the callback.
+     * @param {string} token
+     * @param {() => void} onUnusable called if the client has ended, or its node rejects the token
+     */
+    renew(token, onUnusable) {
+      const open = shared.value;
+      if (!open || open.token === token) return;
+      let isLatest = true;
+      open.token = token;
+      open.client.auth(token).catch(({ retry }) => {
+        if (isLatest && (!retry || open.client.state === "closed")) onUnusable();
+      });
+      return () => void (isLatest = false);
+    },
+  };
 }
 
 /** @param {Session} session @param {string} name @param {ChatOptions} options */
