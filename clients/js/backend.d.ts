@@ -59,7 +59,10 @@ type Result<Id extends keyof operations> = Promise<
 export interface Backend {
   /** Sends or changes one message. Rejects if it fails. */
   send(message: Message<Recipient | "everyone">, options?: SendOptions): Promise<Receipt>;
-  /** Sends up to 1,000 messages, and returns a receipt for each message and user. Check the `status` of each. */
+  /**
+   * Sends up to 1,000 messages, in order for each recipient, and returns a receipt for each message
+   * and user. Check the `status` of each.
+   */
   send(
     messages: readonly Message[] | Message<{ users: readonly string[] }>,
     options?: SendOptions,

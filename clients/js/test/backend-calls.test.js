@@ -15,6 +15,18 @@ const apiKey = "a-key-for-the-tests\n";
 const message = (room, body, more) => ({ from: "shop", to: { room }, body, ...more });
 const failed = (code, more) => ({ status: "failed", error: { code, message: "no", retry: true, ...more } });
 
+/** Returns an `intercept` that rejects the first message with this body, and passes on all others. */
+function rejectOnce(body, code) {
+  let isArmed = true;
+  return async ({ json }, pass) => {
+    const index = isArmed ? json.findIndex((message) => message.body === body) : -1;
+    if (index < 0) return pass();
+    isArmed = false;
+    const receipts = await (await pass({ body: JSON.stringify(json.toSpliced(index, 1)) })).json();
+    return Response.json(receipts.toSpliced(index, 0, failed(code, { retry: code !== "too_large" })));
+  };
+}
+
 describe("a backend", { skip: withoutCluster }, () => {
   let cluster, plain;
   const backendWith = (options) => backendOf(cluster.nodes, { apiKey, ...options });
@@ -137,6 +149,28 @@ describe("a backend", { skip: withoutCluster }, () => {
     assert.deepEqual(second.json.map(({ id }) => id), ["a"]);
     assert.ok(second.at - first.at >= 500);
   });
+
+  for (const rejected of [undefined, 0, 2]) {
+    it(`keeps a list with several senders in order per recipient, retrying ${rejected ?? "nothing"}`, async () => {
+      const rooms = ["a", "b"].map((name) => `dialogue-${rejected}-${name}`);
+      const senders = ["carol", "carol", "agent", "carol", "agent"];
+      const list = rooms.flatMap((room) => senders.map((from, body) => message(room, body, { from })));
+      const backend = backendWith({ intercept: rejectOnce(rejected, "rate_limited") });
+      await backend.send(list);
+      for (const room of rooms) assert.deepEqual(await bodiesIn(plain, room), numbers(5));
+      assert.equal(backend.requests.length, rejected === undefined ? 5 : 6, "recipients share requests");
+    });
+  }
+
+  for (const [code, later, stored] of [["inbox_full", "inbox_full", [0]], ["too_large", "accepted", [0, 2, 3]]]) {
+    it(`reports ${later} for the messages behind one that fails with ${code}`, async () => {
+      const list = [...numbers(4).map((body) => message(code, body)), ...[4, 5, 6].map((body) => message("free", body))];
+      const receipts = await backendWith({ intercept: rejectOnce(1, code) }).send(list);
+      const outcomes = receipts.map(({ status, error }) => error?.code ?? status);
+      assert.deepEqual(outcomes, ["accepted", code, later, later, "accepted", "accepted", "accepted"]);
+      assert.deepEqual(await bodiesIn(plain, code), stored);
+    });
+  }
 
   it("tells what is sent, perhaps sent and not sent when a list runs out of time", async () => {
     const overloaded = () => Response.json([failed("rate_limited", { retry_after_ms: 600_000 })]);

@@ -32,7 +32,7 @@ describe("a backend with several nodes", { skip: withoutCluster }, () => {
 
       let [text, receipts] = ["", undefined];
       async function* model() {
-        const list = numbers(60).map((body) => ({ from: "shop", to, body }));
+        const list = numbers(60).map((body) => ({ from: body % 3 ? "shop" : "desk", to, body }));
         backend.send(list).then((all) => (receipts = all), (error) => (receipts = [error]));
         for (let number = 0; !receipts; number += 1) {
           text += `${number} `;

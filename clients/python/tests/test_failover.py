@@ -32,7 +32,9 @@ def test_a_pipe_and_a_list_survive_the_kill_of_their_node_and_owner(connect: Con
         yield from words[:500]
         until(lambda: bodies(witness, piped)[0])
         with ThreadPoolExecutor() as pool:
-            pool.submit(lambda: backend.send([{"from": "a", "to": {"room": listed}, "body": n} for n in range(200)]))
+            pool.submit(
+                lambda: backend.send([{"from": "aab"[n % 3], "to": {"room": listed}, "body": n} for n in range(200)])
+            )
             until(lambda: bodies(witness, listed))
             yield from words[500:1000]
             nodes[0].process.kill()

@@ -12,6 +12,8 @@ const MESSAGES_MAX = 1000;
 class Outgoing {
   /** @type {Receipt | RingpostError | undefined} */
   outcome;
+  /** The preceding message to the same recipient. @type {Outgoing | undefined} */
+  previous;
   /** Whether all failed attempts certainly had no effect. */
   #definite = true;
   #isStored;
@@ -20,8 +22,8 @@ class Outgoing {
   constructor(message) {
     this.id = message.id;
     this.json = JSON.stringify(message);
-    /** The messages of one lane keep their order. */
-    this.lane = JSON.stringify([message.from, message.to]);
+    const { user, room } = /** @type {any} */ (message.to) ?? {};
+    this.recipient = JSON.stringify([user, room]);
     this.#isStored = message.qos !== 0;
   }
 
@@ -35,6 +37,15 @@ class Outgoing {
   fail(error) {
     this.#definite &&= error.definite;
     this.outcome = new RingpostError(error.code, error.message, { ...error, definite: this.#definite });
+  }
+
+  /** Fails this message if the previous one found the inbox full, so the caller can retry both. */
+  holdBackIfBlocked() {
+    const blocker = this.previous?.outcome;
+    if (blocker instanceof RingpostError && blocker.code === "inbox_full") {
+      const message = "not sent, because an earlier message to this recipient must be retried";
+      this.fail(refusal({ code: blocker.code, message, retry: true }));
+    }
   }
 
   /** @returns {Receipt | FailedReceipt} */
@@ -60,7 +71,10 @@ export async function send(nodes, messages, options = {}) {
   });
   if (all.length > MESSAGES_MAX) throw new RingpostError("too_large", `a list has at most ${MESSAGES_MAX} messages`);
   try {
-    for (const round of rounds(all)) await nodes.repeat(options, (ask) => attempt(ask, round, options));
+    for (const round of rounds(all)) {
+      for (const message of round) message.holdBackIfBlocked();
+      await nodes.repeat(options, (ask) => attempt(ask, round, options));
+    }
   } catch (error) {
     // Once a message is accepted, the caller needs the receipts to know which.
     const hasSent = all.some(({ receipt }) => receipt.status !== "failed");
@@ -78,18 +92,21 @@ function recipientsOf(/** @type {{to: any}} */ { to }) {
 }
 
 /**
- * Divides messages into requests with at most one of each lane. Of two in one request, a node might refuse the first
- * and accept the second, and no repeat could put them in order again.
+ * Splits messages into requests with at most one per recipient, whoever the senders are. Given two,
+ * a node might reject the first and accept the second, and no retry could restore their order.
  * @param {Outgoing[]} all
  */
 function rounds(all) {
   /** @type {Outgoing[][]} */
   const rounds = [];
-  const counts = new Map();
+  /** @type {Map<string, Outgoing[]>} */
+  const queues = new Map();
   for (const message of all) {
-    const count = counts.get(message.lane) ?? 0;
-    counts.set(message.lane, count + 1);
-    (rounds[count] ??= []).push(message);
+    const queue = queues.get(message.recipient) ?? [];
+    queues.set(message.recipient, queue);
+    message.previous = queue.at(-1);
+    (rounds[queue.length] ??= []).push(message);
+    queue.push(message);
   }
   return rounds;
 }

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, cast
 
 from ._error import RingpostError, from_json
+from ._http import encode
 from .types import FailedReceipt, Receipt
 
 # `offline` and `inbox_full` have `retry`, too. But they last until a user comes back, which may take days.
@@ -18,6 +19,7 @@ PAUSE_MAX_S = 1.0
 ATTEMPT_MIN_S = 0.1
 # As in one request to a node.
 MESSAGES_MAX = 1000
+HELD_BACK = "not sent, because an earlier message to this recipient must be retried"
 
 
 def new_id() -> str:
@@ -50,6 +52,11 @@ class Outgoing:
     message: dict[str, Any]
     result: Receipt | RingpostError
     is_settled: bool = False
+
+    def recipient(self) -> bytes:
+        """Returns a key that is equal for equal recipients, whichever Python types name them."""
+        to = self.message["to"]
+        return encode([to.get("user"), to.get("room")] if isinstance(to, Mapping) else to)
 
     def answer(self, receipt: Receipt | FailedReceipt) -> None:
         if receipt["status"] == "failed":
@@ -104,13 +111,18 @@ def expand(messages: Iterable[Mapping[str, Any]]) -> list[Outgoing]:
 def rounds(outgoing: list[Outgoing]) -> Iterator[list[Outgoing]]:
     """Yields the messages for each request, until all are settled.
 
-    A request has one message for each sender and recipient. A second one would overtake the first if that failed.
+    A request has at most one message per recipient, whoever the senders are. Given two, a node
+    might reject the first and accept the second, and no retry could restore their order.
     """
-    queues: dict[str, list[Outgoing]] = {}
+    queues: dict[bytes, list[Outgoing]] = {}
     for entry in outgoing:
-        queues.setdefault(repr((entry.message.get("from"), entry.message["to"])), []).append(entry)
+        queues.setdefault(entry.recipient(), []).append(entry)
     while due := [queue[0] for queue in queues.values() if queue]:
         yield due
         for queue in queues.values():
             if queue and queue[0].is_settled:
-                del queue[0]
+                result = queue.pop(0).result
+                if isinstance(result, RingpostError) and result.code == "inbox_full":
+                    # The caller may retry this message, so the later ones must not overtake it.
+                    while queue:
+                        queue.pop().fail(RingpostError(result.code, HELD_BACK, retry=True))

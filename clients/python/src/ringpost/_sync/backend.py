@@ -83,6 +83,7 @@ class Backend:
 
         For a list, or a message to several `users`, it returns a receipt for each message and user, up to 1,000.
         Check the `status` of each. Such a call raises only if no node has answered with receipts.
+        Each recipient gets its messages in list order.
 
         The nodes log `traceparent`, a W3C trace context, with the messages.
         """
