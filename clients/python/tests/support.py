@@ -74,6 +74,7 @@ def cluster(directory: Path, count: int, *flags: str) -> Iterator[list[Node]]:
     (directory / "secret").write_text(f"{SECRET}\n")
     command = [str(PROGRAM.resolve()), "serve", "--api-keys-file=secret", "--jwt-secret-file=secret", *flags]
     command += [f"--{name}=127.0.0.1:0" for name in ("listen", "peer-listen", "admin-listen")]
+    scheme = "https" if any(flag.startswith("--admin-tls-cert") for flag in flags) else "http"
     nodes: list[Node] = []
     with contextlib.ExitStack() as stack:
         for number in range(1, count + 1):
@@ -83,7 +84,7 @@ def cluster(directory: Path, count: int, *flags: str) -> Iterator[list[Node]]:
             stack.callback(process.kill)
             assert process.stdout
             ready = json.loads(process.stdout.readline())
-            nodes.append(Node(process, f"http://{ready['admin']}", ready["url"], ready["peer"]))
+            nodes.append(Node(process, f"{scheme}://{ready['admin']}", ready["url"], ready["peer"]))
         backends = [stack.enter_context(Backend(node.admin, api_key=SECRET)) for node in nodes]
         until(lambda: all(is_settled(backend, count) for backend in backends))
         yield nodes

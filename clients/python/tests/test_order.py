@@ -59,8 +59,11 @@ def test_only_a_failure_that_the_caller_may_retry_holds_back_later_messages(
 
 
 def test_a_room_named_by_an_enum_is_the_same_recipient(backend: Backend, room: str) -> None:
+    class Rooms(str, enum.Enum):
+        LOBBY = room
+
     messages = dialogue(room)
-    messages[2]["to"] = {"room": enum.Enum("enum", {"LOBBY": room}, type=str)(room)}
+    messages[2]["to"] = {"room": Rooms.LOBBY}
     backend.send(messages)
     assert bodies(backend, room) == [0, 1, 2, 3, 4]
 

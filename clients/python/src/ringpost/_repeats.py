@@ -21,6 +21,9 @@ ATTEMPT_MIN_S = 0.1
 MESSAGES_MAX = 1000
 HELD_BACK = "not sent, because an earlier message to this recipient must be retried"
 
+# The global generator has state, which workers share if they are forked in C or use the same seed.
+jitter = random.SystemRandom().uniform
+
 
 def new_id() -> str:
     return uuid.uuid4().hex
@@ -40,7 +43,7 @@ class Deadline:
     def next_pause_s(self, retry_after_s: float) -> float | None:
         """Returns the pause before a repeat, or `None` if no time would be left after it."""
         # Without jitter, all calls that were refused together would come back together.
-        pause_s = max(retry_after_s * random.uniform(1, 1.5), self._pause_s * random.uniform(0.5, 1))
+        pause_s = max(retry_after_s * jitter(1, 1.5), self._pause_s * jitter(0.5, 1))
         self._pause_s = min(2 * self._pause_s, PAUSE_MAX_S)
         return pause_s if pause_s + ATTEMPT_MIN_S < self.left_s else None
 

@@ -2,11 +2,13 @@
 
 import asyncio
 import inspect
+import os
+import weakref
 from asyncio import sleep
-from collections.abc import Callable, Coroutine
-from typing import Any, Generic, TypeVar
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from typing import Any, Generic, TypeVar, cast
 
-__all__ = ["Background", "Monitor", "Slots", "sleep"]
+__all__ = ["Background", "Local", "Monitor", "Slots", "scope", "sleep"]
 
 T = TypeVar("T")
 Source = TypeVar("Source")
@@ -19,6 +21,65 @@ def forget(task: asyncio.Task[Any]) -> None:
     running.discard(task)
     if not task.cancelled():
         task.exception()  # Otherwise asyncio logs the failure of a task that was given up.
+
+
+def scope() -> object:
+    """Returns a value that identifies the current process and event loop."""
+    return os.getpid(), weakref.ref(asyncio.get_running_loop())
+
+
+class Local(Generic[T]):
+    """Holds one value per process and event loop, from its first use until the loop shuts down."""
+
+    def __init__(self, create: Callable[[], T], close: Callable[[T], Awaitable[None]]) -> None:
+        self._create = create
+        self._close = close
+
+    async def get(self) -> T:
+        entries = self._entries()
+        entry = entries.get(self)
+        if entry is None or entry.closed.is_set():
+            entry = entries[self] = Entry(self._create(), self._close)
+            await anext(entry.lifetime)
+        return entry.value
+
+    async def aclose(self) -> None:
+        """Closes the value of the current process and event loop."""
+        if entry := self._entries().pop(self, None):
+            await entry.lifetime.aclose()
+
+    def _entries(self) -> "weakref.WeakKeyDictionary[Local[T], Entry[T]]":
+        # Sockets refer to their loop, so a table of loops, even a weak one, would keep abandoned
+        # loops alive. Stored on the loop, an entry is freed with either the loop or this object, and
+        # only the loop's thread uses it.
+        attributes, name = vars(asyncio.get_running_loop()), f"_ringpost_{os.getpid()}"
+        if name not in attributes:
+            attributes[name] = weakref.WeakKeyDictionary()
+        return cast("weakref.WeakKeyDictionary[Local[T], Entry[T]]", attributes[name])
+
+
+class Entry(Generic[T]):
+    """A value that is closed when its event loop shuts down, or when the entry is dropped.
+
+    asyncio has no shutdown hook, but it closes a suspended generator in both cases.
+    """
+
+    def __init__(self, value: T, close: Callable[[T], Awaitable[None]]) -> None:
+        closed, pid = asyncio.Event(), os.getpid()
+
+        # It must not refer to `self`: in a cycle, the garbage collector would get to the sockets first.
+        async def lifetime() -> AsyncGenerator[None]:
+            try:
+                yield
+            finally:
+                closed.set()
+                # Closing a stream shuts down its socket, which a forked child shares with its parent.
+                if os.getpid() == pid:
+                    await close(value)
+
+        self.value = value
+        self.closed = closed
+        self.lifetime = lifetime()
 
 
 class Background(Generic[T]):

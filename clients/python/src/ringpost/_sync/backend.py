@@ -24,6 +24,9 @@ T = TypeVar("T")
 class Backend:
     """A client of the HTTP API. Keep one and share it: it remembers which node works, and keeps its connections.
 
+    It is safe to share across threads, forks and event loops: each process and each loop opens its
+    own connections.
+
     The calls are named as in the OpenAPI document. Each is repeated, also at other nodes, and raises a `RingpostError`
     if that does not help. An `idempotency_key` is random by default; give one if you may repeat the call yourself.
 
@@ -32,7 +35,9 @@ class Backend:
         api_key: A key of `--api-keys-file`.
         timeout_s: How long a call may take with all its repeats. Keep it below `--dedupe-window`.
         attempt_timeout_s: How long a node may be silent before a call goes to the next one. At least 3.
-        http: Replaces the client of httpx, for example to trust a private CA. You close it.
+        http: A function that creates an httpx client, for example to trust a private CA. It is
+            called once per process and event loop. You can also pass a client, which you must close
+            yourself. Using that from a second process or event loop raises `RuntimeError`.
 
     Raises:
         ValueError: An argument is invalid.
@@ -45,7 +50,7 @@ class Backend:
         api_key: str | None = None,
         timeout_s: float = 30,
         attempt_timeout_s: float = 5,
-        http: httpx.Client | None = None,
+        http: httpx.Client | Callable[[], httpx.Client] | None = None,
     ) -> None:
         self._nodes = Nodes([nodes] if isinstance(nodes, str) else nodes, api_key, attempt_timeout_s, http)
         self._timeout_s = timeout_s
@@ -57,7 +62,7 @@ class Backend:
         self.close()
 
     def close(self) -> None:
-        """Closes the connections."""
+        """Closes the connections of this process and event loop. A later call opens new ones."""
         self._nodes.close()
 
     def with_timeout(self, timeout_s: float) -> Self:

@@ -3,29 +3,32 @@
 
 import contextlib
 import copy
-from collections.abc import Iterator, Sequence
+import functools
+from collections.abc import Callable, Iterator, Sequence
 
 import httpx
 
 from .._error import RingpostError
 from .._http import Call, encode, no_answer, parse_receipts, refusal
 from .._repeats import PASSING, Deadline, Outgoing, errors_of, rounds
-from .._threads import Background, Slots, sleep
+from .._threads import Background, Local, sleep
+from .pool import Pool, default_http
 
 # A node notices that it has stood still only from 2 s on. Left sooner, it might carry out a call after later ones.
 ATTEMPT_TIMEOUT_MIN_S = 3
 # How long a quiet stream may be without a byte. A node writes a comment about every 2 s.
 STREAM_SILENCE_MAX_S = 30
-# Further requests wait here, in their order and within the time of their call. The pool of httpx would queue them, too,
-# but it scans all that wait at each request, and so comes to a halt under a few hundred.
-REQUESTS_MAX = 32
 
 
 class Nodes:
     """All calls go to one node until that fails, because only the messages to one node keep their order."""
 
     def __init__(
-        self, urls: Sequence[str], api_key: str | None, attempt_timeout_s: float, http: httpx.Client | None
+        self,
+        urls: Sequence[str],
+        api_key: str | None,
+        attempt_timeout_s: float,
+        http: httpx.Client | Callable[[], httpx.Client] | None,
     ) -> None:
         if not urls or not all(url.startswith(("http://", "https://")) for url in urls):
             raise ValueError("nodes must be admin addresses, such as http://10.0.0.1:7201")
@@ -37,17 +40,12 @@ class Nodes:
             raise ValueError("api_key must be one line of ASCII")
         self._urls = [url.rstrip("/") for url in urls]
         self._current = 0
-        self._slots = Slots(REQUESTS_MAX)
         self._headers = {"Authorization": f"Bearer {key}"} if key else {}
         self._attempt_timeout_s = attempt_timeout_s
-        self._owns_http = http is None
-        # With a transport of its own, httpx does not send the key and the messages to the environment's HTTP_PROXY.
-        limits = httpx.Limits(max_connections=None, max_keepalive_connections=None)
-        self._http = http or httpx.Client(transport=httpx.HTTPTransport(limits=limits))
+        self._pool = Local(functools.partial(Pool, http or default_http()), Pool.close)
 
     def close(self) -> None:
-        if self._owns_http:
-            self._http.close()
+        self._pool.close()
 
     def call(self, call: Call, timeout_s: float) -> httpx.Response:
         """Returns the first success, or raises the last error."""
@@ -93,7 +91,8 @@ class Nodes:
     @contextlib.contextmanager
     def _turn(self, deadline: Deadline) -> Iterator[int]:
         """Waits for a slot, and only then chooses the node: the one of before may have failed meanwhile."""
-        if not self._slots.take(deadline.left_s):
+        slots = (self._pool.get()).slots
+        if not slots.take(deadline.left_s):
             raise RingpostError("rate_limited", "this client has too many calls under way", retry=True)
         node = self._current
         try:
@@ -102,7 +101,7 @@ class Nodes:
             self._blame(node, error)
             raise
         finally:
-            self._slots.release()
+            slots.release()
 
     def _blame(self, node: int, *errors: RingpostError) -> None:
         # Many calls fail at one node together. Only the first moves on, or a late one would lead back to a bad node.
@@ -139,10 +138,11 @@ class Nodes:
         return True
 
     def _request(self, url: str, call: Call, limits: httpx.Timeout) -> httpx.Response:
-        request = call.request(self._http, url, limits)
+        http = (self._pool.get()).http
+        request = call.request(http, url, limits)
         request.headers.update(self._headers)
         try:
-            response = self._http.send(request, stream=call.is_stream)
+            response = http.send(request, stream=call.is_stream)
             if response.is_success:
                 return response
             response.read()

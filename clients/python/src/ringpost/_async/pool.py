@@ -1,0 +1,48 @@
+"""Connections, which must never be shared between processes or event loops."""
+
+import functools
+import importlib
+from collections.abc import Callable
+from weakref import WeakKeyDictionary
+
+import httpx
+
+from .._tasks import Slots, scope
+
+# Further requests wait here, in their order and within the time of their call. The pool of httpx would queue them, too,
+# but it scans all that wait at each request, and so comes to a halt under a few hundred.
+REQUESTS_MAX = 32
+
+# The first request would import these. If another thread forked meanwhile, the child would wait
+# forever for the import lock.
+for module in ("encodings.idna", "httpcore"):
+    importlib.import_module(module)
+
+# Where each caller-supplied client was first used. It is global because backends may share a client.
+scopes: WeakKeyDictionary[httpx.AsyncClient, object] = WeakKeyDictionary()
+
+
+class Pool:
+    """The connections and request slots of one process or event loop."""
+
+    def __init__(self, http: httpx.AsyncClient | Callable[[], httpx.AsyncClient]) -> None:
+        if not callable(http) and scopes.setdefault(http, scope()) != scope():
+            raise RuntimeError(
+                "the client passed as `http` was already used before a fork or in another event loop, "
+                "and its connections cannot be shared: pass a function that creates the client instead"
+            )
+        self._owns_http = callable(http)
+        self.http = http() if callable(http) else http
+        self.slots = Slots(REQUESTS_MAX)
+
+    async def aclose(self) -> None:
+        if self._owns_http:
+            await self.http.aclose()
+
+
+def default_http() -> Callable[[], httpx.AsyncClient]:
+    """Returns a client factory. Its clients share one TLS context, which is slow to create."""
+    limits = httpx.Limits(max_connections=None, max_keepalive_connections=None)
+    transport = functools.partial(httpx.AsyncHTTPTransport, verify=httpx.create_ssl_context(), limits=limits)
+    # With a transport of its own, httpx does not send the key and the messages to the environment's HTTP_PROXY.
+    return lambda: httpx.AsyncClient(transport=transport())
