@@ -53,7 +53,7 @@ export interface Message<Body = any> {
   silent?: boolean;
   /** By name. */
   reactions?: Record<string, Reaction>;
-  /** Only for the `last` of a conversation: the body is very long, and this is its first 4 KiB. */
+  /** Only for the `last` of a conversation: the body was cut to a preview of 512 bytes. */
   truncated?: boolean;
 }
 
@@ -123,11 +123,13 @@ export interface Conversation<Body = any> {
   /** What the backend keeps with the room, such as its title. */
   data: Data;
   prefs: Prefs;
-  /** The last message that is not silent. Missing if the user may see none. */
+  /** When the user became a member, in milliseconds since the Unix epoch. */
+  added_ts: number;
+  /** A preview of the last message that is not silent. Missing if the user may see none. */
   last?: StoredMessage<Body>;
 }
 
-/** A page of the user's conversations, the newest last message first. Pass `next` as `after` to get the next page. */
+/** A page of the user's conversations, the most recently active first. Pass `next` as `after` to get the next page. */
 export interface RoomList<Body = any> {
   /** Unread messages in all rooms, not only in this page, as far as their `alerts` count them. */
   unread: number;
@@ -413,8 +415,8 @@ export interface Client<Body = any> extends AsyncIterable<Message<Body>> {
   react(to: { room: string }, target: string, name: string, options?: ChangeOptions & { author?: string; on?: boolean }): Promise<Receipt>;
   /** Changes the user's settings for a conversation. Each key of `data` replaces the old one, and `null` removes it; 1 KiB in all. */
   prefs(room: string, change: Partial<Prefs>, options?: ChangeOptions): Promise<Receipt>;
-  /** Returns a page of the rooms of which the user is a member. */
-  rooms(page?: { after?: string; limit?: number }): Promise<RoomList<Body>>;
+  /** Returns a page of the rooms of which the user is a member, or `only` up to 100 named ones. */
+  rooms(page?: { after?: string; limit?: number } | { only: string[] }): Promise<RoomList<Body>>;
   /** Returns a page of the members of a room. */
   members(room: string, page?: { after?: string; limit?: number }): Promise<MemberList>;
   /** Moves the user's read position in a room forward, to a message or its position. */

@@ -17,7 +17,7 @@ export interface Store<Snapshot> {
 /**
  * - `loading`: there is nothing to show yet
  * - `live`: the snapshot follows the cluster
- * - `stale`: it may be old, because there is no connection, it is from the storage, or it is loaded again
+ * - `stale`: it may be old, because there is no connection, it is from the storage, or it is still being loaded
  * - `failed`: see `error`. The node refuses it, and the next connection tries again; or the client has ended, for good
  */
 export type Status = "loading" | "live" | "stale" | "failed";
@@ -53,7 +53,10 @@ export interface ListSnapshot<Body = any> {
   readonly status: Status;
   /** The number for the badge of the application. Each room adds its `unread`, its `mentions` or nothing, as its `prefs.alerts` says. */
   readonly unread: number;
-  /** All conversations, the newest last message first. */
+  /**
+   * The conversations, newest first by their last message, or by `added_ts` without one. They
+   * arrive page by page, and are complete once the status is `live`.
+   */
   readonly rooms: readonly Conversation<Body>[];
   /** Rooms whose owners do not answer. They stay in `rooms` as they were last known. The list keeps asking. */
   readonly unavailable: readonly string[];

@@ -60,10 +60,16 @@ export function createShell(settings, events) {
     // A listener may call the client. The outer call handles what this causes.
     if (isFlushing) return;
     isFlushing = true;
+    // Listeners run first, so that after a `welcome` their requests precede the catch-up's long list.
+    tellNews();
     machine.tick();
-    for (let tell = news.shift(); tell; tell = news.shift()) tell();
+    tellNews();
     isFlushing = false;
     flushAt(machine.deadline());
+  }
+
+  function tellNews() {
+    for (let tell = news.shift(); tell; tell = news.shift()) tell();
   }
 
   /** @param {number} deadline */

@@ -8,10 +8,11 @@ import { join } from "node:path";
 import { after, before, describe, it } from "node:test";
 import { isDeepStrictEqual, promisify } from "node:util";
 
+import { textOf } from "../src/ai/chunks.js";
 import { conversations, readersOf } from "../src/live/index.js";
 import { listen, numbers } from "./support/clients.js";
 import { Cluster } from "./support/cluster.js";
-import { binary, withoutCluster } from "./support/platform.js";
+import { binary, WebSocket, withoutCluster } from "./support/platform.js";
 import { until, within } from "./support/wait.js";
 
 /** Starts nodes that end with the test, and returns the first. */
@@ -85,6 +86,39 @@ describe("the live lists", { skip: withoutCluster }, () => {
   it("say why they are still loading", async (test) => {
     const { list, chat } = open(test, { url: "ws://127.0.0.1:1", token: () => undefined });
     await becomes(states(list, chat), both("loading", "no_token"));
+  });
+
+  it("begin with a small page of readable previews, and then fetch only a new room", async (test) => {
+    const node = await start(test, 1);
+    const text = "A long answer. ".repeat(200);
+    const body = [
+      { type: "reasoning-delta", id: "r", text: "hm ".repeat(500) },
+      { type: "text-start", id: "t" },
+      { type: "text-delta", id: "t", text },
+    ];
+    for (const number of numbers(60)) {
+      await call(node, "PATCH", `/v1/rooms/chat${number}/members`, { add: ["ann"] });
+      await call(node, "POST", "/v1/send", { from: "bot", to: { room: `chat${number}` }, id: `m${number}`, body });
+    }
+    const asked = [];
+    class Recording extends WebSocket {
+      send(frame) {
+        const { type, limit, only } = JSON.parse(frame);
+        if (type === "rooms") asked.push(only ?? limit);
+        super.send(frame);
+      }
+    }
+    const { list } = open(test, { url: node.url, user: "ann", catchUp: true, WebSocket: Recording });
+    const shown = [];
+    list.subscribe(({ rooms, unread }) => rooms.length && shown.push([rooms.length, unread]));
+    await becomes(() => list.snapshot().status, "live");
+    assert.deepEqual([asked[0], shown[0], shown.at(-1)], [25, [25, 60], [60, 60]]);
+    const { last } = list.snapshot().rooms[0];
+    assert.ok(last.truncated && textOf(last.body).length > 200 && text.startsWith(textOf(last.body)));
+    asked.length = 0;
+    await call(node, "PATCH", "/v1/rooms/new/members", { add: ["ann"] });
+    await becomes(() => list.snapshot().rooms[0].room, "new");
+    assert.deepEqual(asked, [["new"]]);
   });
 
   it("clear the count of a chat whose unread messages are all gone", async (test) => {

@@ -148,7 +148,7 @@ function assertAgree(world, model, chats) {
   assert.deepEqual(byName(rooms), expected);
   const total = (alerts, count) => expected.reduce((sum, room) => sum + (room.prefs.alerts === alerts ? room[count] : 0), 0);
   assert.equal(unread, total("all", "unread") + total("mentions", "mentions"));
-  const times = rooms.map(({ last }) => last?.ts ?? 0);
+  const times = rooms.map(({ last, added_ts }) => last?.ts ?? added_ts);
   assert.deepEqual(times, times.toSorted((one, other) => other - one));
   for (const [room, chat] of chats) {
     const { status, hasOlder, hasNewer, members, online, isLoadingOlder, isLoadingNewer } = chat.snapshot();

@@ -218,8 +218,8 @@ const FILES: &[(&str, &str)] = files! {
         "link.js" "machine.js" "options.js" "pace.js" "position.js" "rooms.js" "route.js" "seen.js" "shell.js" "standing.js"
         "storage.js" "subscriptions.js" "urls.js" "watches.js" "wire.js";
     "/ringpost/live/" from "../../../clients/js/src/live/":
-        "activity.js" "chat.js" "entries.js" "index.js" "list.js" "memory.js" "model.js" "outbox.js" "readers.js" "timeline.js"
-        "view.js";
+        "activity.js" "chat.js" "entries.js" "index.js" "list.js" "memory.js" "model.js" "outbox.js" "preview.js"
+        "readers.js" "timeline.js" "view.js";
 };
 
 fn file_at(path: &str) -> Option<(u16, &'static str, Bytes)> {

@@ -153,7 +153,7 @@ export class Chat {
     if (isRead || !position) return;
     this.marker.mark(position);
     // A read that moves nothing causes no event, so a count that was wrong would stay.
-    list.verify();
+    list.verifyRoom(this.room);
   }
 
   close() {

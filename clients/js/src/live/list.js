@@ -1,12 +1,18 @@
 // The user's conversations, with their last messages and counts.
+//
+// Each connection reads the list once, page by page, and shows each page as it arrives. From then
+// on, live frames update the rows. If a frame is not enough, only its room is fetched again.
 
+import { createBackoff } from "../backoff.js";
 import { isReached, positionOf } from "../position.js";
 import { roomOf } from "../wire.js";
 import { changed, isEntry, isLoss, keyOf, shownTo, targetOf } from "./entries.js";
+import { previewOf } from "./preview.js";
 import { View } from "./view.js";
 
 /** @typedef {import("../../index.d.ts").Conversation} Conversation */
 /** @typedef {import("../../index.d.ts").Position} Position */
+/** @typedef {import("../../index.d.ts").RoomList} RoomList */
 /** @typedef {import("../../index.d.ts").StoredMessage} StoredMessage */
 /** @typedef {import("./view.js").Frame} Frame */
 /**
@@ -21,15 +27,26 @@ import { View } from "./view.js";
  * }} Row
  */
 
-/** The longest page that nodes allow. */
-const PAGE_ROOMS = 1000;
+/** The first page fills a screen. Later ones grow with the speed of the link, up to the nodes' limit. */
+const PAGE_ROOMS_MIN = 25;
+const PAGE_ROOMS_MAX = 1000;
+/** Target duration of a page, because other replies wait behind it. */
+const PAGE_MS = 1_000;
+/** The most rooms that a request may name. */
+const NAMED_MAX = 100;
+/** Backoff for rooms that are unavailable. */
+const RETRY_MIN_MS = 200;
+const RETRY_MAX_MS = 5_000;
 /** Maximum size of `counted` and of `open`. A read position before those messages needs the node's count. */
 const COUNTED_MAX = 256;
-/** A room that this many loads have not found is no conversation. */
-const SEARCHES_MAX = 4;
+/** Maximum size of `#strangers`. The oldest is dropped, and costs one more lookup if it is still active. */
+const STRANGERS_MAX = 4096;
 
 /** Returns what a conversation adds to the user's total. @param {Conversation} conversation */
-export const alertsOf = ({ prefs, unread, mentions }) => ({ all: unread, mentions, none: 0 })[prefs.alerts];
+const alertsOf = ({ prefs, unread, mentions }) => ({ all: unread, mentions, none: 0 })[prefs.alerts];
+
+/** @param {Conversation} conversation */
+const activeAt = ({ last, added_ts: addedAt }) => last?.ts ?? addedAt ?? 0;
 
 /** @param {Conversation} shown @param {Position} [top] @returns {Row} */
 function rowOf(shown, top) {
@@ -41,21 +58,41 @@ function rowOf(shown, top) {
 export class List extends View {
   /** @type {Map<string, Row>} */
   #rows = new Map();
-  /**
-   * Rooms that were not in the list when a frame of them came, as those that the client has only joined. Each has the
-   * number of loads that have looked for it.
-   * @type {Map<string, number>}
-   */
-  #strangers = new Map();
+  /** Rooms of which the user is not a member, such as those that the client has only joined. @type {Set<string>} */
+  #strangers = new Set();
+  /** Rooms to fetch again, and when. @type {Map<string, number>} */
+  #refreshAt = new Map();
+  /** The rooms that are to be verified share this time, and so one request. */
+  #verifyAt = 0;
+  #retry = createBackoff(RETRY_MIN_MS, RETRY_MIN_MS, RETRY_MAX_MS);
+  /** The request for the next page, if there is one. @type {{limit: number, after: string} | undefined} */
+  #nextPage;
+  /** Rooms that were known before the current pass over the pages, and are not in it so far. @type {Set<string>} */
+  #unconfirmed = new Set();
+  /** What the rooms on later pages add to the user's total. */
+  #unreadAhead = 0;
   /** Rooms whose owners have not answered. @type {string[]} */
   unavailable = [];
-  /** The rows are the node's, not those of the storage. */
+  /** All pages have been read on this connection. */
+  #isComplete = false;
+  /** All pages have been read on some connection. */
   #isFromNode = false;
 
-  /** Returns the conversations, the newest last message first. */
+  /** Returns the conversations, the most recently active first. */
   all() {
     const all = [...this.#rows.values()].map(({ shown }) => shown);
-    return all.sort((one, other) => (other.last?.ts ?? 0) - (one.last?.ts ?? 0));
+    return all.sort((one, other) => activeAt(other) - activeAt(one) || (one.room < other.room ? -1 : 1));
+  }
+
+  /** Returns the user's total, including rooms that are not loaded yet. */
+  unread() {
+    return [...this.#rows.values()].reduce((sum, { shown }) => sum + alertsOf(shown), this.#unreadAhead);
+  }
+
+  /** @param {boolean} hasEnded */
+  status(hasEnded) {
+    const status = super.status(hasEnded);
+    return status === "live" && !this.#isComplete ? "stale" : status;
   }
 
   /** @param {string} room */
@@ -79,39 +116,124 @@ export class List extends View {
   /** Forgets what `restore` has brought. */
   clear() {
     this.#rows.clear();
+    this.#unreadAhead = 0;
     this.isLoaded = false;
     this.version += 1;
   }
 
   start() {
-    this.#strangers.clear();
+    // These rows have missed frames, and cannot follow new ones until they are fetched again.
+    for (const row of this.#rows.values()) row.top = undefined;
+    this.#isComplete = false;
     super.start();
   }
 
-  /** @returns {import("./view.js").Job} */
+  /** Begins a pass over the pages. @returns {import("./view.js").Job} */
   *load() {
-    /** @type {Map<string, Row>} */
-    const rows = new Map();
-    const unavailable = new Set();
-    let page;
-    do {
-      page = /** @type {import("../../index.d.ts").RoomList} */ (yield { type: "rooms", limit: PAGE_ROOMS, after: page?.next });
-      for (const { top, start, last, ...fields } of page.rooms) {
-        rows.set(fields.room, rowOf(last ? { ...fields, last: shownTo(last, this.host.user()) } : fields, top));
-        this.#strangers.delete(fields.room);
-      }
-      for (const room of page.unavailable ?? []) unavailable.add(room);
-    } while (page.next);
-    this.unavailable = [...unavailable].filter((room) => !rows.has(room));
-    // What was known of such a room is better than a list in which it comes and goes.
-    for (const room of this.unavailable) {
-      const row = this.#rows.get(room);
-      if (row) rows.set(room, { ...row, top: undefined });
-      this.invalidate();
+    const page = yield* this.#fetchPage({ limit: PAGE_ROOMS_MIN });
+    this.#strangers.clear();
+    this.#refreshAt.clear();
+    this.#unconfirmed = new Set([...this.#rows.keys(), ...this.unavailable]);
+    this.#addPage(page);
+    // A single page is the whole list as of one moment.
+    if (!page.next) for (const room of this.#unconfirmed) this.#remove(room);
+    this.#checkComplete();
+  }
+
+  extensionAt() {
+    let first = this.#nextPage ? 0 : Infinity;
+    for (const at of this.#refreshAt.values()) first = Math.min(first, at);
+    return first;
+  }
+
+  /** Fetches the next page, and the rooms that are due. @returns {import("./view.js").Job} */
+  *extension() {
+    const page = this.#nextPage && (yield* this.#fetchPage(this.#nextPage));
+    const due = [...this.#refreshAt].filter(([, at]) => at <= this.host.now());
+    const only = due.slice(0, NAMED_MAX).map(([room]) => room);
+    const named = only.length ? yield { type: "rooms", only } : undefined;
+    // Rows are replaced only after the last reply. Until the frames that came meanwhile are applied
+    // again, they may be older than the rows that they replace.
+    if (page) this.#addPage(page);
+    if (named) this.#add(named, only);
+    this.#checkComplete();
+  }
+
+  /**
+   * Requests a page, and sizes the next one by how long that took.
+   * @param {{limit: number, after?: string}} request
+   * @returns {Generator<Frame, RoomList & {limit: number}, RoomList>}
+   */
+  *#fetchPage(request) {
+    const askedAt = this.host.now();
+    const page = yield { type: "rooms", ...request };
+    const limit = request.limit * Math.min(PAGE_MS / (this.host.now() - askedAt), 4);
+    return { ...page, limit: Math.round(Math.min(Math.max(limit, PAGE_ROOMS_MIN), PAGE_ROOMS_MAX)) };
+  }
+
+  /** @param {RoomList & {limit: number}} page */
+  #addPage(page) {
+    const { next: after, limit, unread } = page;
+    this.#add(page);
+    this.#nextPage = after ? { limit, after } : undefined;
+    this.#unreadAhead = after ? Math.max(unread - (this.unread() - this.#unreadAhead), 0) : 0;
+    // A room is on no page if the user has left it, but also if it has moved to the front meanwhile.
+    if (!after) for (const room of this.#unconfirmed) this.#refreshAt.set(room, 0);
+  }
+
+  /** @param {RoomList} reply @param {string[]} [named] the rooms that were asked for by name */
+  #add({ rooms, unavailable = [] }, named = []) {
+    const found = new Set([...rooms.map(({ room }) => room), ...unavailable]);
+    for (const room of named) if (!found.has(room)) this.#remove(room);
+    for (const room of found) this.#settle(room);
+    for (const { top, start, last, ...fields } of rooms) {
+      this.#rows.set(fields.room, rowOf(last ? { ...fields, last: shownTo(last, this.host.user()) } : fields, top));
     }
-    for (const [room, loads] of this.#strangers) this.#strangers.set(room, loads + 1);
-    this.#rows = rows;
-    this.#isFromNode = true;
+    const retryAt = unavailable.length && this.host.now() + this.#retry.next(this.host.random());
+    for (const room of unavailable) {
+      // What was known of such a room is better than a list in which it comes and goes.
+      const row = this.#rows.get(room);
+      if (row) row.top = undefined;
+      this.#refreshAt.set(room, retryAt);
+    }
+    this.unavailable = [...this.unavailable, ...unavailable];
+    if (!this.unavailable.length) this.#retry.reset();
+  }
+
+  /** Forgets all open questions about a room, because the node has answered them. @param {string} room */
+  #settle(room) {
+    this.#refreshAt.delete(room);
+    this.#unconfirmed.delete(room);
+    this.#strangers.delete(room);
+    if (this.unavailable.includes(room)) this.unavailable = this.unavailable.filter((other) => other !== room);
+  }
+
+  /** Records that the user is not a member of a room. @param {string} room */
+  #remove(room) {
+    this.#settle(room);
+    this.#rows.delete(room);
+    this.#strangers.add(room);
+    const [oldest] = this.#strangers;
+    if (this.#strangers.size > STRANGERS_MAX) this.#strangers.delete(oldest);
+    this.#checkComplete();
+    this.version += 1;
+  }
+
+  #checkComplete() {
+    if (!this.#nextPage && !this.#unconfirmed.size) this.#isComplete = this.#isFromNode = true;
+  }
+
+  /** Has a room fetched again, by default immediately. @param {string} room */
+  #refresh(room, at = 0) {
+    // An unavailable room keeps its backoff.
+    if (this.#strangers.has(room) || this.unavailable.includes(room)) return;
+    this.#refreshAt.set(room, Math.min(this.#refreshAt.get(room) ?? at, at));
+  }
+
+  /** Has a room's counts compared with the node's later. @param {string} room */
+  verifyRoom(room) {
+    if (this.#verifyAt <= this.host.now()) this.#verifyAt = this.host.now() + this.verifyMs;
+    this.#refresh(room, this.#verifyAt);
   }
 
   /** @param {Frame} frame */
@@ -119,30 +241,25 @@ export class List extends View {
     const { type, user, member, alerts, data } = frame;
     const name = isEntry(frame) ? roomOf(/** @type {any} */ (frame)) : frame.room;
     const row = this.#rows.get(name);
-    if (isLoss(frame)) {
+    const isOwn = user === this.host.user();
+    if (name === undefined) {
+      // Events of any room may be missing.
+      if (isLoss(frame)) this.invalidate();
+    } else if (type === "member" && isOwn) {
+      if (!member) return this.#remove(name);
+      this.#strangers.delete(name);
+      this.#refresh(name);
+    } else if (isLoss(frame)) {
       if (row) row.top = undefined;
-      this.invalidate();
-    } else if (isEntry(frame)) {
-      if (row) this.#entry(row, frame);
-      else if (name !== undefined) this.#stranger(name);
-    } else if (type === "room" || type === "prefs") {
-      // These have no position. One that is older than the list is followed by the newer one.
-      if (row) this.#show(row, type === "room" ? { data } : { prefs: { alerts, data } });
-      else this.#stranger(name);
-    } else if (user !== this.host.user()) return;
-    else if (type === "member") {
-      if (!member) this.version += +this.#rows.delete(name);
-      this.invalidate();
-    } else if (type === "read" && row) this.#read(row, /** @type {Position} */ (positionOf(frame)));
-    else if (type === "read") this.#stranger(name);
-  }
-
-  /** A list of several pages lacks a room that moves to its front meanwhile. @param {string} name */
-  #stranger(name) {
-    const loads = this.#strangers.get(name) ?? 0;
-    this.#strangers.set(name, loads);
-    if (loads < SEARCHES_MAX) this.invalidate();
-    else this.verify();
+      this.#refresh(name);
+    } else if (isEntry(frame) || type === "room" || type === "prefs" || (type === "read" && isOwn)) {
+      // The pages lack a room that moves to the front while they are read.
+      if (!row) this.#refresh(name);
+      else if (isEntry(frame)) this.#entry(row, frame);
+      else if (type === "read") this.#read(row, /** @type {Position} */ (positionOf(frame)));
+      // These have no position. One that is older than the row is followed by the newer one.
+      else this.#show(row, type === "room" ? { data } : { prefs: { alerts, data } });
+    }
   }
 
   /** @param {Row} row @param {Frame} entry */
@@ -150,13 +267,15 @@ export class List extends View {
     if (entry.epoch !== row.top?.epoch) {
       // The room has another owner, perhaps after a loss.
       row.top = undefined;
-      return this.invalidate();
+      return this.#refresh(row.shown.room);
     }
     if (isReached(row.top, entry)) return;
     row.top = positionOf(entry);
     if (entry.type === "message") return this.#message(row, shownTo(entry, this.host.user()));
     let { last } = row.shown;
-    if (last && keyOf(last) === targetOf(entry)) last = changed(/** @type {any} */ (last), entry, this.host.user());
+    if (last && keyOf(last) === targetOf(entry)) {
+      last = previewOf(changed(/** @type {any} */ (last), entry, this.host.user()));
+    }
     if (entry.message) this.#changed(row, entry.message, entry.offset);
     this.#show(row, last && { last });
   }
@@ -169,28 +288,28 @@ export class List extends View {
     if (state !== "open") row.open = row.open.filter((open) => open !== offset);
     if (!this.#isNews(message)) {
       row.counted.delete(offset);
-      if (state === "deleted" && mayBeOlder && !counted) this.invalidate();
+      if (state === "deleted" && mayBeOlder && !counted) this.#refresh(row.shown.room);
       return;
     }
-    this.verify();
+    this.verifyRoom(row.shown.room);
     if (wasOpen) this.#count(row, message, at);
     else if (counted) counted.isMention = this.#isMention(message);
     // Only the node knows whether and where a message has ended that was not seen open, because a `changed` may also stand for a
     // reaction. An edit rarely ends one, but it may change the mentions of a message that is not counted here.
     const mayMention = mayBeOlder && !counted && (row.olderMentions || this.#isMention(message));
-    if (wasOpen ? reactions : state !== "edited" || mayMention) this.invalidate();
+    if (wasOpen ? reactions : state !== "edited" || mayMention) this.#refresh(row.shown.room);
   }
 
   /** @param {Row} row @param {StoredMessage} message */
   #message(row, message) {
     const { epoch, offset, state, silent } = message;
     let { read } = row.shown;
-    this.verify();
+    this.verifyRoom(row.shown.room);
     if (state === "open") row.open = [...row.open.slice(1 - COUNTED_MAX), offset];
     if (this.#isNews(message)) this.#count(row, message, offset);
     // An own message moves the read position without an event, if it is not silent and nothing is unread.
     else if (message.from === this.host.user() && !silent && !row.shown.unread && offset > read.offset) read = { epoch, offset };
-    this.#show(row, silent ? { read } : { read, last: message });
+    this.#show(row, silent ? { read } : { read, last: previewOf(message) });
   }
 
   /** Returns whether a message is unread until the user reads it. @param {StoredMessage} message */
@@ -219,7 +338,7 @@ export class List extends View {
     const { last } = row.shown;
     if (isReached(row.shown.read, read)) return;
     const isKnown = read.epoch === row.top?.epoch || (row.top && isReached(last, read));
-    if (!isKnown || (row.older && read.offset < row.olderUpTo)) return this.invalidate();
+    if (!isKnown || (row.older && read.offset < row.olderUpTo)) return this.#refresh(row.shown.room);
     if (read.offset <= row.shown.read.offset) return;
     row.older = row.olderMentions = 0;
     for (const [message, { from }] of row.counted) if (from <= read.offset) row.counted.delete(message);

@@ -3,7 +3,7 @@
 import { roomOf } from "../wire.js";
 import { Chat } from "./chat.js";
 import { isLoss, reactionOf } from "./entries.js";
-import { alertsOf, List } from "./list.js";
+import { List } from "./list.js";
 import { Outbox } from "./outbox.js";
 import { cached } from "./view.js";
 
@@ -65,8 +65,7 @@ export function createModel(host) {
     snapshot: cached(
       () => [list.version, shared.outage, shared.hasEnded],
       () => {
-        const rooms = list.all();
-        const unread = rooms.reduce((sum, room) => sum + alertsOf(room), 0);
+        const [rooms, unread] = [list.all(), list.unread()];
         return { status: list.status(shared.hasEnded), unread, rooms, unavailable: list.unavailable, error: shared.outage ?? list.error };
       },
     ),

@@ -51,7 +51,7 @@ export class View {
   #dueAt = Infinity;
   #notBefore = 0;
   /** Drawn once for each load: the earliest of many draws would be nearly the same for all clients. */
-  #verifyMs = VERIFY_MS;
+  verifyMs = VERIFY_MS;
   #retry = createBackoff(PACE_MS, PACE_MS, RETRY_MAX_MS);
 
   /** @param {Host} host */
@@ -65,6 +65,11 @@ export class View {
   /** Returns a job that adds to the view, if one is wanted. @returns {Job | undefined} */
   extension() {
     return undefined;
+  }
+
+  /** Returns from when `extension` has a job. */
+  extensionAt() {
+    return this.extension() ? 0 : Infinity;
   }
 
   /** Applies a frame. It must be harmless if the content has the frame already. @param {Frame} _frame */
@@ -86,7 +91,7 @@ export class View {
 
   /** Has the view compared with the node later. All members get a message at once, so each waits for a random time. */
   verify() {
-    this.invalidate(this.#verifyMs);
+    this.invalidate(this.verifyMs);
   }
 
   /** Stops applying frames until the view is loaded again, because some are missing. */
@@ -121,7 +126,8 @@ export class View {
 
   /** Returns when `tick` has to be called next. */
   deadline() {
-    return this.#running ? Infinity : Math.max(this.isLive && this.extension() ? 0 : this.#dueAt, this.#notBefore);
+    const extensionAt = this.isLive ? this.extensionAt() : Infinity;
+    return this.#running ? Infinity : Math.max(Math.min(this.#dueAt, extensionAt), this.#notBefore);
   }
 
   /** Begins the job that is due. */
@@ -130,7 +136,7 @@ export class View {
     if (this.deadline() > now) return;
     const isWhole = this.#dueAt <= now;
     this.#notBefore = now + PACE_MS;
-    this.#verifyMs = (VERIFY_MS * (1 + this.host.random())) / 2;
+    this.verifyMs = (VERIFY_MS * (1 + this.host.random())) / 2;
     this.#running = { job: isWhole ? this.load() : /** @type {Job} */ (this.extension()), log: [], isWhole };
     this.#step();
   }
@@ -161,12 +167,14 @@ export class View {
 
   /** @param {RingpostError} error */
   #fail(error) {
+    const isWhole = this.#running?.isWhole;
     this.#running = undefined;
     this.error = error;
     this.version += 1;
     this.#backOff();
-    if (error.retry) this.invalidate();
-    else this.stop();
+    // A failed extension is still wanted, so it is retried without a load.
+    if (!error.retry) this.stop();
+    else if (isWhole) this.invalidate();
   }
 
   #backOff() {

@@ -78,7 +78,7 @@ export class Room {
   add(user, hides = false) {
     if (this.members.has(user)) return;
     const read = this.#next();
-    this.members.set(user, { rights: "rw", read, data: {}, prefs: { alerts: "all", data: {} }, hiddenUpTo: hides ? read.offset : 0 });
+    this.members.set(user, { rights: "rw", read, data: {}, prefs: { alerts: "all", data: {} }, addedAt: this.#clock(), hiddenUpTo: hides ? read.offset : 0 });
     if (user === this.user) this.start = read;
     this.#emitMember(user);
   }
@@ -229,11 +229,11 @@ export class Room {
 
   /** Returns the room's entry in the user's list. */
   summary() {
-    const { rights, read, prefs } = this.members.get(this.user);
+    const { rights, read, prefs, addedAt } = this.members.get(this.user);
     const unread = this.#unread(this.user);
     const mentions = unread.filter(({ now }) => now.mentions?.includes(this.user)).length;
     const last = this.visible().findLast(({ silent }) => !silent);
-    return { room: this.name, rights, unread: unread.length, mentions, read, data: this.data, prefs, ...(last && { last }) };
+    return { room: this.name, rights, unread: unread.length, mentions, read, data: this.data, prefs, added_ts: addedAt, ...(last && { last }) };
   }
 
   memberList() {
@@ -265,16 +265,18 @@ export class Room {
 
 /** Answers a request of the user, unless the reply goes with the live frames. `isDown` says whether a room's owner does not answer now. */
 export function answer(rooms, request, { pageMax, listMax = pageMax, isDown }) {
-  const { type, id, after } = request;
+  const { type, id, after, only } = request;
   const failed = (code, retry) => ({ type: "receipt", id, status: "failed", error: { code, message: code, retry } });
-  const mine = rooms.filter((room) => room.members.has(room.user));
+  const mine = rooms.filter((room) => room.members.has(room.user) && (!only || only.includes(room.name)));
   if (type === "rooms") {
     const down = mine.filter(isDown);
-    const keyOf = ({ room, last }) => `${(2e9 - (last?.ts ?? 0)).toFixed(6)} ${room}`;
+    const keyOf = ({ room, last, added_ts }) => `${(2e9 - (last?.ts ?? added_ts)).toFixed(6)} ${room}`;
     const all = mine.filter((room) => !down.includes(room)).map((room) => ({ ...room.summary(), top: at(room), start: room.start }));
     const rest = all.filter((room) => !after || keyOf(room) > after).sort((one, other) => (keyOf(one) < keyOf(other) ? -1 : 1));
-    const next = rest.length > listMax ? keyOf(rest[listMax - 1]) : undefined;
-    return { type, id, rooms: rest.slice(0, listMax), next, unavailable: down.length ? down.map(({ name }) => name) : undefined };
+    const size = only ? only.length : Math.min(listMax, request.limit);
+    const next = rest.length > size ? keyOf(rest[size - 1]) : undefined;
+    const unread = all.reduce((sum, { prefs, unread, mentions }) => sum + { all: unread, mentions, none: 0 }[prefs.alerts], 0);
+    return { type, id, unread, rooms: rest.slice(0, size), next, unavailable: down.length ? down.map(({ name }) => name) : undefined };
   }
   if (type === "leave" || type === "unsubscribe") return { type: "receipt", id, status: "left" };
   const room = mine.find(({ name, stream }) => name === (request.rooms?.[0] ?? request.to ?? request).room || stream === request.stream);

@@ -1,0 +1,180 @@
+// What the live room list requests and shows, against a model node with 200 rooms.
+
+import assert from "node:assert/strict";
+import { describe, it } from "node:test";
+
+import { textOf } from "../src/ai/chunks.js";
+import { refusal } from "../src/errors.js";
+import { createModel } from "../src/live/model.js";
+import { previewOf } from "../src/live/preview.js";
+import { VERIFY_MS } from "../src/live/view.js";
+import { answer, Room } from "./support/model_node.js";
+
+/** Returns alice's list before its first reply. Each room has one unread message. */
+function scripted() {
+  let ticks = 0;
+  const pending = [];
+  const script = { now: 0, replyMs: 10, rooms: [], isDown: () => false };
+  const request = (fields, done) => pending.push({ fields, done });
+  const model = createModel({ now: () => script.now, date: () => script.now, random: () => 1, user: () => "alice", request });
+  Object.assign(script, {
+    model,
+    names: () => model.snapshot().rooms.map(({ room }) => room),
+    add(name) {
+      const room = new Room(name, "alice", () => (ticks += 1));
+      script.rooms.push(room);
+      room.add("alice");
+      return room;
+    },
+    /** Delivers the live frames, and answers the next request within two minutes. Returns its limit or its rooms. */
+    step(error) {
+      for (const frame of script.rooms.flatMap(({ live }) => live.splice(0))) model.hear(frame);
+      if (model.deadline() > script.now + 2 * VERIFY_MS && !pending.length) return undefined;
+      if (!pending.length) script.now = Math.max(script.now, model.deadline());
+      model.tick();
+      const { fields, done } = pending.shift();
+      script.now += script.replyMs;
+      done(error && refusal(error), answer(script.rooms, fields, { pageMax: 1000, isDown: script.isDown }));
+      return fields.only?.join() ?? fields.limit;
+    },
+    /** Answers requests until there are none, and returns them. */
+    settle() {
+      const asked = [];
+      for (let one; (one = script.step()); ) assert.ok(asked.push(one) < 100, "the requests do not end");
+      return asked;
+    },
+  });
+  for (let number = 0; number < 200; number += 1) script.add(`r${number}`).send("bob");
+  for (const room of script.rooms) room.connect();
+  model.online();
+  return script;
+}
+
+function live() {
+  const script = scripted();
+  script.settle();
+  return script;
+}
+
+const summaryOf = ({ model }) => [model.snapshot().status, model.snapshot().rooms.length, model.snapshot().unread];
+
+describe("the room list", () => {
+  it("shows a small first page with the full total, and then loads the rest", () => {
+    const script = scripted();
+    assert.equal(script.step(), 25);
+    assert.deepEqual([summaryOf(script), script.names()[0]], [["stale", 25, 200], "r199"]);
+    assert.equal(script.model.list.lacks("r0"), false);
+    assert.deepEqual(script.settle(), [100, 400]);
+    assert.deepEqual(summaryOf(script), ["live", 200, 200]);
+  });
+
+  it("keeps its pages small on a slow link, and follows live frames meanwhile", () => {
+    const script = Object.assign(scripted(), { replyMs: 2_000 });
+    script.step();
+    script.rooms[198].send("bob");
+    script.rooms[0].send("bob");
+    assert.deepEqual([script.step(), script.step()], [25, "r0"]);
+    assert.deepEqual(script.names().slice(0, 2), ["r0", "r198"]);
+    script.settle();
+    assert.deepEqual(summaryOf(script), ["live", 200, 202]);
+  });
+
+  it("fetches only the rooms that have changed", () => {
+    const script = live();
+    const [first, second] = script.rooms;
+    for (const [change, asked] of [
+      [() => [first, second, first].forEach((room) => room.send("bob")), ["r0,r1"]],
+      [() => first.read("alice", first.stored.at(-1).now), []],
+      [() => first.changeData(), []],
+      [() => first.changeRights("alice"), ["r0"]],
+      [() => first.lose(), ["r0"]],
+      [() => (first.failOver(), first.send("bob")), ["r0"]],
+      [() => second.remove("alice"), []],
+      [() => second.add("alice"), ["r1"]],
+    ]) {
+      change();
+      assert.deepEqual(script.settle(), asked, String(change));
+      for (const room of [first, second]) {
+        assert.deepEqual(script.model.list.get(room.name), room.members.size ? room.summary() : undefined);
+      }
+    }
+  });
+
+  it("sorts a new, empty chat by its creation time", () => {
+    const script = live();
+    script.add("new");
+    script.rooms[7].send("bob");
+    assert.deepEqual(script.settle(), ["new", "r7"]);
+    assert.deepEqual(script.names().slice(0, 3), ["r7", "new", "r199"]);
+  });
+
+  it("looks up a room that is only joined once, until the user becomes a member", () => {
+    const script = live();
+    for (const asked of [["lobby"], [], []]) {
+      script.model.hear({ type: "message", stream: "room:lobby", epoch: "e", offset: 1, from: "bob", id: "m" });
+      assert.deepEqual(script.settle(), asked);
+    }
+    script.add("lobby");
+    assert.deepEqual([script.settle(), script.names()[0]], [["lobby"], "lobby"]);
+  });
+
+  it("retries only the request that has failed, and only the room that is unavailable", () => {
+    const script = scripted();
+    const error = { code: "unreachable", retry: true };
+    assert.deepEqual([script.step(), script.step(error), ...script.settle()], [25, 100, 100, 400]);
+    script.isDown = ({ name }) => name === "r3";
+    script.rooms[3].lose();
+    const start = script.now;
+    for (let count = 0; count < 10; count += 1) assert.equal(script.step(), "r3");
+    assert.ok(script.now - start > 20_000);
+    assert.deepEqual([summaryOf(script), script.model.snapshot().unavailable], [["live", 200, 200], ["r3"]]);
+    script.isDown = () => false;
+    assert.deepEqual([script.settle(), script.model.snapshot().unavailable], [["r3"], []]);
+  });
+
+  it("keeps its rows during a reconnect, and drops the rooms that the user has left", () => {
+    const script = live();
+    script.model.offline();
+    script.rooms[5].remove("alice");
+    for (const room of script.rooms) room.connect();
+    script.model.online();
+    script.step();
+    assert.deepEqual(summaryOf(script), ["stale", 200, 200]);
+    assert.deepEqual([script.settle(), summaryOf(script)], [[100, 400, "r5"], ["live", 199, 199]]);
+  });
+
+  it("keeps only a preview of a long or growing message", () => {
+    const { model, rooms: [long, growing] } = live();
+    long.send("bob", { body: "x".repeat(60_000) });
+    growing.send("bob", { open: true });
+    for (let count = 0; count < 1000; count += 1) growing.change(growing.stored.at(-1), "append");
+    for (const room of [long, growing]) {
+      room.live.forEach(model.hear);
+      const { body, truncated } = model.list.get(room.name).last;
+      assert.deepEqual([body, truncated], [room.stored.at(-1).now.body.slice(0, 510), true]);
+    }
+  });
+});
+
+it("a preview has at most 512 bytes, the shape of its body, and the start of its text", () => {
+  const text = 'Hé "you" 😀\n'.repeat(100);
+  const noise = { type: "reasoning-delta", id: "r", text: "hm".repeat(1000) };
+  for (const body of [
+    text,
+    { attachment: "a".repeat(1000), text },
+    [noise, { text, type: "text" }],
+    { metadata: noise, parts: [noise, { type: "text", text }] },
+    [noise, { type: "text-start", id: "t", providerMetadata: noise }, { text, type: "text-delta", id: "t" }],
+  ]) {
+    const preview = previewOf({ body });
+    const shown = preview.body.text ?? textOf(preview.body);
+    assert.ok(preview.truncated && Buffer.byteLength(JSON.stringify(preview.body)) <= 512);
+    assert.equal(preview.body.constructor, body.constructor);
+    assert.ok(shown.length > 200 && shown.isWellFormed() && text.startsWith(shown), shown);
+  }
+  for (const body of [Array(500).fill(1), Array(500).fill(null), { ["k".repeat(600)]: 1 }, [[[text]]]]) {
+    assert.ok(Buffer.byteLength(JSON.stringify(previewOf({ body }).body)) <= 512);
+  }
+  const short = { body: "x".repeat(510) };
+  assert.equal(previewOf(short), short);
+});
