@@ -50,7 +50,8 @@ async function loadBare(prelude = "") {
 
 describe("with real nodes", { skip: withoutCluster }, () => {
   let cluster;
-  before(async () => (cluster = await Cluster.start(2)));
+  // This is the origin of a page in jsdom.
+  before(async () => (cluster = await Cluster.start(2, ["--allowed-origins", "http://localhost"])));
   after(() => cluster?.stop());
 
   it("the packed client works under Jest's default configuration", async (test) => {
