@@ -161,6 +161,7 @@ it("a preview has at most 512 bytes, the shape of its body, and the start of its
   const noise = { type: "reasoning-delta", id: "r", text: "hm".repeat(1000) };
   for (const body of [
     text,
+    { text, attachment: "a".repeat(1000) },
     { attachment: "a".repeat(1000), text },
     [noise, { text, type: "text" }],
     { metadata: noise, parts: [noise, { type: "text", text }] },

@@ -274,6 +274,8 @@ export class List extends View {
     if (entry.type === "message") return this.#message(row, shownTo(entry, this.host.user()));
     let { last } = row.shown;
     if (last && keyOf(last) === targetOf(entry)) {
+      // A preview that is cut takes no appends, but the node's may get its first text from them.
+      if (last.truncated && entry.type === "appended") this.verifyRoom(row.shown.room);
       last = previewOf(changed(/** @type {any} */ (last), entry, this.host.user()));
     }
     if (entry.message) this.#changed(row, entry.message, entry.offset);

@@ -1,11 +1,11 @@
-// Cuts a live message down to a preview, like the `last` that nodes put into the room list.
+// Cuts a live message down to a preview, in the forms that nodes use for `last` (docs/protocol.md).
 
 import { byteLength } from "../wire.js";
 
 /** Maximum size of a preview's body, as JSON. */
 const BYTES_MAX = 512;
-/** These fields of an object are kept first. A part's text is unreadable without its type and id. */
-const FIRST_FIELDS = ["type", "id", "text", "parts"];
+/** An object keeps its other fields if its `text` starts within this many bytes. */
+const EARLY_TEXT_BYTES = 128;
 
 /** @param {unknown} value */
 const sizeOf = (value) => byteLength(JSON.stringify(value) ?? "");
@@ -13,11 +13,11 @@ const sizeOf = (value) => byteLength(JSON.stringify(value) ?? "");
 /** Returns the message itself if its body is small enough. @template {{body: any}} T @param {T} message @returns {T} */
 export function previewOf(message) {
   if (sizeOf(message.body) <= BYTES_MAX) return message;
-  return { ...message, body: cut(message.body, BYTES_MAX), truncated: true };
+  return { ...message, body: cut(excerptOf(message.body), BYTES_MAX), truncated: true };
 }
 
 /**
- * Returns a value of the same shape whose JSON has at most `bytes`, or `undefined` if none fits.
+ * Returns the start of a value, with at most `bytes` of JSON, or `undefined` if nothing fits.
  * @param {any} value @param {number} bytes @returns {any}
  */
 function cut(value, bytes) {
@@ -35,7 +35,7 @@ function cut(value, bytes) {
   if (!value || typeof value !== "object") return undefined;
   const isList = Array.isArray(value);
   const kept = [];
-  for (const [key, item] of isList ? textFirst(value).entries() : fieldsOf(value)) {
+  for (const [key, item] of Object.entries(value)) {
     if (!isList) bytes -= sizeOf(key) + 1;
     const short = cut(item, bytes);
     if (short !== undefined) kept.push([key, short]);
@@ -45,15 +45,21 @@ function cut(value, bytes) {
   return isList ? kept.map(([, item]) => item) : Object.fromEntries(kept);
 }
 
-/** Returns only the text parts if there are any, because reasoning and tool calls precede them. @param {any[]} parts */
-function textFirst(parts) {
-  const texts = parts.filter((part) => ["text", "text-start", "text-delta"].includes(part?.type));
-  // A part may carry large metadata of the model's provider.
-  return texts.length ? texts.map(({ type, id, text }) => JSON.parse(JSON.stringify({ type, id, text }))) : parts;
-}
-
-/** Returns an object's entries in the order of their importance. @param {Record<string, any>} object */
-function fieldsOf(object) {
-  const keys = new Set([...FIRST_FIELDS.filter((key) => key in object), ...Object.keys(object)]);
-  return [...keys].map((key) => [key, object[key]]);
+/** Reduces a body to its text, if that may come too late for a preview. @param {any} body */
+function excerptOf(body) {
+  if (typeof body.text === "string") {
+    const start = JSON.stringify(body).indexOf(`"text":${JSON.stringify(body.text)}`);
+    return start < EARLY_TEXT_BYTES ? body : { text: body.text };
+  }
+  const parts = body.parts ?? body;
+  const paragraphs = [""];
+  for (const part of Array.isArray(parts) ? parts : []) {
+    const type = part?.type ?? "text";
+    if (type === "text" || type === "text-start") paragraphs.push("");
+    else if (type !== "text-delta") continue;
+    if (typeof part?.text === "string") paragraphs[paragraphs.length - 1] += part.text;
+  }
+  const text = paragraphs.filter(Boolean).join("\n\n");
+  if (!text) return body;
+  return parts === body ? [{ type: "text", text }] : { parts: [{ type: "text", text }] };
 }
