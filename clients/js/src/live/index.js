@@ -21,7 +21,7 @@ export const readersOf = ({ members }, { from, offset = Infinity }) =>
 
 /**
  * @param {import("../../index.d.ts").Client} client @param {Options} [options]
- * @returns {ReturnType<typeof import("../../live.d.ts").conversations>}
+ * @returns {import("../../live.d.ts").Conversations}
  */
 export function conversations(client, { storage, outboxKey } = {}) {
   /** Each calls one subscriber if its snapshot has changed. @type {Set<() => void>} */
