@@ -151,6 +151,8 @@ impl BackupService {
             Some(text) => URL_SAFE_NO_PAD
                 .decode(text)
                 .ok()
+                // The `next` of the last page is empty. It would decode, and restart the backup.
+                .filter(|bytes| !bytes.is_empty())
                 .and_then(|bytes| Cursor::decode(&bytes).ok()),
         };
         let mut next = Some(cursor.ok_or(BackupError::InvalidCursor)?);
