@@ -18,6 +18,7 @@ use crate::wire::Wire as _;
 #[into_params(parameter_in = Query)]
 pub(super) struct BackupQuery {
     /// The `next` of the page before.
+    #[param(pattern = "^[A-Za-z0-9_-]+$")]
     after: Option<String>,
 }
 

@@ -12,6 +12,7 @@ use crate::id::{NodeId, RoomName, UserId};
 use crate::protocol::api::query::{not_utf8, parse_query};
 use crate::protocol::api::user::IdempotencyKey;
 use crate::protocol::api::{Fault, bad, room_name, user_id};
+use crate::protocol::json::schemas::Name;
 use crate::websocket::handshake::single;
 
 /// The node that serves the request.
@@ -22,7 +23,7 @@ pub(super) type AdminState = State<Arc<Admin>>;
 #[into_params(names("user"), parameter_in = Path)]
 pub(super) struct UserPath(
     /// The user id, percent-encoded: 1 to 256 bytes of UTF-8 without control characters.
-    #[param(value_type = String)]
+    #[param(value_type = Name)]
     pub UserId,
 );
 
@@ -39,7 +40,7 @@ impl<S: Send + Sync> FromRequestParts<S> for UserPath {
 #[into_params(names("room"), parameter_in = Path)]
 pub(super) struct RoomPath(
     /// The name of the room, percent-encoded: 1 to 256 bytes of UTF-8 without control characters.
-    #[param(value_type = String)]
+    #[param(value_type = Name)]
     pub RoomName,
 );
 
@@ -56,7 +57,7 @@ impl<S: Send + Sync> FromRequestParts<S> for RoomPath {
 #[into_params(names("member"), parameter_in = Path)]
 pub(super) struct NodePath(
     /// The `--id` of the node.
-    #[param(value_type = String)]
+    #[param(value_type = String, pattern = "^[A-Za-z0-9._-]{1,64}$")]
     pub NodeId,
 );
 
@@ -95,7 +96,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
 pub(super) struct IdempotencyHeader(
     /// Names this call. A repeat with the same key, at any node and within the dedupe window, succeeds, and removes or
     /// replaces nothing newer.
-    #[param(value_type = Option<String>, nullable = false, min_length = 1, max_length = 255)]
+    #[param(value_type = Option<String>, nullable = false, min_length = 1, max_length = 255, pattern = "^[ -~]+$")]
     pub Option<IdempotencyKey>,
 );
 

@@ -22,6 +22,7 @@ use crate::inspect::{Activity, Inspection};
 use crate::metrics::history::Report;
 use crate::protocol::api::query::Flag;
 use crate::protocol::api::{Fault, bad, room_name, user_id};
+use crate::protocol::json::schemas::Name;
 use crate::service::Survey;
 use crate::store::OFFSET_END;
 use crate::util::json::to_vec;
@@ -40,7 +41,7 @@ pub(super) struct Missing(pub Vec<String>);
 #[into_params(parameter_in = Query)]
 pub(super) struct StatsQuery {
     /// Return only samples after this time, in milliseconds since the Unix epoch.
-    #[param(value_type = Option<u64>, default = 0)]
+    #[param(value_type = Option<u64>, default = 0, maximum = 9_007_199_254_740_991_u64)]
     since: Option<String>,
 }
 
@@ -120,7 +121,8 @@ pub(super) async fn get_config(State(admin): AdminState) -> Answer {
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct LogFilterQuery {
-    /// Only on this node.
+    /// Only on this node, which must be a live member.
+    #[param(pattern = "^[A-Za-z0-9._-]{1,64}$")]
     node: Option<String>,
 }
 
@@ -146,6 +148,8 @@ struct LogFilters {
     request_body(content = inline(LogFilter), description = "The filter"),
     responses(
         (status = 200, body = inline(LogFilters), description = "The new filter of each node"),
+        (status = 413, description = "`too_large`: the body has more than 4 KiB"),
+        (status = 415, description = "`bad_request`: the body is not JSON by its Content-Type"),
         (status = 501, description = "`unsupported`: the node was not started by `ringpost serve`"),
     ),
 )]
@@ -194,9 +198,11 @@ fn not_served() -> Fault {
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct TailQuery {
-    /// The user to follow. Excludes `room`.
+    /// The user to follow. Exactly one of `user` and `room` is required.
+    #[param(value_type = Option<Name>)]
     user: Option<String>,
     /// The room to follow.
+    #[param(value_type = Option<Name>)]
     room: Option<String>,
     /// Include the bodies of messages.
     #[param(value_type = Option<bool>, default = false)]

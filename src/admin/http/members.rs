@@ -158,6 +158,7 @@ pub(super) async fn remove_member(
 #[into_params(parameter_in = Query)]
 pub(super) struct RoomPageQuery {
     /// The `next` of the previous page.
+    #[param(pattern = "^[A-Za-z0-9_-]+$")]
     after: Option<String>,
     /// Return at most this many rooms.
     #[param(value_type = Option<u32>, minimum = 1, maximum = 1000, default = 50)]

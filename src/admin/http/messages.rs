@@ -14,19 +14,25 @@ use crate::protocol::api::user::{IdempotencyKey, Removal};
 use crate::protocol::api::{Fault, bad};
 use crate::protocol::checked_around;
 use crate::protocol::json::objects::History;
+use crate::protocol::json::schemas::Name;
 use crate::protocol::{PAGE_MESSAGES_MAX, Page};
 use crate::store::{OFFSET_END, Resume, is_epoch};
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct MessagesQuery {
-    /// Return the messages before this position, as `EPOCH:OFFSET`.
+    /// Return the messages before this position, as `EPOCH:OFFSET`. Excludes `since`.
+    #[param(pattern = "^[A-Za-z0-9_-]{1,64}:[0-9]{1,16}$")]
     before: Option<String>,
     /// Return the messages after this position, as `EPOCH:OFFSET`.
+    #[param(pattern = "^[A-Za-z0-9_-]{1,64}:[0-9]{1,16}$")]
     since: Option<String>,
-    /// With `around_id`: return the page around the message of this sender.
+    /// With `around_id`: return the page around the message of this sender. Excludes `before`
+    /// and `since`.
+    #[param(value_type = Option<Name>)]
     around_from: Option<String>,
     /// With `around_from`: return the page around the message with this id.
+    #[param(min_length = 1, max_length = 64)]
     around_id: Option<String>,
     /// Return at most this many messages. A page has about 64 KB.
     #[param(value_type = Option<u32>, maximum = 1000, default = 50)]

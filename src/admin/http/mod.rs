@@ -9,6 +9,7 @@
 mod backup;
 mod cluster;
 mod cluster_changes;
+mod constraints;
 mod data;
 mod extract;
 mod inspection;

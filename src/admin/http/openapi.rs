@@ -11,7 +11,7 @@ use utoipa::openapi::schema::{AdditionalProperties, ArrayItems, Object, SchemaTy
 use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
 use utoipa::openapi::{Content, OpenApi, Ref, RefOr, Response, Schema};
 
-use super::{API_PREFIX, FOR_ANY_PAGE, WITHOUT_CLUSTER};
+use super::{API_PREFIX, FOR_ANY_PAGE, WITHOUT_CLUSTER, constraints};
 use crate::admin::rights::OPEN_PATHS;
 use crate::protocol::api::reply::ErrorBody;
 
@@ -24,7 +24,8 @@ use crate::protocol::api::reply::ErrorBody;
                        repeated parameter or field, and a body on a call that takes none, get 400."
     ),
     servers((url = "http://127.0.0.1:7201")),
-    security(("apiKey" = [])),
+    // The empty requirement is for nodes without API keys.
+    security(("apiKey" = []), ()),
     components(schemas(ErrorBody))
 )]
 struct Preamble;
@@ -47,6 +48,7 @@ pub(super) fn complete(calls: OpenApi) -> OpenApi {
     }
     let components = document.components.get_or_insert_default();
     components.schemas.values_mut().for_each(simplify);
+    constraints::add(components);
     let bearer = HttpBuilder::new()
         .scheme(HttpAuthScheme::Bearer)
         .description(Some(
@@ -129,6 +131,7 @@ fn simplify_operation(operation: &mut Operation) {
     for parameter in operation.parameters.iter_mut().flatten() {
         if let RefOr::T(parameter) = parameter {
             unwrap_lines(&mut parameter.description);
+            parameter.schema.iter_mut().for_each(simplify);
         }
     }
     unwrap_lines(&mut operation.description);

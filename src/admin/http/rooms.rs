@@ -19,6 +19,7 @@ use crate::service::Survey;
 #[into_params(parameter_in = Query)]
 pub(super) struct RankingQuery {
     /// The beginning of their names.
+    #[param(max_length = 256, pattern = r"^[^\x00-\x1f\x7f-\x9f]*$")]
     prefix: Option<String>,
     /// Return at most this many rooms.
     #[param(value_type = Option<u32>, minimum = 1, maximum = 1000, default = 100)]

@@ -11,7 +11,7 @@ use utoipa::openapi::schema::{ObjectBuilder, Type};
 
 use crate::protocol::api::reply::ErrorBody;
 use crate::protocol::json::objects::ErrorFields;
-use crate::protocol::json::schemas::{Alerts, Data, Rights};
+use crate::protocol::json::schemas::{Alerts, Data, Name, Rights};
 
 #[derive(ToSchema)]
 #[serde(untagged)]
@@ -30,7 +30,7 @@ pub(super) struct MessageList(Vec<Message>);
 #[serde(deny_unknown_fields)]
 pub(super) struct Message {
     /// The sender that the recipient sees. It can be any name.
-    from: String,
+    from: Name,
     to: Target,
     /// 1 to 64 bytes, unique for ever for this `from` and recipient: a UUID, or the name of an event.
     #[schema(min_length = 1, max_length = 64)]
@@ -63,14 +63,14 @@ pub(super) struct Message {
     /// With `append`: the message is complete.
     done: Option<bool>,
     /// With `cancel` and `react`: the sender of the message, if that is not `from`.
-    author: Option<String>,
+    author: Option<Name>,
     /// With `send` and `edit`: the users that the message mentions. An edit without it keeps them.
     #[schema(max_items = 50)]
-    mentions: Option<Vec<String>>,
+    mentions: Option<Vec<Name>>,
     /// With `send`: the message is never unread, never `last`, and causes no event `unread`.
     silent: Option<bool>,
     /// Required for `react`: the name of the reaction, 1 to 64 bytes without control characters.
-    #[schema(min_length = 1, max_length = 64)]
+    #[schema(min_length = 1, max_length = 64, pattern = r"^[^\x00-\x1f\x7f-\x9f]*$")]
     name: Option<String>,
     /// With `react`: false takes the reaction off. Without it: true.
     on: Option<bool>,
@@ -111,7 +111,7 @@ enum Target {
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 struct ToUser {
-    user: String,
+    user: Name,
 }
 
 #[derive(ToSchema)]
@@ -124,7 +124,7 @@ struct ToUsers {
 #[derive(ToSchema)]
 #[serde(deny_unknown_fields)]
 struct ToRoom {
-    room: String,
+    room: Name,
 }
 
 #[derive(ToSchema)]
@@ -222,9 +222,11 @@ pub(super) struct MemberOptions {
 #[serde(deny_unknown_fields)]
 pub(super) struct MemberUpdate {
     /// Users to add. `rights`, `history` and `data` apply to all of them.
-    add: Option<Vec<String>>,
+    #[schema(max_items = 1000)]
+    add: Option<Vec<Name>>,
     /// Users to remove. None may be in `add`.
-    remove: Option<Vec<String>>,
+    #[schema(max_items = 1000)]
+    remove: Option<Vec<Name>>,
     /// Without it a member keeps its rights, and a new one gets rw.
     rights: Option<Rights>,
     /// false hides the messages from before the membership. Without it a member keeps what it has, and a new one sees them.

@@ -7,6 +7,7 @@ use utoipa::IntoParams;
 
 use super::{Fault, bad, user_id};
 use crate::id::{Quoted, UserId};
+use crate::protocol::json::schemas::Name;
 
 /// Maximum number of users in one response.
 pub const ROOM_USERS_MAX: u32 = 1000;
@@ -101,6 +102,7 @@ impl<'de, const MIN: u32, const MAX: u32> Deserialize<'de> for Limit<MIN, MAX> {
 #[into_params(parameter_in = Query)]
 pub struct UserPageQuery {
     /// Return users after this one. Use `next` of the previous page.
+    #[param(value_type = Option<Name>)]
     after: Option<String>,
     /// Return at most this many users.
     #[param(value_type = Option<u32>, minimum = 1, maximum = 1000, default = 1000)]

@@ -16,7 +16,8 @@ use bytes::Bytes;
 pub use self::encode::encode;
 pub use self::parse::parse;
 pub(crate) use self::parse::{
-    BackendMessage, parse_of_backend, parse_prefs, parse_react, parse_read, parse_rooms,
+    BackendMessage, backend_fields, parse_of_backend, parse_prefs, parse_react, parse_read,
+    parse_rooms,
 };
 use super::codec::{Abort, ClientProtocol, Decoded, Input};
 use super::message::RawMessage;

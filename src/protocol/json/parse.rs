@@ -76,7 +76,7 @@ pub(crate) fn parse_react<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a
 
 /// Returns the fields that a backend's message with this `type` may have. `echo` is
 /// accepted but has no effect, because a backend has no session.
-fn backend_fields(kind: &str) -> Result<&'static [&'static str], Refusal> {
+pub(crate) fn backend_fields(kind: &str) -> Result<&'static [&'static str], Refusal> {
     Ok(match kind {
         "send" => &[
             "from",

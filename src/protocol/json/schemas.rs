@@ -3,10 +3,30 @@
 #![expect(dead_code, reason = "only the schemas of these types are used")]
 
 use clap::ValueEnum as _;
-use utoipa::ToSchema;
 use utoipa::openapi::schema::{ObjectBuilder, Type};
+use utoipa::openapi::{RefOr, Schema};
+use utoipa::{PartialSchema, ToSchema};
 
 use crate::error::ErrorCode;
+
+/// A user ID or a room name in a request.
+pub(crate) struct Name(());
+
+impl PartialSchema for Name {
+    fn schema() -> RefOr<Schema> {
+        let description =
+            "A user ID or a room name: 1 to 256 bytes of UTF-8 without control characters.";
+        ObjectBuilder::new()
+            .schema_type(Type::String)
+            .description(Some(description))
+            .min_length(Some(1))
+            .max_length(Some(256))
+            .pattern(Some(r"^[^\x00-\x1f\x7f-\x9f]*$"))
+            .into()
+    }
+}
+
+impl ToSchema for Name {}
 
 /// A member with `r` may not send.
 #[derive(ToSchema)]

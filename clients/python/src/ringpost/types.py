@@ -172,6 +172,10 @@ Missing: TypeAlias = list[str]
 """Live members that have not answered within two seconds. For a user or room also those that are down."""
 
 
+Name: TypeAlias = str
+"""A user ID or a room name: 1 to 256 bytes of UTF-8 without control characters."""
+
+
 class NodeRemoval(TypedDict):
     """A member, and the numbers of partitions that depend on it."""
 
@@ -405,7 +409,7 @@ class UserRooms(TypedDict):
 
 
 class ToUser(TypedDict):
-    user: str
+    user: Name
 
 
 class ToUsers(TypedDict):
@@ -415,13 +419,13 @@ class ToUsers(TypedDict):
 
 
 class ToRoom(TypedDict):
-    room: str
+    room: Name
 
 
 MessageToUsers = TypedDict(
     "MessageToUsers",
     {
-        "from": str,
+        "from": Name,
         "to": ToUsers,
         "id": NotRequired[str],
         "body": NotRequired[Any],
@@ -435,8 +439,8 @@ MessageToUsers = TypedDict(
         "parts": NotRequired[list[dict[str, Any]]],
         "text": NotRequired[str],
         "done": NotRequired[bool],
-        "author": NotRequired[str],
-        "mentions": NotRequired[list[str]],
+        "author": NotRequired[Name],
+        "mentions": NotRequired[list[Name]],
         "silent": NotRequired[bool],
         "name": NotRequired[str],
         "on": NotRequired[bool],
@@ -462,7 +466,7 @@ class GetUserRoomsParametersQuery(TypedDict):
 class GetMessagesParametersQuery(TypedDict):
     before: NotRequired[str]
     since: NotRequired[str]
-    around_from: NotRequired[str]
+    around_from: NotRequired[Name]
     around_id: NotRequired[str]
     limit: NotRequired[int]
 
@@ -496,20 +500,20 @@ class ListRoomsResponse(TypedDict):
 
 
 class GetRoomParametersQuery(TypedDict):
-    after: NotRequired[str]
+    after: NotRequired[Name]
     limit: NotRequired[int]
     details: NotRequired[bool]
 
 
 class GetMembersParametersQuery(TypedDict):
-    after: NotRequired[str]
+    after: NotRequired[Name]
     limit: NotRequired[int]
 
 
 class GetRoomMessagesParametersQuery(TypedDict):
     before: NotRequired[str]
     since: NotRequired[str]
-    around_from: NotRequired[str]
+    around_from: NotRequired[Name]
     around_id: NotRequired[str]
     limit: NotRequired[int]
 
@@ -525,8 +529,8 @@ class RemoveNodeParametersQuery(TypedDict):
 
 
 class TailParametersQuery(TypedDict):
-    user: NotRequired[str]
-    room: NotRequired[str]
+    user: NotRequired[Name]
+    room: NotRequired[Name]
     bodies: NotRequired[bool]
 
 
@@ -643,9 +647,9 @@ class MemberOptions(TypedDict):
 
 
 class MemberUpdate(TypedDict):
-    add: NotRequired[list[str]]
+    add: NotRequired[list[Name]]
     """Users to add. `rights`, `history` and `data` apply to all of them."""
-    remove: NotRequired[list[str]]
+    remove: NotRequired[list[Name]]
     """Users to remove. None may be in `add`."""
     rights: NotRequired[Rights]
     """Without it a member keeps its rights, and a new one gets rw."""
@@ -697,7 +701,7 @@ class User(TypedDict):
 Message = TypedDict(
     "Message",
     {
-        "from": str,
+        "from": Name,
         "to": Target,
         "id": NotRequired[str],
         "body": NotRequired[Any],
@@ -711,8 +715,8 @@ Message = TypedDict(
         "parts": NotRequired[list[dict[str, Any]]],
         "text": NotRequired[str],
         "done": NotRequired[bool],
-        "author": NotRequired[str],
-        "mentions": NotRequired[list[str]],
+        "author": NotRequired[Name],
+        "mentions": NotRequired[list[Name]],
         "silent": NotRequired[bool],
         "name": NotRequired[str],
         "on": NotRequired[bool],

@@ -774,9 +774,9 @@ export interface components {
         };
         MemberUpdate: {
             /** @description Users to add. `rights`, `history` and `data` apply to all of them. */
-            add?: string[];
+            add?: components["schemas"]["Name"][];
             /** @description Users to remove. None may be in `add`. */
-            remove?: string[];
+            remove?: components["schemas"]["Name"][];
             /** @description Without it a member keeps its rights, and a new one gets rw. */
             rights?: components["schemas"]["Rights"];
             /** @description false hides the messages from before the membership. Without it a member keeps what it has, and a new one sees them. */
@@ -792,7 +792,7 @@ export interface components {
         /** @description A message or a change. A field that does not belong to its `type` is refused. That is why no field has a `default` here: generated clients would send it with every type. */
         Message: {
             /** @description The sender that the recipient sees. It can be any name. */
-            from: string;
+            from: components["schemas"]["Name"];
             to: components["schemas"]["Target"];
             /** @description 1 to 64 bytes, unique for ever for this `from` and recipient: a UUID, or the name of an event. */
             id: string;
@@ -830,9 +830,9 @@ export interface components {
             /** @description With `append`: the message is complete. */
             done?: boolean;
             /** @description With `cancel` and `react`: the sender of the message, if that is not `from`. */
-            author?: string;
+            author?: components["schemas"]["Name"];
             /** @description With `send` and `edit`: the users that the message mentions. An edit without it keeps them. */
-            mentions?: string[];
+            mentions?: components["schemas"]["Name"][];
             /** @description With `send`: the message is never unread, never `last`, and causes no event `unread`. */
             silent?: boolean;
             /** @description Required for `react`: the name of the reaction, 1 to 64 bytes without control characters. */
@@ -842,6 +842,8 @@ export interface components {
         };
         /** @description Live members that have not answered within two seconds. For a user or room also those that are down. */
         Missing: string[];
+        /** @description A user ID or a room name: 1 to 256 bytes of UTF-8 without control characters. */
+        Name: string;
         /** @description A member, and the numbers of partitions that depend on it. */
         NodeRemoval: {
             member: string;
@@ -1134,11 +1136,11 @@ export interface components {
             ts: number;
         };
         Target: {
-            user: string;
+            user: components["schemas"]["Name"];
         } | {
             users: string[];
         } | {
-            room: string;
+            room: components["schemas"]["Name"];
         } | "everyone";
         User: {
             user: string;
@@ -1342,7 +1344,7 @@ export interface operations {
             header?: never;
             path: {
                 /** @description The user id, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
-                user: string;
+                user: components["schemas"]["Name"];
             };
             cookie?: never;
         };
@@ -1404,7 +1406,7 @@ export interface operations {
             };
             path: {
                 /** @description The user id, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
-                user: string;
+                user: components["schemas"]["Name"];
             };
             cookie?: never;
         };
@@ -1495,7 +1497,7 @@ export interface operations {
             header?: never;
             path: {
                 /** @description The user id, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
-                user: string;
+                user: components["schemas"]["Name"];
             };
             cookie?: never;
         };
@@ -1563,7 +1565,7 @@ export interface operations {
             header?: never;
             path: {
                 /** @description The user id, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
-                user: string;
+                user: components["schemas"]["Name"];
             };
             cookie?: never;
         };
@@ -1628,12 +1630,12 @@ export interface operations {
     getMessages: {
         parameters: {
             query?: {
-                /** @description Return the messages before this position, as `EPOCH:OFFSET`. */
+                /** @description Return the messages before this position, as `EPOCH:OFFSET`. Excludes `since`. */
                 before?: string;
                 /** @description Return the messages after this position, as `EPOCH:OFFSET`. */
                 since?: string;
-                /** @description With `around_id`: return the page around the message of this sender. */
-                around_from?: string;
+                /** @description With `around_id`: return the page around the message of this sender. Excludes `before` and `since`. */
+                around_from?: components["schemas"]["Name"];
                 /** @description With `around_from`: return the page around the message with this id. */
                 around_id?: string;
                 /** @description Return at most this many messages. A page has about 64 KB. */
@@ -1642,7 +1644,7 @@ export interface operations {
             header?: never;
             path: {
                 /** @description The user id, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
-                user: string;
+                user: components["schemas"]["Name"];
             };
             cookie?: never;
         };
@@ -1713,7 +1715,7 @@ export interface operations {
             };
             path: {
                 /** @description The user id, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
-                user: string;
+                user: components["schemas"]["Name"];
             };
             cookie?: never;
         };
@@ -1784,7 +1786,7 @@ export interface operations {
             };
             path: {
                 /** @description The user id, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
-                user: string;
+                user: components["schemas"]["Name"];
             };
             cookie?: never;
         };
@@ -1934,7 +1936,7 @@ export interface operations {
         parameters: {
             query?: {
                 /** @description Return users after this one. Use `next` of the previous page. */
-                after?: string;
+                after?: components["schemas"]["Name"];
                 /** @description Return at most this many users. */
                 limit?: number;
                 /** @description Ask all nodes, and add `owner`, `members`, `stored`, `per_minute`, `last_at`, `recent` and `missing`. */
@@ -1943,7 +1945,7 @@ export interface operations {
             header?: never;
             path: {
                 /** @description The name of the room, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
-                room: string;
+                room: components["schemas"]["Name"];
             };
             cookie?: never;
         };
@@ -2005,7 +2007,7 @@ export interface operations {
             };
             path: {
                 /** @description The name of the room, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
-                room: string;
+                room: components["schemas"]["Name"];
             };
             cookie?: never;
         };
@@ -2089,14 +2091,14 @@ export interface operations {
         parameters: {
             query?: {
                 /** @description Return users after this one. Use `next` of the previous page. */
-                after?: string;
+                after?: components["schemas"]["Name"];
                 /** @description Return at most this many users. */
                 limit?: number;
             };
             header?: never;
             path: {
                 /** @description The name of the room, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
-                room: string;
+                room: components["schemas"]["Name"];
             };
             cookie?: never;
         };
@@ -2164,7 +2166,7 @@ export interface operations {
             header?: never;
             path: {
                 /** @description The name of the room, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
-                room: string;
+                room: components["schemas"]["Name"];
             };
             cookie?: never;
         };
@@ -2272,9 +2274,9 @@ export interface operations {
             header?: never;
             path: {
                 /** @description The name of the room, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
-                room: string;
+                room: components["schemas"]["Name"];
                 /** @description The user id, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
-                user: string;
+                user: components["schemas"]["Name"];
             };
             cookie?: never;
         };
@@ -2382,9 +2384,9 @@ export interface operations {
             header?: never;
             path: {
                 /** @description The name of the room, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
-                room: string;
+                room: components["schemas"]["Name"];
                 /** @description The user id, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
-                user: string;
+                user: components["schemas"]["Name"];
             };
             cookie?: never;
         };
@@ -2473,9 +2475,9 @@ export interface operations {
             };
             path: {
                 /** @description The name of the room, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
-                room: string;
+                room: components["schemas"]["Name"];
                 /** @description The user id, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
-                user: string;
+                user: components["schemas"]["Name"];
             };
             cookie?: never;
         };
@@ -2592,7 +2594,7 @@ export interface operations {
             header?: never;
             path: {
                 /** @description The name of the room, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
-                room: string;
+                room: components["schemas"]["Name"];
             };
             cookie?: never;
         };
@@ -2672,7 +2674,7 @@ export interface operations {
             };
             path: {
                 /** @description The name of the room, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
-                room: string;
+                room: components["schemas"]["Name"];
             };
             cookie?: never;
         };
@@ -2786,12 +2788,12 @@ export interface operations {
     getRoomMessages: {
         parameters: {
             query?: {
-                /** @description Return the messages before this position, as `EPOCH:OFFSET`. */
+                /** @description Return the messages before this position, as `EPOCH:OFFSET`. Excludes `since`. */
                 before?: string;
                 /** @description Return the messages after this position, as `EPOCH:OFFSET`. */
                 since?: string;
-                /** @description With `around_id`: return the page around the message of this sender. */
-                around_from?: string;
+                /** @description With `around_id`: return the page around the message of this sender. Excludes `before` and `since`. */
+                around_from?: components["schemas"]["Name"];
                 /** @description With `around_from`: return the page around the message with this id. */
                 around_id?: string;
                 /** @description Return at most this many messages. A page has about 64 KB. */
@@ -2800,7 +2802,7 @@ export interface operations {
             header?: never;
             path: {
                 /** @description The name of the room, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
-                room: string;
+                room: components["schemas"]["Name"];
             };
             cookie?: never;
         };
@@ -2871,7 +2873,7 @@ export interface operations {
             };
             path: {
                 /** @description The name of the room, percent-encoded: 1 to 256 bytes of UTF-8 without control characters. */
-                room: string;
+                room: components["schemas"]["Name"];
             };
             cookie?: never;
         };
@@ -3380,10 +3382,10 @@ export interface operations {
     tail: {
         parameters: {
             query?: {
-                /** @description The user to follow. Excludes `room`. */
-                user?: string;
+                /** @description The user to follow. Exactly one of `user` and `room` is required. */
+                user?: components["schemas"]["Name"];
                 /** @description The room to follow. */
-                room?: string;
+                room?: components["schemas"]["Name"];
                 /** @description Include the bodies of messages. */
                 bodies?: boolean;
             };
@@ -3571,7 +3573,7 @@ export interface operations {
     setLogFilter: {
         parameters: {
             query?: {
-                /** @description Only on this node. */
+                /** @description Only on this node, which must be a live member. */
                 node?: string;
             };
             header?: never;
@@ -3622,6 +3624,24 @@ export interface operations {
             };
             /** @description `not_allowed`: the key has too few rights. Also if the request has an Origin, and so comes from a page in a browser */
             403: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Fault"];
+                };
+            };
+            /** @description `too_large`: the body has more than 4 KiB */
+            413: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Fault"];
+                };
+            };
+            /** @description `bad_request`: the body is not JSON by its Content-Type */
+            415: {
                 headers: {
                     [name: string]: unknown;
                 };
