@@ -1,4 +1,4 @@
-//! Clients that are generated from `api/openapi.json` call real nodes.
+//! Clients and Schemathesis requests that are generated from `api/openapi.json` call real nodes.
 //!
 //! `.ci/run tools` installs the generators, in the versions of `package.json` and `requirements.txt` here. The test for Python
 //! takes its interpreter from `RINGPOST_PYTHON`.
@@ -10,7 +10,7 @@ use std::process::Command;
 
 use crate::docs::markdown::root;
 use crate::support::python::python_with;
-use crate::support::{Client, Cluster, skipped};
+use crate::support::{Client, Cluster, PATIENCE, skipped, wait_until};
 
 /// Returns a directory with the description of the API and these files of this folder. It goes with the cluster.
 fn directory_with(cluster: &Cluster, files: &[&str]) -> PathBuf {
@@ -31,14 +31,15 @@ fn directory_with(cluster: &Cluster, files: &[&str]) -> PathBuf {
 #[track_caller]
 fn run(directory: &Path, program: &str, arguments: &str) {
     let mut command = Command::new(program);
-    let output = command
-        .args(arguments.split(' '))
-        .current_dir(directory)
-        .output();
-    let output = output.expect("the program starts");
+    assert_succeeds(command.args(arguments.split(' ')).current_dir(directory));
+}
+
+#[track_caller]
+fn assert_succeeds(command: &mut Command) {
+    let output = command.output().expect("the program starts");
     let [stdout, stderr] =
         [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
-    assert!(output.status.success(), "{arguments}: {stdout}{stderr}");
+    assert!(output.status.success(), "{command:?}: {stdout}{stderr}");
 }
 
 #[test]
@@ -81,4 +82,43 @@ fn a_client_of_openapi_typescript_sends_and_reads_without_a_cast() {
         "node",
         &format!("calls.mjs http://{}", cluster.nodes[0].admin),
     );
+}
+
+/// Runs Schemathesis against a node with the settings of `schemathesis.toml`.
+fn run_schemathesis(api_key: Option<&str>) {
+    let Some(python) = python_with("schemathesis") else {
+        return;
+    };
+    let mut cluster = Cluster::reserve(1);
+    let directory = directory_with(&cluster, &[]);
+    // The settings name the hooks by a relative path.
+    symlink(root().join("tests"), directory.join("tests")).expect("the link can be made");
+    let mut command = Command::new(python);
+    command
+        .args(["-m", "schemathesis.cli", "--config-file"])
+        .arg(root().join("schemathesis.toml"))
+        .args(["run", "openapi.json", "--seed=1", "--max-examples=30"])
+        .arg(format!("--url=http://{}", cluster.nodes[0].admin))
+        .current_dir(&directory);
+    if let Some(key) = api_key {
+        let file = directory.join("keys");
+        fs::write(&file, key).expect("the directory is writable");
+        cluster = cluster.with(&["--api-keys-file", &file.display().to_string()]);
+        command.arg(format!("--header=Authorization: Bearer {key}"));
+    }
+    cluster.start_in_order(&[0]);
+    wait_until(PATIENCE, "the node is ready", || {
+        cluster.nodes[0].get_admin("/readyz").status == 200
+    });
+    assert_succeeds(&mut command);
+}
+
+#[test]
+fn schemathesis_finds_no_mismatch_on_a_node_without_api_keys() {
+    run_schemathesis(None);
+}
+
+#[test]
+fn schemathesis_finds_no_mismatch_on_a_node_with_api_keys() {
+    run_schemathesis(Some("an-api-key-for-schemathesis-0123456789"));
 }

@@ -1,0 +1,70 @@
+"""Teaches Schemathesis the parts of the API that OpenAPI cannot express."""
+
+import json
+import re
+
+import schemathesis
+from schemathesis.core.failures import AcceptedNegativeData
+from schemathesis.openapi.checks import RejectedPositiveData, UseAfterFree
+
+# The errors that a request may get although it matches its schema. Add one only if no schema can
+# state the rule.
+INEXPRESSIBLE = [
+    # Limits count bytes, while `maxLength` counts characters.
+    r"longer than 256 bytes|1 to 64 bytes|may have at most \d+ bytes",
+    # Rules that relate several query parameters.
+    r"`before` excludes `since`|`around_from` and `around_id` |give either `user` or `room`",
+    # Rules that compare two fields.
+    r"is in both `add` and `remove`|at most 1000 (users|messages) in one request",
+    # Values that only the cluster can supply: cursors and node IDs.
+    r"the `next` of|is no live member",
+    # Values with a grammar of their own: log filters and protobuf.
+    r"must have a filter with a level|^the body has ",
+]
+
+schemathesis.serializer.alias("application/x-protobuf", "application/octet-stream")
+
+
+@schemathesis.hook
+def filter_failure(context, failure, case, response):
+    """Returns whether the failure is a real mismatch."""
+    if isinstance(failure, RejectedPositiveData):
+        message = response.json()["error"]["message"]
+        # JSON Schema counts 1.0 as an integer, and cannot require the spelling 1.
+        if field := re.match(r"`(qos|timeout_s)` must be", message):
+            return not isinstance(case.body[field[1]], float)
+        return not any(re.search(pattern, message) for pattern in INEXPRESSIBLE)
+    if isinstance(failure, AcceptedNegativeData) and case.operation.label == "POST /v1/send":
+        # An invalid message in a list is rejected by its own receipt, in a response with status 200.
+        # A message to no users has no receipt.
+        receipts = response.json()
+        return not (isinstance(receipts, list) and (any(map(is_rejection, receipts)) or has_no_users(case.body)))
+    if isinstance(failure, UseAfterFree):
+        # Users and rooms are never created, so an erased one reads as empty, like any unused name.
+        return case.operation.label == "GET /v1/rooms/{room}/data"
+    return True
+
+
+def has_no_users(body):
+    return isinstance(body, list) and '"users": []' in json.dumps(body)
+
+
+def is_rejection(receipt):
+    return receipt.get("error", {}).get("code") in ("bad_request", "too_large")
+
+
+@schemathesis.hook
+def before_call(context, case, kwargs):
+    if case.operation.label == "GET /v1/tail":
+        kwargs["hooks"] = {"response": end_stream}
+    # Removing the node under test would stop it.
+    if case.operation.label == "DELETE /v1/cluster/members/{member}":
+        if case.path_parameters.get("member") == "n1":
+            case.path_parameters["member"] = "n2"
+
+
+def end_stream(response, **_):
+    """Keeps only the first chunk of an event stream, which would otherwise never end."""
+    if response.headers["Content-Type"] == "text/event-stream":
+        response._content = next(response.iter_content(None))
+        response.close()
