@@ -1,7 +1,8 @@
 //! Authentication between nodes: mutual TLS 1.3, with certificates of a CA or derived from the cluster's secret.
 //!
 //! Every node derives the same CA from the secret, and uses it to sign a certificate for itself. So the secret is
-//! never sent, and the TLS handshake is the same as with certificates from files.
+//! never sent, and the TLS handshake is the same as with certificates from files. Because each
+//! node holds the CA key, such a certificate proves membership in the cluster, but not a node ID.
 //!
 //! Certificates name nodes, not addresses, because nodes may change their address. Sessions are never resumed,
 //! because a resumed session skips the certificate check, and its CA may have been removed.

@@ -1,8 +1,9 @@
 //! Tunnels: a third node carries the bytes of a connection between two nodes that cannot reach each other.
 //!
 //! The relay opens a TCP connection to the target, and copies bytes between it and a gRPC call. TLS and the link inside are
-//! those of a direct connection, so the relay can neither read nor forge them. It reads from one side only what the other
-//! side takes, and so holds at most a window of HTTP/2 and a few chunks in each direction.
+//! those of a direct connection, so the relay can neither read nor forge them without the CA key
+//! (which it has with a cluster secret). It reads from one side only what the other side takes, and
+//! so holds at most a window of HTTP/2 and a few chunks in each direction.
 //!
 //! Only a member may open a tunnel, and only to a member that the relay reaches directly. So a tunnel has one hop.
 
