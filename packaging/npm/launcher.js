@@ -2,11 +2,15 @@
 // Runs the program from the package for this platform, passes signals on to it, and ends as it ends.
 
 import { spawn } from "node:child_process";
+import { closeSync, fstatSync, openSync, readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import { constants } from "node:os";
+import { isatty } from "node:tty";
 
 /** A second signal to stop within this time is a copy: npm repeats the Ctrl-C that the terminal has sent us. */
 const REPEAT_MS = 500;
+/** Editors send SIGHUP before they close the terminal, so we keep checking it for this long. */
+const HANGUP_MS = 3000;
 
 function fail(message) {
   console.error(`ringpost-server: ${message}`);
@@ -34,6 +38,42 @@ function findProgram() {
   }
 }
 
+function hasTerminal() {
+  try {
+    closeSync(openSync("/dev/tty"));
+    return true;
+  } catch {
+    return false;
+  }
+}
+
+/**
+ * Node resets the ignored SIGHUP that identifies nohup, so this looks for its redirections instead.
+ * A socket is the pipe of a task runner. On macOS, nohup leaves stdin alone.
+ */
+function isUnderNohup() {
+  const redirected = process.platform === "darwin" ? [1, 2] : [0, 1, 2];
+  return !redirected.some((fd) => isatty(fd) || fstatSync(fd).isSocket());
+}
+
+/** Whether npx or a package script runs us, and waits for us. */
+function isAwaitedByNpm() {
+  const script = process.env.npm_lifecycle_script ?? "";
+  const background = /\bsetsid\b|(?<![&>|])&(?![&>])/;
+  return script.includes("ringpost") && !background.test(script);
+}
+
+/** Returns the IDs of our parent and, if that is a shell, of its parent. They change when one exits. */
+function ancestors() {
+  try {
+    const stat = readFileSync(`/proc/${process.ppid}/stat`, "utf8");
+    return `${process.ppid} ${stat.match(/^\d+ \((?:a|ba|da|z)?sh\) \S (\d+)/)?.[1]}`;
+  } catch {
+    // macOS has no /proc, but its shell replaces itself with a simple command.
+    return `${process.ppid}`;
+  }
+}
+
 // The listeners come first, so that no signal ends the launcher while it starts the program.
 let stoppedAt;
 function stop(signal) {
@@ -44,13 +84,22 @@ function stop(signal) {
 for (const signal of ["SIGINT", "SIGTERM"]) process.on(signal, stop);
 for (const signal of ["SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"]) process.on(signal, () => program.kill(signal));
 
-// npx starts us through a shell, and passes SIGTERM only to that. Debian's shell then ends without telling us.
-if (process.env.npm_lifecycle_event === "npx" && process.env.npm_lifecycle_script?.includes("ringpost")) {
-  const parent = process.ppid;
-  setInterval(() => {
-    if (process.ppid !== parent && stoppedAt === undefined) stop("SIGTERM");
-  }, 200).unref();
+// The program has no terminal of its own (see below), so it cannot tell a hangup from a reload.
+let hangupAt;
+// npm passes SIGTERM only to the script's shell, which exits without telling us. SIGKILL reaches neither.
+let npm = isAwaitedByNpm() ? ancestors() : undefined;
+if (hasTerminal()) {
+  // A hangup kills npm even under nohup, and the node must survive that.
+  process.on("SIGHUP", isUnderNohup() ? () => (npm = undefined) : () => (hangupAt = performance.now()));
 }
+
+function stopIfAbandoned() {
+  const isHungUp = hangupAt !== undefined && performance.now() - hangupAt < HANGUP_MS && !hasTerminal();
+  const isOrphaned = npm !== undefined && ancestors() !== npm;
+  if ((isHungUp || isOrphaned) && stoppedAt === undefined) stop("SIGTERM");
+}
+// Timers run before pending signals, and immediates after them.
+setInterval(() => setImmediate(stopIfAbandoned), 200).unref();
 
 // A node drains at the first signal, and exits at once at the second. In our process group it would get each Ctrl-C
 // twice, from the terminal and from us. So it has a group of its own.

@@ -3,12 +3,13 @@
 import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { once } from "node:events";
-import { chmodSync, cpSync, mkdirSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { chmodSync, cpSync, mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { createInterface } from "node:readline";
 import { text } from "node:stream/consumers";
 import { afterEach, beforeEach, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 
 const PLATFORM_PACKAGE = `ringpost-server-${process.platform}-${process.arch}`;
 const REPORTER = `#!/usr/bin/env node
@@ -19,6 +20,16 @@ process.stdin.on("data", (code) => process.exit(Number(code)));
 setTimeout(() => {}, 120_000);
 console.log(JSON.stringify({ pid: process.pid, args: process.argv.slice(2) }));
 `;
+/** Records its signals in the file that its argument names, because a closed terminal shows nothing. */
+const RECORDER = `#!/usr/bin/env node
+const record = (line) => require("fs").appendFileSync(process.argv[2], line + "\\n");
+for (const signal of ["SIGTERM", "SIGHUP"]) process.on(signal, () => record(signal));
+setTimeout(() => {}, 120_000);
+record(process.pid + " " + process.ppid);
+`;
+const TERMINAL = join(import.meta.dirname, "../../tests/support/terminal.py");
+/** Several of the launcher's checks. */
+const QUIET_MS = 1000;
 const deadline = { timeout: 30_000 };
 
 let project, launcher, program, pids;
@@ -117,11 +128,84 @@ test("SIGKILL for the launcher's process group ends the program", deadline, asyn
   assert.equal(await nextLine(), undefined);
 });
 
-test("the program gets SIGTERM when the shell of npx ends", deadline, async () => {
-  const env = { npm_lifecycle_event: "npx", npm_lifecycle_script: "ringpost-server" };
-  const { child, nextLine } = await start("/bin/sh", ["-c", '"$0"; true', launcher], env);
-  child.kill("SIGTERM");
+/** Runs a shell script in a new terminal. In the script, `"$@"` is the launcher's command line. */
+async function startInTerminal(script, env = {}) {
+  const log = join(project, "signals");
+  writeFileSync(log, "");
+  writeFileSync(program, RECORDER);
+  const terminal = spawn("python3", [TERMINAL, "sh", "-c", script, "sh", launcher, log], {
+    stdio: ["pipe", "ignore", "inherit"],
+    env: { ...process.env, ...env },
+  });
+  pids.push(terminal.pid);
+  const lines = () => readFileSync(log, "utf8").split("\n").slice(0, -1);
+  while (lines().length === 0) await sleep(20);
+  const [programPid, launcherPid] = lines()[0].split(" ").map(Number);
+  pids.push(programPid, launcherPid);
+  return {
+    close: () => terminal.stdin.end(),
+    hangUp: () => process.kill(launcherPid, "SIGHUP"),
+    async received(signal) {
+      while (!lines().includes(signal)) await sleep(20);
+    },
+    async assertStops(count) {
+      await sleep(QUIET_MS);
+      assert.equal(lines().filter((line) => line === "SIGTERM").length, count);
+    },
+  };
+}
+
+const NPM_RUN = { npm_lifecycle_event: "chat", npm_lifecycle_script: "ringpost-server serve 2>&1 && true" };
+
+test("SIGHUP only reloads, and closing the terminal sends one SIGTERM", deadline, async () => {
+  const terminal = await startInTerminal('"$@"; true', NPM_RUN);
+  terminal.hangUp();
+  await terminal.received("SIGHUP");
+  await terminal.assertStops(0);
+  terminal.close();
+  await terminal.received("SIGTERM");
+  await terminal.assertStops(1);
+});
+
+test("the program stops if SIGHUP arrives before the terminal is closed", deadline, async () => {
+  // This shell survives the hangup, so the kernel sends no second signal.
+  const terminal = await startInTerminal('trap : HUP; "$@" >/dev/null 2>&1; true');
+  terminal.hangUp();
+  await terminal.received("SIGHUP");
+  terminal.close();
+  await terminal.received("SIGTERM");
+});
+
+test("under nohup the program outlives the terminal and npm", deadline, async () => {
+  const terminal = await startInTerminal('nohup "$@" >/dev/null; true', NPM_RUN);
+  terminal.close();
+  await terminal.received("SIGHUP");
+  await terminal.assertStops(0);
+});
+
+for (const [name, env] of Object.entries({
+  npx: { npm_lifecycle_event: "npx", npm_lifecycle_script: "ringpost-server" },
+  "npm run": NPM_RUN,
+})) {
+  test(`the program gets SIGTERM when the shell of ${name} ends`, deadline, async () => {
+    const { child, nextLine } = await start("/bin/sh", ["-c", '"$0"; true', launcher], env);
+    child.kill("SIGTERM");
+    assert.equal(await nextLine(), "SIGTERM");
+  });
+}
+
+test("the program gets SIGTERM when npm is killed and its shell survives", deadline, async () => {
+  const npm = `require("child_process").spawn("sh", ["-c", '"$0"', process.argv[1]], { stdio: "inherit" })`;
+  const { child, nextLine } = await start(process.execPath, ["-e", npm, launcher], NPM_RUN);
+  child.kill("SIGKILL");
   assert.equal(await nextLine(), "SIGTERM");
+});
+
+test("the program outlives a script that starts it in the background", deadline, async () => {
+  const env = { ...NPM_RUN, npm_lifecycle_script: "ringpost-server serve & sleep 1" };
+  const terminal = await startInTerminal('setsid "$@" & wait', env);
+  terminal.close();
+  await terminal.assertStops(0);
 });
 
 test("on another platform the error says what to do", deadline, async () => {

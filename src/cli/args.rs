@@ -65,6 +65,7 @@ const CONFIGURATION: &str = "Configuration";
 /// {"ready":true,"id":…,"url":…,"peer":…,"admin":…}, with the real ports. It logs to standard error. After SIGTERM or
 /// SIGINT it drains: it hands over its messages, sends its clients to other nodes, and exits with 0 within
 /// --drain-timeout. A second signal ends it at once. After SIGHUP it reads its keys, certificates and rules again.
+/// Closing its terminal drains it, unless it was started with nohup or setsid.
 #[derive(Debug, Args)]
 #[command(
     allow_negative_numbers = true,

@@ -21,6 +21,7 @@ mod serve;
 mod settings;
 pub mod signals;
 mod status;
+mod terminal;
 
 use std::process::ExitCode;
 

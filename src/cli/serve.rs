@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::io::ErrorKind;
 use std::net::TcpListener;
+use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -20,10 +21,12 @@ use super::outcome::{CommandResult, refused};
 use super::output::{complain_as, flush_log, log_filter, print, print_in_background, start_log};
 use super::settings::{Settings, misspelt};
 use super::signals::{reload_signals, signals};
+use super::terminal;
 
 /// Checks the configuration, and runs the node until it ends unless only the check was asked for.
 pub async fn run(args: ServeArgs, settings: &Settings) -> CommandResult {
     // Before any file is read, so that these signals do not end a node that is starting.
+    let hangup = terminal::hangup();
     let reloads = reload_signals();
     let config = args.node;
     let refusal =
@@ -56,7 +59,7 @@ pub async fn run(args: ServeArgs, settings: &Settings) -> CommandResult {
     for warning in warnings.chain(files) {
         warn!("{warning}");
     }
-    run_node(config, Controls::new(settings, log), reloads).await
+    run_node(config, Controls::new(settings, log), reloads, hangup).await
 }
 
 /// Returns a warning for each listener whose IP address this machine does not have. That is no error, because the
@@ -79,11 +82,14 @@ async fn run_node(
     config: Config,
     controls: Controls,
     mut reloads: mpsc::Receiver<&'static str>,
+    hangup: impl Future<Output = ()>,
 ) -> CommandResult {
+    let mut hangup = pin!(hangup);
     let mut signals = signals();
     let started = tokio::select! {
         started = Node::start(config) => started,
         _ = signals.recv() => return Ok(ExitCode::SUCCESS),
+        () = &mut hangup => return Ok(ExitCode::SUCCESS),
     };
     let node = started.map_err(|error| format!("the node cannot start: {error}"))?;
     node.offer_controls(controls);
@@ -94,6 +100,10 @@ async fn run_node(
             info!(signal, "draining; a second signal exits at once");
             true
         }
+        () = hangup => {
+            info!("draining, because the terminal was closed");
+            false
+        }
         () = node.dismissed() => {
             info!("draining, because an operator removes this node");
             false
@@ -103,7 +113,8 @@ async fn run_node(
     };
     notify_systemd("STOPPING=1\nSTATUS=draining");
     let second_signal = async {
-        // A supervisor that scales down may stop a node that is being removed. That must not cut its drain short.
+        // A supervisor that scales down may stop a node that is being removed, and a logout may send
+        // SIGTERM after the hangup. Neither must cut the drain short.
         if !has_had_signal {
             signals.recv().await;
         }

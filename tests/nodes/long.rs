@@ -31,6 +31,7 @@ mod rooms;
 mod rust_client;
 #[path = "../support/mod.rs"]
 mod support;
+mod terminal;
 mod tls;
 mod tokens;
 mod unsteady;
