@@ -5,6 +5,8 @@
 //! that arrived after it is overdue. So a user gets at most one in that time, and any owner can tell
 //! from its copy alone which are due.
 //!
+//! In a *large* room only mentions cause notices, and a scan reads only the mentioned members.
+//!
 //! A notice is an operation after all that it tells of. So it may rely on what is not committed.
 //!
 //! *Invariant:* a scan reads each message and each member a few times. A sender chooses the number of
@@ -13,6 +15,8 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+
+use indexmap::IndexSet;
 
 use super::counting::Arrival;
 use super::data::Alerts;
@@ -23,15 +27,17 @@ use super::log::PartitionLog;
 use super::member::MembershipRecord;
 use super::members::record;
 use super::message::Message;
-use super::meta::ChangeKind;
+use super::meta::{ChangeKind, Mentions};
 use super::operation::{Operation, Reported};
 use super::reactions::Reactions;
 use super::stream::{Entry, Stream};
 use super::version::Version;
 use crate::id::{StreamKey, UserId};
 
-/// Rooms with more members cause no `unread`.
-const MEMBERS_MAX: usize = 1000;
+/// A room with more members is large.
+const SMALL_ROOM_MEMBERS_MAX: usize = 1000;
+/// A scan stops once it has this many users to notify, and leaves the rest to the next one.
+const NOTICES_MAX: usize = SMALL_ROOM_MEMBERS_MAX;
 
 /// The [arrivals](Arrival) of a stream that should have been read by now.
 #[derive(Debug, Clone, Copy)]
@@ -70,12 +76,37 @@ struct Reader<'a> {
     user: &'a UserId,
     read: Offset,
     notice: Offset,
+    alerts: Alerts,
     member: Option<(&'a MembershipRecord, Version)>,
 }
 
-impl Reader<'_> {
-    fn alerts(self) -> Alerts {
-        (self.member).map_or(Alerts::All, |(member, _)| member.details.prefs.alerts)
+impl<'a> Reader<'a> {
+    fn of_inbox(user: &'a UserId, stream: &Stream) -> Self {
+        Self {
+            user,
+            read: stream.read,
+            notice: stream.notice,
+            alerts: Alerts::All,
+            member: None,
+        }
+    }
+
+    fn of_room(user: &'a UserId, (member, version): (&'a MembershipRecord, Version)) -> Self {
+        Self {
+            user,
+            read: member.read,
+            notice: member.notice,
+            alerts: member.details.prefs.alerts,
+            member: Some((member, version)),
+        }
+    }
+
+    /// Ignores messages that do not mention the user. A muted room stays muted.
+    fn mentions_only(mut self) -> Self {
+        if self.alerts == Alerts::All {
+            self.alerts = Alerts::Mentions;
+        }
+        self
     }
 
     fn has_not_read(self, arrival: &Arrival<'_>, after: Offset) -> bool {
@@ -86,7 +117,7 @@ impl Reader<'_> {
     /// Returns the newest of these arrivals after an offset that the user has not read, and wants to be
     /// told of.
     fn newest<'e>(self, all: &Arrivals<'e>, after: Offset) -> Option<Arrival<'e>> {
-        match self.alerts() {
+        match self.alerts {
             Alerts::All => {
                 let later = all.list.iter().rev();
                 let mut later = later.take_while(|arrival| arrival.offset > after.max(self.read));
@@ -162,6 +193,22 @@ impl<'a> Arrivals<'a> {
     }
 }
 
+/// Returns the users that a stream's messages mention, ordered by their first mention, and the
+/// number of messages and mentions that were read.
+fn mentioned_users(stream: &Stream) -> (Vec<UserId>, usize) {
+    let (mut names, mut reads) = (IndexSet::new(), 0);
+    for arrival in stream.arrivals(0) {
+        reads += 1;
+        let mentions = arrival.entry.mentions_as_of(Offset::MAX);
+        for name in mentions.into_iter().flat_map(Mentions::users) {
+            reads += 1;
+            names.insert(name);
+        }
+    }
+    let users = names.into_iter().filter_map(|name| UserId::new(name).ok());
+    (users.collect(), reads)
+}
+
 /// The result of a scan of a stream for unread messages.
 #[derive(Debug, Default)]
 pub(crate) struct UnreadScan {
@@ -169,35 +216,58 @@ pub(crate) struct UnreadScan {
     pub operations: Vec<Operation>,
     /// Number of members, messages and mentions that were read.
     pub reads: usize,
+    /// The scan stopped at [`NOTICES_MAX`], and must be run again.
+    pub has_more: bool,
 }
 
 impl PartitionLog {
     /// Returns true if the messages of a stream can cause `unread`.
     pub(crate) fn reports_unread(&self, stream: &StreamKey) -> bool {
-        !stream.is_room() || (1..=MEMBERS_MAX).contains(&self.count_live(stream))
+        !stream.is_room() || self.count_live(stream) > 0
     }
 
+    fn is_large_room(&self, key: &StreamKey) -> bool {
+        key.is_room() && self.count_live(key) > SMALL_ROOM_MEMBERS_MAX
+    }
+
+    /// Returns the user of an inbox, or all members of a room.
     fn readers<'a>(&'a self, key: &'a StreamKey, stream: &Stream) -> Vec<Reader<'a>> {
         if let StreamKey::Inbox(user) = key {
-            let (read, notice, member) = (stream.read, stream.notice, None);
-            return vec![Reader {
-                user,
-                read,
-                notice,
-                member,
-            }];
+            return vec![Reader::of_inbox(user, stream)];
         }
         let (erased, mut readers) = (self.erased(key), Vec::new());
         for (name, state, _) in self.keyed_of(key, Some(&Key::Members)) {
             let Key::Member(user) = name else { break };
-            readers.extend(record(Some(state), erased).map(|(member, version)| Reader {
-                user,
-                read: member.read,
-                notice: member.notice,
-                member: Some((member, version)),
-            }));
+            readers.extend(record(Some(state), erased).map(|member| Reader::of_room(user, member)));
         }
         readers
+    }
+
+    /// Returns one of the [readers](Self::readers), or `None` if the user is not a member.
+    fn reader<'a>(&'a self, key: &StreamKey, user: &'a UserId) -> Option<Reader<'a>> {
+        if key.is_room() {
+            let member = self.member_record(key, &Key::Member(user.clone()))?;
+            Some(Reader::of_room(user, member))
+        } else {
+            Some(Reader::of_inbox(user, self.stream(key)?))
+        }
+    }
+
+    /// Returns the readers whose notice is still this event, which has the offset `notice`.
+    fn recipients<'a>(&'a self, notice: Offset, event: &'a FeedEvent) -> Vec<Reader<'a>> {
+        let is_large = self.is_large_room(&event.stream);
+        let recipient = |unread: &'a UnreadCount| {
+            let reader = self.reader(&event.stream, &unread.user)?;
+            // A recipient without a mention was notified while the room was small. It is still
+            // owed that notice.
+            let reader = if is_large && unread.is_mentioned {
+                reader.mentions_only()
+            } else {
+                reader
+            };
+            (reader.notice == notice).then_some(reader)
+        };
+        event.unread_by().iter().filter_map(recipient).collect()
     }
 
     /// Finds the users who have to be notified. A new notice replaces one that still waits.
@@ -211,33 +281,48 @@ impl PartitionLog {
             return UnreadScan::default();
         };
         // Earlier scans do not count: an edit or other settings may have made their messages worth a notice since.
-        let readers = self.readers(key, stream);
+        let (mentioned, mut reads);
+        let readers = if self.is_large_room(key) {
+            (mentioned, reads) = mentioned_users(stream);
+            let members = mentioned.iter().filter_map(|user| self.reader(key, user));
+            members.map(Reader::mentions_only).collect()
+        } else {
+            reads = 0;
+            self.readers(key, stream)
+        };
         let listening = readers
             .iter()
-            .filter(|reader| reader.alerts() != Alerts::None);
+            .filter(|reader| reader.alerts != Alerts::None);
         let told = listening.map(|reader| reader.read.max(reader.notice)).min();
-        let late = Arrivals::between(stream, told.unwrap_or(Offset::MAX), overdue.through);
+        let untold = |through| Arrivals::between(stream, told.unwrap_or(Offset::MAX), through);
+        let late = untold(overdue.through);
+        let displacing = untold(if overdue.is_displaced { Offset::MAX } else { 0 });
         let is_due = |reader: &Reader<'_>| {
             reader.newest(&late, reader.notice).is_some()
-                || overdue.is_displaced && reader.read.max(reader.notice) <= overdue.after
+                || overdue.is_displaced
+                    && reader.read.max(reader.notice) <= overdue.after
+                    && reader.newest(&displacing, reader.notice).is_some()
         };
-        let (mut due, others): (Vec<_>, Vec<_>) = readers.into_iter().partition(is_due);
-        let reads = due.len() + others.len() + late.reads.get();
-        let waits = |notice: &Offset| {
-            let event = self.feed.event(Consumer::Webhook, key, *notice);
-            event.is_some_and(|event| !event.unread_by().is_empty())
-        };
-        let replaced: BTreeSet<Offset> = due
-            .iter()
-            .map(|reader| reader.notice)
-            .filter(waits)
-            .collect();
-        // A replaced event may also be the notice of users who have no newer message. They get theirs again.
-        due.extend(
-            others
-                .into_iter()
-                .filter(|reader| replaced.contains(&reader.notice)),
-        );
+        reads += readers.len();
+        let (mut due, mut replaced, mut has_more) = (BTreeMap::new(), BTreeSet::new(), false);
+        for reader in readers.into_iter().filter(is_due) {
+            if due.len() >= NOTICES_MAX && !due.contains_key(reader.user) {
+                has_more = true;
+                break;
+            }
+            due.insert(reader.user, reader);
+            if let Some(event) = self.feed.event(Consumer::Webhook, key, reader.notice)
+                && !event.unread_by().is_empty()
+                && replaced.insert(reader.notice)
+            {
+                // The replaced event may also be the notice of users who have no newer message.
+                // They get theirs again.
+                for other in self.recipients(reader.notice, event) {
+                    due.entry(other.user).or_insert(other);
+                }
+            }
+        }
+        let mut due: Vec<_> = due.into_values().collect();
         if !replaced.is_empty() {
             // A slow receiver may take only the first parts before each replacement. So these must not always be the same.
             let turn = usize::try_from(context.clock.0 % due.len() as u64).unwrap_or(0);
@@ -257,8 +342,12 @@ impl PartitionLog {
             stream: key.clone(),
             offsets: replaced.into_iter().collect(),
         }));
-        let reads = reads + all.reads.get();
-        UnreadScan { operations, reads }
+        reads += late.reads.get() + displacing.reads.get() + all.reads.get();
+        UnreadScan {
+            operations,
+            reads,
+            has_more,
+        }
     }
 
     /// Returns the operations that make up for an `unread` at this offset that is given up: its users
@@ -277,8 +366,7 @@ impl PartitionLog {
         };
         let ending = stream.entry(record.position.offset).and_then(Entry::ending);
         let arrived = ending.map_or(record.position.offset, |ending| ending.offset);
-        let mut readers = self.readers(&lost.stream, stream);
-        readers.retain(|reader| reader.notice == notice);
+        let mut readers = self.recipients(notice, lost);
         let all = Arrivals::of(stream, &readers, notice);
         let mut of_others = Arrivals::of(stream, &readers, Offset::MAX);
         (of_others.list).retain(|arrival| arrival.entry.message.from() != record.message.from());

@@ -8,7 +8,7 @@ use crate::partition::context::Context;
 use crate::ring::PartitionId;
 use crate::store::{Arrival, Consumer, Millis, NoticeContext, Offset, Overdue, WhenFull};
 
-/// Minimum time between two scans of a stream, each of which reads all its members.
+/// Minimum time between two scans of a stream, each of which may read all its members.
 const SCAN_MS: Millis = 250;
 /// Pause after a scan, for each unit of work that it took. With a short `--unread-after` a sender
 /// can have all members notified again and again. This bounds that to 500 notices a second in one room.
@@ -131,7 +131,7 @@ impl<T> PartitionSet<T> {
         for arrival in stream.arrivals(after) {
             let due_ms = due_ms(ctx, arrival);
             if due_ms > now && Some(arrival.offset) != first {
-                next = Some((due_ms, arrival.offset));
+                next = Some((due_ms, Some(arrival.offset)));
                 break;
             }
             through = arrival.offset;
@@ -145,9 +145,12 @@ impl<T> PartitionSet<T> {
         };
         let scan = copy.scan_unread(key, overdue, notice_context(ctx));
         let work = scan.operations.len() + scan.reads / READS_PER_WORK;
-        if let Some((due_ms, offset)) = next {
+        if scan.has_more {
+            next = Some((now, first));
+        }
+        if let Some((due_ms, first)) = next {
             let rested = soon.max(now + work as Millis * WORK_MS);
-            let (due_ms, first) = (rested.max(due_ms), Some(offset));
+            let due_ms = rested.max(due_ms);
             self.unread.set(key, Timer { due_ms, first });
         }
         self.apply(ctx, partition, scan.operations);

@@ -1,6 +1,7 @@
 //! The events that an owner adds to the feed, their bounds, and pages that go on in an archive.
 
 mod fairness;
+mod large_rooms;
 
 use proptest::prelude::*;
 
@@ -625,7 +626,7 @@ fn the_notice_of_a_long_answer_has_its_beginning() {
 }
 
 #[test]
-fn only_rooms_of_up_to_1000_members_report_unread_messages() {
+fn only_rooms_of_up_to_1000_members_report_messages_without_mentions() {
     for (members, events) in [(1000, 1000), (1001, 0)] {
         let mut node = Node::new(&[WebhookEvent::Unread]);
         node.world.config.room_members_max = members;
