@@ -2,6 +2,8 @@
 //!
 //! When it is exceeded, the oldest holders are evicted, because an honest client needs its share only for
 //! a moment. If the newest were refused instead, a few requests that never end would keep all others out.
+//!
+//! To limit the number of connections instead, give each a size of 1.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;

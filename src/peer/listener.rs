@@ -1,30 +1,22 @@
 //! Accepts the connections of other nodes: limits them, authenticates them, and passes them to the [`Server`].
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use super::connection::{PeerInfo, PeerStream, Socket, Transport};
 use super::server::Server;
-use crate::limits::admission::address_key;
+use super::slots::{Slot, Slots};
 use crate::net::accept::accept_all;
 use crate::util::networks::permits;
 
 /// Time from an accepted connection to the end of its HTTP/2 preface.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most handshakes at the same time; more are refused at once. A handshake takes milliseconds and some kilobytes.
-const HANDSHAKES_MAX: usize = 256;
-/// Most handshakes of one address, so that a single host cannot keep the nodes out.
-const HANDSHAKES_PER_ADDRESS_MAX: usize = 32;
-/// Most connections after their handshake. A peer has up to three, or twice that while connections are replaced, and a
-/// cluster has a few hundred nodes at most.
-const CONNECTIONS_MAX: usize = 1024;
 /// Every HTTP/2 connection begins with these bytes (RFC 9113, section 3.4).
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// First byte of a TLS connection: the type of a handshake record.
@@ -33,20 +25,16 @@ const TLS_RECORD: u8 = 22;
 /// Serves the peers of a node until it stops. Handshakes run on the present runtime.
 pub(crate) fn serve(socket: TcpListener, server: Server) {
     let tasks = server.tasks.clone();
-    let listener = Arc::new(Listener {
-        server,
-        connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
-    });
-    let mut handshakes = Handshakes::new();
+    let listener = Arc::new(Listener { server });
+    let slots = Slots::new();
     tasks.spawn_essential("peer listener", async move {
         let Server { gate, tasks, .. } = &listener.server;
         let take = |stream, remote: SocketAddr| {
-            if !permits(&gate.networks, remote.ip()) {
-                gate.refuse(remote, "it is not in --peer-networks");
-            } else if let Some(guard) = begin_handshake(&mut handshakes, remote.ip()) {
-                tasks.spawn(Arc::clone(&listener).admit(stream, remote, guard));
+            if permits(&gate.networks, remote.ip()) {
+                let slot = slots.reserve(remote.ip());
+                tasks.spawn(Arc::clone(&listener).accept(stream, remote, slot));
             } else {
-                gate.refuse(remote, "there are too many handshakes under way");
+                gate.refuse(remote, "it is not in --peer-networks");
             }
         };
         accept_all(socket, gate.router.counters(), &tasks.stop, take).await;
@@ -55,28 +43,25 @@ pub(crate) fn serve(socket: TcpListener, server: Server) {
 
 struct Listener {
     server: Server,
-    /// Has a permit for each connection after its handshake.
-    connections: Arc<Semaphore>,
 }
 
 impl Listener {
     /// Passes a connection to the server after its handshake.
-    async fn admit(self: Arc<Self>, stream: TcpStream, remote: SocketAddr, guard: HandshakeGuard) {
+    async fn accept(self: Arc<Self>, stream: TcpStream, remote: SocketAddr, slot: Slot) {
         let gate = &self.server.gate;
-        let stream = match timeout(HANDSHAKE_TIMEOUT, self.handshake(stream, remote)).await {
-            Ok(Some(stream)) => stream,
+        let handshake = tokio::select! {
+            handshake = timeout(HANDSHAKE_TIMEOUT, self.handshake(stream, remote)) => handshake,
+            reason = slot.evicted() => return gate.refuse(remote, reason),
+        };
+        match handshake {
+            Ok(Some(stream)) => self.server.serve(stream, slot).await,
             // `handshake` has logged the reason, if there is one.
-            Ok(None) => return,
+            Ok(None) => {}
             Err(_) => {
                 let limit = HANDSHAKE_TIMEOUT;
                 let reason = format!("it has not completed its handshake within {limit:?}");
-                return gate.refuse(remote, reason);
+                gate.refuse(remote, reason);
             }
-        };
-        drop(guard);
-        match Arc::clone(&self.connections).try_acquire_owned() {
-            Ok(permit) => self.server.serve(stream, permit).await,
-            Err(_) => gate.refuse(remote, "there are too many connections of peers"),
         }
     }
 
@@ -114,61 +99,5 @@ impl Listener {
         }
         stream.head = PREFACE;
         Some(stream)
-    }
-}
-
-/// A guard for a handshake under way. The handshake counts until the guard is dropped.
-type HandshakeGuard = Arc<()>;
-/// The handshakes under way, each with its address.
-type Handshakes = Vec<(IpAddr, HandshakeGuard)>;
-
-/// Counts a new handshake. Returns `None` if too many are under way, in total or from this address.
-fn begin_handshake(handshakes: &mut Handshakes, ip: IpAddr) -> Option<HandshakeGuard> {
-    // A count of 1 means that only this list still holds the guard, so the handshake has ended.
-    handshakes.retain(|(_, guard)| Arc::strong_count(guard) > 1);
-    // An IPv6 host has a whole /64 network.
-    let ip = address_key(ip);
-    let of_address = handshakes.iter().filter(|(other, _)| *other == ip).count();
-    if handshakes.len() >= HANDSHAKES_MAX || of_address >= HANDSHAKES_PER_ADDRESS_MAX {
-        return None;
-    }
-    let guard = HandshakeGuard::default();
-    handshakes.push((ip, Arc::clone(&guard)));
-    Some(guard)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_address_has_a_bounded_number_of_handshakes() {
-        let mut handshakes = Handshakes::new();
-        let ip = IpAddr::from([10, 0, 0, 1]);
-        let mut taken: Vec<_> =
-            std::iter::from_fn(|| begin_handshake(&mut handshakes, ip)).collect();
-        assert_eq!(taken.len(), HANDSHAKES_PER_ADDRESS_MAX);
-        assert!(begin_handshake(&mut handshakes, IpAddr::from([10, 0, 0, 2])).is_some());
-        taken.pop();
-        assert!(
-            begin_handshake(&mut handshakes, ip).is_some(),
-            "one place is free again"
-        );
-        let hosts = (0..u16::MAX).map(|n| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, n]));
-        let of_one: Vec<_> = hosts
-            .map_while(|ip| begin_handshake(&mut handshakes, ip))
-            .collect();
-        assert_eq!(
-            of_one.len(),
-            HANDSHAKES_PER_ADDRESS_MAX,
-            "all addresses are in one /64"
-        );
-        drop((of_one, taken));
-        let _last = begin_handshake(&mut handshakes, ip);
-        assert_eq!(
-            handshakes.len(),
-            1,
-            "addresses without a handshake are removed"
-        );
     }
 }

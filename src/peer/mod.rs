@@ -20,6 +20,7 @@ mod route;
 mod seed_addresses;
 mod server;
 mod silence;
+mod slots;
 mod subtasks;
 mod tunnel;
 

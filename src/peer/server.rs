@@ -12,25 +12,29 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tonic::server::NamedService as _;
 use tonic::{Request, Response, Status, Streaming};
 use tower_service::Service as _;
 
 use super::connection::{PeerInfo, PeerStream};
 use super::map_calls::{MAP_BYTES_MAX, MapService};
+use super::slots::Slot;
 use super::subtasks::{Spawner, Subtasks};
 use super::{
     CONNECTION_WINDOW, Command, FRAME_BYTES_MAX, HEADERS_BYTES_MAX, KEEPALIVE_INTERVAL,
     KEEPALIVE_TIMEOUT, MESSAGE_BYTES_MAX, PeerGate, STREAM_WINDOW, links, metadata, path, tunnel,
 };
+use crate::id::NodeId;
 use crate::link::PeerId;
 use crate::membership::Input;
 use crate::runtime::tasks::Tasks;
 use crate::wire::proto::links_server::{Links, LinksServer};
 use crate::wire::proto::map::consensus_server::{Consensus, ConsensusServer};
 use crate::wire::proto::peer_server::{Peer, PeerServer};
-use crate::wire::proto::{GossipEnd, GossipPacket, MemberList, RawBytes, RequestBatch, map};
+use crate::wire::proto::{
+    Caller, GossipEnd, GossipPacket, MemberList, RawBytes, RequestBatch, map,
+};
 
 /// Most calls on one connection at the same time.
 const CALLS_MAX: u32 = 256;
@@ -65,9 +69,9 @@ enum Purpose {
 }
 
 impl Server {
-    /// Serves a connection until its first call, and then moves it to a task on the runtime for that call. `permit` is
-    /// released when the connection ends.
-    pub(super) async fn serve(&self, mut stream: PeerStream, permit: OwnedSemaphorePermit) {
+    /// Serves a connection until its first call, and then moves it to a task on the runtime for
+    /// that call.
+    pub(super) async fn serve(&self, mut stream: PeerStream, slot: Slot) {
         let (subtasks, spawner) = Subtasks::new();
         let (purpose, mut decided) = watch::channel(None);
         let socket_mover = stream.movable();
@@ -76,10 +80,11 @@ impl Server {
             commands: self.commands.clone(),
             map: Arc::clone(&self.map),
             info: stream.info.clone(),
+            slot,
             spawner,
             purpose,
         };
-        let mut serving = Box::pin(subtasks.run_until(connection.serve(stream, permit)));
+        let mut serving = Box::pin(subtasks.run_until(connection.serve(stream)));
         let purpose = tokio::select! {
             biased;
             Ok(()) = decided.changed() => *decided.borrow(),
@@ -108,14 +113,15 @@ struct Connection {
     commands: mpsc::Sender<Command>,
     map: Arc<dyn MapService>,
     info: PeerInfo,
+    slot: Slot,
     spawner: Spawner,
     /// `None` until the first call.
     purpose: watch::Sender<Option<Purpose>>,
 }
 
 impl Connection {
-    /// Answers calls until the connection ends.
-    async fn serve(self, stream: PeerStream, _permit: OwnedSemaphorePermit) {
+    /// Answers calls until the connection ends or is evicted.
+    async fn serve(self, stream: PeerStream) {
         let mut builder = http2::Builder::new(self.spawner.clone());
         builder
             .timer(TokioTimer::new())
@@ -135,7 +141,7 @@ impl Connection {
         let map = ConsensusServer::from_arc(Arc::clone(&connection))
             .max_decoding_message_size(MAP_BYTES_MAX)
             .max_encoding_message_size(MAP_BYTES_MAX);
-        let links = LinksServer::from_arc(connection)
+        let links = LinksServer::from_arc(Arc::clone(&connection))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let route = service_fn(move |call: hyper::Request<Incoming>| {
@@ -148,15 +154,30 @@ impl Connection {
                 gossip.clone().call(call)
             }
         });
-        if let Err(error) = builder.serve_connection(TokioIo::new(stream), route).await {
-            tracing::debug!(%remote, %error, "the connection of a peer has failed");
+        let serving = builder.serve_connection(TokioIo::new(stream), route);
+        tokio::select! {
+            served = serving => if let Err(error) = served {
+                tracing::debug!(%remote, %error, "the connection of a peer has failed");
+            },
+            reason = connection.slot.evicted() => connection.gate.refuse(remote, reason),
         }
+    }
+
+    /// Checks a caller with [`PeerGate::check`]. The first one that passes admits the connection.
+    fn check(&self, caller: Option<&Caller>, author: Option<&NodeId>) -> Result<PeerId, Status> {
+        let peer = self.gate.check(&self.info, caller, author)?;
+        if !self.slot.admit() {
+            let reason = "there are too many connections of peers";
+            self.gate.refuse(self.info.remote, reason);
+            return Err(Status::unavailable(reason));
+        }
+        Ok(peer)
     }
 
     /// Returns the node that a call names in its metadata, or refuses the call.
     fn caller_of<T>(&self, call: &Request<T>) -> Result<PeerId, Status> {
         let caller = metadata::caller(call.metadata());
-        self.gate.check(&self.info, caller.as_ref(), None)
+        self.check(caller.as_ref(), None)
     }
 
     /// Decides the connection's purpose, or refuses a call that does not fit the earlier ones.
@@ -186,9 +207,7 @@ impl Peer for Connection {
         while let Some(packet) = packets.message().await? {
             let author = packet.sender();
             let author_id = author.as_ref().ok();
-            let caller = self
-                .gate
-                .check(&self.info, packet.caller.as_ref(), author_id)?;
+            let caller = self.check(packet.caller.as_ref(), author_id)?;
             author.map_err(|error| {
                 self.gate.count_invalid_records(1, &caller.node, error);
                 Status::invalid_argument(error.to_string())
@@ -206,8 +225,7 @@ impl Peer for Connection {
         self.dedicate(Purpose::Gossip)?;
         let asked = request.into_inner();
         let author = asked.sender().ok();
-        self.gate
-            .check(&self.info, asked.caller.as_ref(), author.as_ref())?;
+        self.check(asked.caller.as_ref(), author.as_ref())?;
         let (reply, answer) = oneshot::channel();
         let asked = Box::new(asked);
         let command = Command::Exchange { asked, reply };

@@ -8,6 +8,7 @@ mod networks;
 mod peer;
 mod rolling;
 mod secrets;
+mod strangers;
 mod talk;
 
 use std::time::Duration;
