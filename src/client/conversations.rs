@@ -12,7 +12,7 @@ pub struct Conversations {
     /// Number of unread messages in all rooms that have answered, not only in those of this page. Each room counts as its
     /// [`Alerts`] say.
     pub unread: u64,
-    /// The rooms, the newest last message first.
+    /// The rooms, the most recent first.
     pub rooms: Vec<Conversation>,
     /// Pass this as `after` to get the next page. `None` on the last page.
     pub next: Option<String>,
@@ -46,7 +46,11 @@ pub struct Conversation {
     pub top: Position,
     /// The current connection delivers the messages and changes after this position. `None` until the session listens to the room.
     pub start: Option<Position>,
-    /// The last message that is not silent, unless the member may see none.
+    /// When the user became a member, in milliseconds since the Unix epoch.
+    #[serde(default)]
+    pub added_ts: u64,
+    /// The last message that is not silent, unless the member may see none. A body over 512 bytes
+    /// is replaced by a preview, and marked as [truncated](Message::truncated).
     pub last: Option<Message>,
 }
 

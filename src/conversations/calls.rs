@@ -10,7 +10,7 @@ use crate::error::{ErrorCode, Outcome, Refusal};
 use crate::id::{RoomName, UserId};
 use crate::link::conversations::{Step, StepAnswer, StepResult};
 use crate::protocol::conversation::{
-    Conversations, MemberPage, MemberUpdate, MembersQuery, RoomsQuery,
+    Conversations, MemberPage, MemberUpdate, MembersQuery, RoomSelection,
 };
 use crate::store::{Data, MessageKey, Position, Prefs, Version};
 use crate::subject::{Caller, Context};
@@ -41,7 +41,7 @@ pub enum Call {
     /// Lists the members of a room. A client has to be one of them; a backend is no [`Asker`].
     ListMembers(RoomName, MembersQuery, Option<Asker>, Done<MemberPage>),
     /// Lists the rooms of a user. A client sees only the last messages that the rules let it read.
-    ListRooms(UserId, RoomsQuery, Option<Asker>, Done<Listed>),
+    ListRooms(UserId, RoomSelection, Option<Asker>, Done<Listed>),
     /// Reads the data of a room that has members.
     ReadData(RoomName, Done<Data>),
     /// Reads the settings of a member.
@@ -118,7 +118,7 @@ pub(crate) enum Stage {
 #[derive(Debug)]
 pub(crate) struct RoomList {
     user: UserId,
-    query: RoomsQuery,
+    selection: RoomSelection,
     asker: Option<Asker>,
     done: Done<Listed>,
 }
@@ -160,17 +160,19 @@ impl Call {
                     Stage::ListingMembers(done),
                 )
             }
-            Self::ListRooms(user, query, asker, done) => {
-                let steps = vec![Step::Rooms(user.clone())];
-                (
-                    steps,
-                    Stage::ReadingIndex(RoomList {
-                        user,
-                        query,
-                        asker,
-                        done,
-                    }),
-                )
+            Self::ListRooms(user, selection, asker, done) => {
+                let list = RoomList {
+                    user,
+                    selection,
+                    asker,
+                    done,
+                };
+                if let RoomSelection::Named(rooms) = &list.selection {
+                    let rooms = rooms.clone();
+                    return Some(list.summarize(ctx, rooms));
+                }
+                let steps = vec![Step::Rooms(list.user.clone())];
+                (steps, Stage::ReadingIndex(list))
             }
             Self::ReadData(room, done) => (vec![Step::Data(room)], Stage::ReadingData(done)),
             Self::ReadPrefs(room, user, done) => {
@@ -249,11 +251,7 @@ impl Stage {
                 _ => end(done, Err(unanswered("the room's node did not answer"))),
             },
             Self::ReadingIndex(list) => match only() {
-                Ok(StepAnswer::Rooms(rooms)) => Some(NextRound {
-                    steps: (rooms.iter().map(|room| lists::summary(room, &list.user))).collect(),
-                    deadline: deadline_within(ctx, SUMMARY_TIME),
-                    stage: Self::Summarising(list, rooms),
-                }),
+                Ok(StepAnswer::Rooms(rooms)) => Some(list.summarize(ctx, rooms)),
                 _ => end(list.done, Err(unanswered("the user's node did not answer"))),
             },
             Self::Summarising(list, rooms) => Some(list.choose(ctx, rooms, results)),
@@ -279,6 +277,16 @@ impl Stage {
 }
 
 impl RoomList {
+    /// Requests the counts and sort keys of these rooms.
+    fn summarize(self, ctx: &Context<'_>, rooms: Vec<RoomName>) -> NextRound {
+        let steps = rooms.iter().map(|room| lists::summary(room, &self.user));
+        NextRound {
+            steps: steps.collect(),
+            deadline: deadline_within(ctx, SUMMARY_TIME),
+            stage: Stage::Summarising(self, rooms),
+        }
+    }
+
     /// Chooses the rooms of the page from the summaries of all, and asks for their last messages.
     fn choose(
         self,
@@ -295,8 +303,11 @@ impl RoomList {
             (self.asker.as_ref()).is_none_or(|asker| asker.closed(ctx, &actions).is_none())
         };
         let asked = rooms.len();
-        let (page, chosen) =
-            lists::choose(rooms.into_iter().zip(summaries), &self.query, shows_last);
+        let (page, chosen) = lists::choose(
+            rooms.into_iter().zip(summaries),
+            &self.selection,
+            shows_last,
+        );
         NextRound {
             steps: chosen.iter().map(|room| room.summary(&self.user)).collect(),
             deadline: deadline_within(ctx, SUMMARY_TIME),

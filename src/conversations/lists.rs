@@ -5,7 +5,7 @@
 
 use crate::id::{RoomName, UserId};
 use crate::link::conversations::{RoomSummary, Step, StepAnswer, StepResult};
-use crate::protocol::conversation::{Conversations, LIST_BYTES, RoomCursor, RoomsQuery};
+use crate::protocol::conversation::{Conversations, LIST_BYTES, RoomCursor, RoomSelection};
 
 /// A room of the page, as the second round has found it.
 #[derive(Debug)]
@@ -58,17 +58,21 @@ fn summary_in(
 /// Chooses the rooms of a page from the summaries of all. Returns them, and the page without them and their counts.
 pub fn choose(
     summaries: impl Iterator<Item = (RoomName, StepResult)>,
-    query: &RoomsQuery,
+    selection: &RoomSelection,
     shows_last: impl Fn(&RoomName) -> bool,
 ) -> (Conversations, Vec<Chosen>) {
+    let (after, limit) = match selection {
+        RoomSelection::Page(query) => (query.after.as_ref(), query.limit as usize),
+        RoomSelection::Named(rooms) => (None, rooms.len()),
+    };
     let (mut page, mut chosen) = (Conversations::default(), Vec::new());
     for (room, result) in summaries {
         let Some(summary) = summary_in(result, &room, &mut page.unavailable) else {
             continue;
         };
         let shows_last = shows_last(&room);
-        let place = RoomCursor::new(room, summary.recency.filter(|_| shows_last));
-        if query.after.as_ref().is_some_and(|after| place <= *after) {
+        let place = summary.cursor(room, shows_last);
+        if after.is_some_and(|after| place <= *after) {
             page.unread = page.unread.saturating_add(summary.alerting());
             continue;
         }
@@ -82,15 +86,18 @@ pub fn choose(
     }
     chosen.sort_unstable_by(|one, other| one.place.cmp(&other.place));
     let mut bytes = 0;
-    let fitting = chosen
-        .iter()
-        .take(query.limit as usize)
-        .take_while(|entry| {
-            let fits = bytes < LIST_BYTES;
-            bytes += entry.bytes;
-            fits
-        });
+    let fitting = chosen.iter().take(limit).take_while(|entry| {
+        let fits = bytes < LIST_BYTES;
+        bytes += entry.bytes;
+        fits
+    });
     let later = chosen.split_off(fitting.count());
+    if let RoomSelection::Named(_) = selection {
+        // Such a reply has no next page. The client requests unavailable rooms again.
+        let rooms = later.iter().map(|entry| entry.place.room().clone());
+        page.unavailable.extend(rooms);
+        return (page, chosen);
+    }
     page.unread = later
         .iter()
         .fold(page.unread, |sum, entry| sum.saturating_add(entry.unread));
@@ -111,8 +118,7 @@ pub fn fill(
         let room = chosen.place.room();
         if let Some(summary) = summary_in(result, room, &mut page.unavailable) {
             page.unread = page.unread.saturating_add(summary.alerting());
-            let recency = summary.recency.filter(|_| chosen.shows_last);
-            let place = RoomCursor::new(room.clone(), recency);
+            let place = summary.cursor(room.clone(), chosen.shows_last);
             rooms.push((place, summary.into_conversation(room.clone())));
         }
     }
@@ -126,8 +132,11 @@ pub fn fill(
 mod tests {
     use super::*;
     use crate::error::Outcome;
-    use crate::protocol::conversation::Recency;
-    use crate::store::{Data, Position, Prefs, Rights};
+    use crate::protocol::conversation::{Recency, RoomsQuery};
+    use crate::store::{Data, Position, Prefs, Rights, Version};
+
+    /// When the user was added to each room.
+    const ADDED_MS: u64 = 5;
 
     fn found(ts_ms: u64, last_bytes: u32) -> StepAnswer {
         StepAnswer::Summary(Box::new(RoomSummary {
@@ -139,6 +148,7 @@ mod tests {
             data_bytes: 0,
             read: Position::START,
             top: Position::START,
+            since: Version::at_ms(ADDED_MS),
             recency: (ts_ms > 0).then(|| Recency {
                 ts_ms,
                 ..Recency::default()
@@ -155,7 +165,9 @@ mod tests {
         let all = rooms.iter().chain([&down]);
         let all = all.map(|(name, result)| (RoomName::new(name).unwrap(), result.clone()));
         loop {
-            let (page, chosen) = choose(all.clone(), &query, |room| room.as_str() != "hidden");
+            let (page, chosen) = choose(all.clone(), &query.clone().into(), |room| {
+                room.as_str() != "hidden"
+            });
             let again = chosen.into_iter().map(|entry| {
                 let (_, result) = all
                     .clone()
@@ -175,20 +187,30 @@ mod tests {
     }
 
     #[test]
-    fn pages_have_each_room_once_and_the_newest_first() {
+    fn rooms_sort_by_their_last_visible_message_or_else_by_when_the_user_was_added() {
         let rooms = [
             ("empty", Ok(found(0, 0))),
             ("old", Ok(found(1, 9))),
             ("left", Ok(StepAnswer::NotMember)),
             ("hidden", Ok(found(9, 9))),
-            ("new", Ok(found(2, 9))),
+            ("new", Ok(found(7, 9))),
         ];
-        assert_eq!(pages(&rooms, 2, 4), ["new old", "empty hidden"]);
+        assert_eq!(pages(&rooms, 2, 4), ["new empty", "hidden old"]);
     }
 
     #[test]
     fn a_page_ends_when_its_last_messages_are_too_large() {
         let rooms = [("a", 3), ("b", 2), ("c", 1)].map(|(name, ts)| (name, Ok(found(ts, 300_000))));
         assert_eq!(pages(&rooms, 50, 3), ["a b", "c"]);
+    }
+
+    #[test]
+    fn named_rooms_that_do_not_fit_are_reported_as_unavailable() {
+        let rooms = ["a", "b", "c"].map(|name| RoomName::new(name).unwrap());
+        let summaries = rooms.clone().map(|room| (room, Ok(found(1, 300_000))));
+        let selection = RoomSelection::Named(rooms.to_vec());
+        let (page, chosen) = choose(summaries.into_iter(), &selection, |_| true);
+        assert_eq!((chosen.len(), page.next, page.unread), (2, None, 0));
+        assert_eq!(page.unavailable, rooms[2..]);
     }
 }

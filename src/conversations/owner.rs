@@ -487,6 +487,7 @@ fn summary_of(
         data_bytes: u32::try_from(data_bytes).unwrap_or(u32::MAX),
         read: summary.read,
         top: summary.top,
+        since: summary.since,
         recency: last.map(|(position, message)| Recency {
             ts_ms: message.ts_ms,
             version: conversation.version_at(position.offset),

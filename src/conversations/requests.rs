@@ -7,8 +7,7 @@ use super::calls::{Asker, Call, Listed};
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::limits::work;
-use crate::protocol::conversation::{MemberPage, MembersQuery, RoomsQuery};
-use crate::protocol::room::PAGE_BYTES;
+use crate::protocol::conversation::{MemberPage, MembersQuery, RoomSelection};
 use crate::protocol::{Receipt, Reply};
 use crate::store::Position;
 use crate::subject::{Caller, OpenRequest, SessionHandle, Subscriptions};
@@ -16,16 +15,16 @@ use crate::subject::{Caller, OpenRequest, SessionHandle, Subscriptions};
 /// Maximum number of members of a room for which a client may ask who of them is online.
 const PRESENCE_MEMBERS_MAX: u32 = 100;
 
-/// Books the work of [`rooms`], which asks the owners of all the user's rooms. Returns the time until its turn. A session books
-/// nothing else meanwhile, so the number of the user's sessions bounds that time.
-pub fn book_rooms(session: &impl SessionHandle) -> Duration {
-    (session.book(work_of_all_rooms(session), Duration::MAX)).unwrap_or_default()
+/// Books the work of [`rooms`], and returns the time until its turn. A session books nothing else
+/// meanwhile, so the number of the user's sessions bounds that time.
+pub fn book_rooms(session: &impl SessionHandle, selection: &RoomSelection) -> Duration {
+    let wait = session.book(estimate_list(session, selection), Duration::MAX);
+    wait.unwrap_or_default()
 }
 
 /// Returns a client's call for the rooms of its user.
-pub fn rooms<S: SessionHandle>(session: &Arc<S>, id: &str, query: RoomsQuery) -> Call {
-    let estimate = work_of_all_rooms(&**session)
-        .saturating_add(work::of_stored(query.limit as usize, PAGE_BYTES));
+pub fn rooms<S: SessionHandle>(session: &Arc<S>, id: &str, selection: RoomSelection) -> Call {
+    let estimate = estimate_list(&**session, &selection);
     let request = OpenRequest::begin(session, id, estimate);
     let answer = move |listed: Result<Listed, Refusal>| {
         let Listed { mut page, asked } = match listed {
@@ -42,7 +41,7 @@ pub fn rooms<S: SessionHandle>(session: &Arc<S>, id: &str, query: RoomsQuery) ->
     };
     Call::ListRooms(
         session.user().clone(),
-        query,
+        selection,
         Some(asker(&**session)),
         Caller::new(answer),
     )
@@ -122,6 +121,10 @@ fn asker(session: &impl SessionHandle) -> Asker {
     }
 }
 
-fn work_of_all_rooms(session: &impl SessionHandle) -> u32 {
-    work::of_conversations(session.subscriptions(Subscriptions::member_room_count))
+/// Estimates a room list by the number of rooms whose owners it consults.
+fn estimate_list(session: &impl SessionHandle, selection: &RoomSelection) -> u32 {
+    work::of_conversations(match selection {
+        RoomSelection::Page(_) => session.subscriptions(Subscriptions::member_room_count),
+        RoomSelection::Named(rooms) => rooms.len(),
+    })
 }

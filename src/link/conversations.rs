@@ -6,7 +6,7 @@ use crate::error::Outcome;
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::protocol::StoredMessage;
 use crate::protocol::conversation::{
-    Conversation, MemberPage, MemberUpdate, MembersQuery, Recency,
+    Conversation, MemberPage, MemberUpdate, MembersQuery, Recency, RoomCursor,
 };
 use crate::store::{Data, MessageKey, Position, Prefs, Rights, Version};
 
@@ -153,6 +153,8 @@ pub struct RoomSummary {
     pub data_bytes: u32,
     pub read: Position,
     pub top: Position,
+    /// The version at which the membership began.
+    pub since: Version,
     /// When the last message was sent. `None` if the member may see none.
     pub recency: Option<Recency>,
     /// The size of that message, in bytes.
@@ -167,6 +169,12 @@ impl RoomSummary {
         self.prefs.alerts.count(self.unread, self.mentions)
     }
 
+    /// Returns the room's place in the list. A hidden last message must not reveal its time.
+    pub fn cursor(&self, room: RoomName, shows_last: bool) -> RoomCursor {
+        let last = self.recency.filter(|_| shows_last);
+        RoomCursor::new(room, last.unwrap_or(self.since.into()))
+    }
+
     /// Returns the entry of this room in a list.
     pub fn into_conversation(self, room: RoomName) -> Conversation {
         Conversation {
@@ -179,6 +187,7 @@ impl RoomSummary {
             read: self.read,
             top: self.top,
             start: None,
+            added_ts_ms: self.since.unix_ms(),
             last: self.last,
         }
     }

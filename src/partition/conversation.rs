@@ -17,8 +17,6 @@ pub struct Conversation<'a> {
     pub(super) room: StreamKey,
     pub(super) copy: &'a PartitionLog,
     pub(super) log: &'a MemberLog,
-    /// A summary has only the beginning of a longer body.
-    pub(super) body_bytes_max: usize,
     /// Last offset that readers may see.
     pub committed: Offset,
 }
@@ -148,7 +146,7 @@ impl Conversation<'_> {
     }
 
     /// Returns what a member's list shows of this room, or `None` if the user is no member. It
-    /// copies no text, unless the last message is changing.
+    /// reads only the preview of the last message, however large that is.
     pub fn summary(&self, user: &UserId) -> Option<Summary> {
         let state = self.state(&Key::Member(user.clone()));
         let (record, _) = record(state, self.erased())?;
@@ -172,10 +170,11 @@ impl Conversation<'_> {
             data: self.data(),
             prefs: record.details.prefs.clone(),
             read: self.position(record.read),
+            since: record.since,
             last: last.map(|entry| {
                 (
                     self.position(entry.offset),
-                    entry.preview(self.committed, self.body_bytes_max, user),
+                    entry.preview(self.committed, user),
                 )
             }),
             // This is the room's last change, not the partition's commit: a client compares it with

@@ -13,12 +13,14 @@ use crate::store::{Data, MEMBER_DATA_BYTES_MAX, Position, Prefs, Rights, Version
 
 /// Maximum number of users in one change of members, and of the entries in one page of members or rooms.
 pub const ENTRIES_MAX: u32 = 1000;
+/// Maximum number of rooms that a client can request by name.
+pub const NAMED_ROOMS_MAX: u32 = 100;
 /// A page of rooms or members ends when its last messages and its data have this many bytes together.
 pub const LIST_BYTES: usize = 512 * 1024;
 /// About the size of a member in JSON without its name and its data, in bytes.
 const MEMBER_BYTES: usize = 98;
 /// About the size of a room in JSON without its name, its data and its last message, in bytes.
-const ROOM_BYTES: usize = 220;
+const ROOM_BYTES: usize = 245;
 /// About the size of the field `start` in JSON, in bytes.
 pub(super) const START_BYTES: usize = 50;
 
@@ -168,7 +170,8 @@ impl Default for MembersQuery {
     }
 }
 
-/// The key that orders rooms by their last message. The version orders the messages of one millisecond.
+/// The sort key of a room list: when a room's last message was sent or, if the member sees none,
+/// when the member was added. The version breaks ties within a millisecond.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Recency {
     /// In milliseconds since the Unix epoch.
@@ -177,7 +180,14 @@ pub struct Recency {
     pub version: Version,
 }
 
-/// A cursor into the list of a user's rooms, which has the newest last message first. Its text is opaque for clients.
+impl From<Version> for Recency {
+    fn from(version: Version) -> Self {
+        let ts_ms = version.unix_ms();
+        Self { ts_ms, version }
+    }
+}
+
+/// A cursor into a room list, which starts with the most recent room. It is opaque to clients.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RoomCursor {
     last: Reverse<Recency>,
@@ -185,9 +195,9 @@ pub struct RoomCursor {
 }
 
 impl RoomCursor {
-    /// Returns the cursor of a room. Rooms without a last message come last.
-    pub(crate) fn new(room: RoomName, last: Option<Recency>) -> Self {
-        let last = Reverse(last.unwrap_or_default());
+    /// Returns the cursor of a room.
+    pub(crate) fn new(room: RoomName, recency: Recency) -> Self {
+        let last = Reverse(recency);
         Self { last, room }
     }
 
@@ -206,7 +216,7 @@ impl RoomCursor {
             version: Version(u64::from_be_bytes(*version)),
         };
         let room = RoomName::new(std::str::from_utf8(room).ok()?).ok()?;
-        Some(Self::new(room, Some(last)))
+        Some(Self::new(room, last))
     }
 }
 
@@ -240,6 +250,21 @@ impl Default for RoomsQuery {
     }
 }
 
+/// The rows of a room list that a request asks for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RoomSelection {
+    /// One page. The owners of all the user's rooms are consulted, to sort and count them.
+    Page(RoomsQuery),
+    /// Up to [`NAMED_ROOMS_MAX`] distinct rooms. Only their owners are consulted.
+    Named(Vec<RoomName>),
+}
+
+impl From<RoomsQuery> for RoomSelection {
+    fn from(query: RoomsQuery) -> Self {
+        Self::Page(query)
+    }
+}
+
 /// A room as one of its members sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Conversation {
@@ -261,7 +286,10 @@ pub struct Conversation {
     pub top: Position,
     /// The session that asked receives the messages after this position. `None` until it listens to the room, and for a backend.
     pub start: Option<Position>,
-    /// The last message that is not silent, unless the member may see none.
+    /// When the user became a member, in milliseconds since the Unix epoch.
+    pub added_ts_ms: u64,
+    /// A preview of the last message that is not silent, unless the member may see none. Its body
+    /// has at most 512 bytes.
     pub last: Option<StoredMessage>,
 }
 
@@ -270,7 +298,7 @@ pub struct Conversation {
 pub struct Conversations {
     /// Number of unread messages in the rooms of all pages, as far as the user's settings for each room count them.
     pub unread: u64,
-    /// The rooms of this page, the newest last message first.
+    /// The rooms of this page, the most recent first.
     pub rooms: Vec<Conversation>,
     /// The `after` of the next page, if there is one.
     pub next: Option<RoomCursor>,
@@ -325,19 +353,16 @@ mod tests {
 
     #[test]
     fn cursors_sort_the_newest_first_and_survive_their_text() {
-        let at = |room, last: Option<(u64, u64)>| {
-            let last = last.map(|(ts_ms, version)| Recency {
-                ts_ms,
-                version: Version(version),
-            });
-            RoomCursor::new(RoomName::new(room).unwrap(), last)
+        let at = |room, ts_ms, version| {
+            let version = Version(version);
+            RoomCursor::new(RoomName::new(room).unwrap(), Recency { ts_ms, version })
         };
         let all = [
-            at("z", Some((9, 1))),
-            at("y & ü", Some((8, 7))),
-            at("x", Some((8, 6))),
-            at("a", None),
-            at("b", None),
+            at("z", 9, 1),
+            at("y & ü", 8, 7),
+            at("x", 8, 6),
+            at("a", 0, 0),
+            at("b", 0, 0),
         ];
         assert!(all.is_sorted());
         for cursor in all {

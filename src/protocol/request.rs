@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use super::conversation::{MembersQuery, RoomsQuery};
+use super::conversation::{MembersQuery, RoomSelection};
 use super::mentions::MentionList;
 use super::message::Recipient;
 use super::page::Page;
@@ -93,7 +93,10 @@ pub enum Request<'a> {
         page: Page,
     },
     /// Asks for a page of the rooms of which the user is a member.
-    Rooms { id: Cow<'a, str>, query: RoomsQuery },
+    Rooms {
+        id: Cow<'a, str>,
+        selection: RoomSelection,
+    },
     /// Asks for a page of the members of a room.
     Members {
         id: Cow<'a, str>,

@@ -51,7 +51,7 @@ impl BackendService {
         query: RoomsQuery,
     ) -> Result<Conversations, Refusal> {
         check_limit(query.limit)?;
-        let begin = |done| Call::ListRooms(user.clone(), query, None, done);
+        let begin = |done| Call::ListRooms(user.clone(), query.into(), None, done);
         Ok(self.call(LARGE_CALL_WEIGHT, begin).await?.page)
     }
 

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::state::{AwaitedRepeat, ClientSession};
 use crate::limits::overload;
+use crate::protocol::conversation::RoomSelection;
 use crate::protocol::{Qos, Request, RequestId, SendRequest};
 use crate::router::{Slot, SlotUse};
 use crate::runtime::random;
@@ -29,8 +30,12 @@ const READ_PAUSE: Duration = Duration::from_millis(250);
 /// Returns the kind of slot that a request needs. Only those that cause much work at other nodes need one.
 fn slot_use(request: &Request<'_>) -> Option<SlotUse> {
     match request {
-        Request::Rooms { .. } => Some(SlotUse::AllRooms),
-        Request::History { .. }
+        Request::Rooms {
+            selection: RoomSelection::Page(_),
+            ..
+        } => Some(SlotUse::AllRooms),
+        Request::Rooms { .. }
+        | Request::History { .. }
         | Request::Members { .. }
         | Request::RoomPresence { .. }
         | Request::MembersPresence { .. }

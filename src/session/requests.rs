@@ -20,7 +20,7 @@ use crate::id::{RoomName, StreamKey, UserId};
 use crate::limits::work;
 use crate::presence::Query;
 use crate::protocol::check_qos;
-use crate::protocol::conversation::RoomsQuery;
+use crate::protocol::conversation::RoomSelection;
 use crate::protocol::{
     Call, Input, Join, JoinRoom, Page, RawMessage, Receipt, Recipient, Reply, Request, SendKind,
     SendRequest,
@@ -156,7 +156,9 @@ impl ClientSession<'_> {
             Request::History { id, room, page } => {
                 async move { self.history(&id, room, page).await }.boxed()
             }
-            Request::Rooms { id, query } => async move { self.rooms(&id, query).await }.boxed(),
+            Request::Rooms { id, selection } => {
+                async move { self.rooms(&id, selection).await }.boxed()
+            }
             Request::Members { id, room, query } => {
                 self.router().call_conversations(conversations::members(
                     self.session,
@@ -694,8 +696,8 @@ impl ClientSession<'_> {
     }
 
     /// Lists the user's conversations, when the user's rate of work allows that.
-    async fn rooms(&mut self, id: &str, query: RoomsQuery) {
-        let wait = conversations::book_rooms(&**self.session);
+    async fn rooms(&mut self, id: &str, selection: RoomSelection) {
+        let wait = conversations::book_rooms(&**self.session, &selection);
         if wait >= work::PAUSE_MIN {
             self.router().counters().reads_put_off.add();
             let turn = tokio::time::sleep(wait);
@@ -704,7 +706,7 @@ impl ClientSession<'_> {
             }
         }
         self.router()
-            .call_conversations(conversations::rooms(self.session, id, query));
+            .call_conversations(conversations::rooms(self.session, id, selection));
     }
 
     /// Reads a page of a room's history, or of the user's inbox. The user's own inbox needs no right.

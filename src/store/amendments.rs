@@ -284,7 +284,8 @@ impl Served<'_> {
                 record.delete();
             }
             let reaction = record.cause.take().filter(|_| is_live);
-            let (at, message) = (record.position.offset, record.message.clone());
+            // The entry only identifies the target. Given a body, it would parse it.
+            let (at, message) = (record.position.offset, record.message.without_body());
             let entry = Entry::new(at, 0, message, record.version, false);
             let change = reaction.unwrap_or_else(|| {
                 record.reactions = copy.unerased(key, &record.reactions, |_, _| false);

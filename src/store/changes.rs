@@ -17,8 +17,9 @@ use super::limits::Author;
 use super::log::PartitionLog;
 use super::message::Message;
 use super::meta::{ChangeKind, Mentions, MessageChange, MessageState, Meta, NO_ID, OpenTimeout};
-use super::open_body::{Addition, Growth, OpenBody};
+use super::open_body::{Addition, Assembler, Growth};
 use super::operation::Operation;
+use super::preview::{Excerpt, PREFIX_BYTES, PREVIEW_BYTES, preview};
 use super::revision::{ChangeIndex, ChangeStep, Ending, Folded, ReactionLog, Revision};
 use super::stream::{Entry, Stream};
 use super::version::Version;
@@ -28,8 +29,8 @@ use crate::util::json_text::beginning;
 
 /// The body of a deleted message.
 const NO_BODY: &str = "null";
-/// Maximum size of the body of a [preview](Message::preview), in bytes.
-const PREVIEW_BYTES: usize = 4096;
+/// Size to which a push notification shortens an oversized body, in bytes.
+const PUSH_BYTES: usize = 4096;
 
 /// Returns the size in bytes that a body of `before` bytes has after a change.
 fn body_len_after(before: usize, change: &Message) -> usize {
@@ -72,16 +73,21 @@ impl Message {
         self.in_state(Some(MessageState::Deleted), NO_BODY)
     }
 
-    /// Returns the message for a list of conversations or a push. If its body has grown beyond
-    /// `bytes_max`, the result has only the beginning, and says so.
+    /// Returns the message for a push notification. A body that has grown beyond `bytes_max` is
+    /// truncated.
     #[must_use]
-    pub fn preview(self, bytes_max: usize) -> Self {
-        let (mut meta, body) = self.meta_and_body();
-        if body.len() <= bytes_max.max(PREVIEW_BYTES) {
+    pub(super) fn for_push(self, bytes_max: usize) -> Self {
+        if self.body_len() <= bytes_max.max(PUSH_BYTES) {
             return self;
         }
+        self.truncated_to(&beginning(self.body(), PUSH_BYTES))
+    }
+
+    /// Returns the message with a shortened body, marked as truncated.
+    fn truncated_to(&self, body: &str) -> Self {
+        let (mut meta, _) = self.meta_and_body();
         meta.is_truncated = true;
-        self.rebuilt(self.id(), meta, &beginning(body, PREVIEW_BYTES))
+        self.rebuilt(self.id(), meta, body)
     }
 
     /// Returns true for a change that adds text to its target.
@@ -268,25 +274,32 @@ impl Entry {
     /// Returns the message with its changes up to an offset. This copies text only if some of these
     /// changes are not folded.
     pub fn as_of(&self, through: Offset) -> Message {
-        let steps = self.steps_through(through);
-        let Some(last) = steps.last() else {
+        if self.steps_through(through).is_empty() {
             return self.message.clone();
-        };
-        let mut body = OpenBody::new(self.message.body());
-        for step in steps {
+        }
+        self.with_body(through, &self.body_as_of(through, usize::MAX))
+    }
+
+    /// Returns about the first `bytes_max` bytes of the body, with its changes up to an offset.
+    fn body_as_of(&self, through: Offset, bytes_max: usize) -> String {
+        let parsed = self.revision().map_or(&[][..], |revision| &revision.parsed);
+        let mut body = Assembler::new(self.message.body(), bytes_max);
+        for (step, parsed) in self.steps_through(through).iter().zip(parsed) {
             match step.kind() {
                 Some(ChangeKind::Edit | ChangeKind::Replace) => {
-                    body = OpenBody::new(step.change.body());
+                    body = Assembler::new(step.change.body(), bytes_max);
                 }
-                Some(ChangeKind::Delete) => body = OpenBody::new(NO_BODY),
-                Some(ChangeKind::Append | ChangeKind::Finish) => {
-                    body.append(Addition::of(step.change.body()));
-                }
-                _ => {}
+                Some(ChangeKind::Delete) => body = Assembler::new(NO_BODY, bytes_max),
+                _ => body.append(step.change.body(), &parsed.splice),
             }
         }
-        let mut message =
-            (self.message).with_text(last.state(), &body.json, self.mentions_as_of(through));
+        body.finish()
+    }
+
+    /// Returns the message as of an offset, but with the given body.
+    fn with_body(&self, through: Offset, body: &str) -> Message {
+        let (state, mentions) = (self.state_as_of(through), self.mentions_as_of(through));
+        let mut message = self.message.with_text(state, body, mentions);
         message.author = self.author_as_of(through);
         message
     }
@@ -296,20 +309,33 @@ impl Entry {
         (self.as_of(through)).with_reactions(&self.reactions_as_of(through), reader)
     }
 
-    /// Returns the [preview](Message::preview) of the message with its changes up to an offset. It
-    /// does not apply appends to a body whose beginning is all that will be left.
-    pub(crate) fn preview(&self, through: Offset, bytes_max: usize, reader: &UserId) -> Message {
-        let only_adds =
-            |step: &ChangeStep| step.change.is_append() || step.kind() == Some(ChangeKind::Cancel);
-        let folded = self.message.clone().preview(bytes_max);
-        let preview = if folded.meta_and_body().0.is_truncated
-            && self.steps_through(through).iter().all(only_adds)
-        {
-            folded.in_state(self.state_as_of(through), folded.body())
-        } else {
-            self.as_of(through).preview(bytes_max)
-        };
-        preview.with_reactions(&self.reactions_as_of(through), Some(reader))
+    /// Like [`Self::shown`], but a body over [`PREVIEW_BYTES`] is replaced by its preview. The cost
+    /// does not depend on the size of the body.
+    pub(crate) fn preview(&self, through: Offset, reader: &UserId) -> Message {
+        let steps = self.steps_through(through).len();
+        if steps == 0 && self.message.body_len() <= PREVIEW_BYTES {
+            return self.shown(through, Some(reader));
+        }
+        let body = self.body_as_of(through, PREFIX_BYTES);
+        let mut message = self.with_body(through, &body);
+        if body.len() > PREVIEW_BYTES {
+            let excerpt = self.revision().and_then(|all| all.excerpt_after(steps));
+            message = message.truncated_to(&preview(&body, excerpt.map(|excerpt| &**excerpt)));
+        }
+        message.with_reactions(&self.reactions_as_of(through), Some(reader))
+    }
+
+    /// Derives from a newly stored body what appends and previews need to know about it.
+    pub(super) fn parse_body(&mut self) {
+        let is_open = self.message.state() == Some(MessageState::Open);
+        let excerpt = Excerpt::of(self.message.body(), is_open);
+        let growth = is_open.then(|| Growth::of(self.message.body()));
+        if is_open || excerpt.is_some() {
+            let revision = self.revision_mut();
+            revision.growth = growth.unwrap_or_default();
+            revision.excerpt_bytes = excerpt.as_deref().map_or(0, Excerpt::size);
+            revision.excerpt = excerpt;
+        }
     }
 
     /// Gives a new entry the changes that it has in another copy, after [`Self::set_reactions`].
@@ -319,16 +345,14 @@ impl Entry {
         ending: Option<Ending>,
         steps: impl IntoIterator<Item = ChangeStep>,
     ) {
-        let is_open = self.message.state() == Some(MessageState::Open);
-        let growth = is_open.then(|| Growth::of(self.message.body()));
         let revision = self.revision_mut();
         *revision = Revision {
             reactions: revision.reactions.take(),
             folded,
             ending,
-            growth: growth.unwrap_or_default(),
             ..Revision::default()
         };
+        self.parse_body();
         steps.into_iter().for_each(|step| self.add_step(step));
     }
 
@@ -337,19 +361,14 @@ impl Entry {
             return (self.revision_mut().reactions.get_or_insert_default()).add_step(step);
         }
         let body_len = body_len_after(self.body_len(), &step.change);
-        let growth = match step.kind() {
-            Some(ChangeKind::Append) => self.growth().after(Addition::of(step.change.body())),
-            _ => (step.state() == Some(MessageState::Open)).then(|| Growth::of(step.change.body())),
-        };
         let ends = self.is_open() && step.state() != Some(MessageState::Open);
         let (offset, version) = (step.offset, step.version);
         let revision = self.revision_mut();
         revision.ending = revision
             .ending
             .or(ends.then_some(Ending { offset, version }));
-        (revision.body_len, revision.growth) = (body_len, growth.unwrap_or_default());
-        revision.step_bytes += step.size();
-        revision.steps.push(step);
+        revision.body_len = body_len;
+        revision.push_step(step);
     }
 
     /// Applies the steps up to `through` to the stored message, and drops them. `at` is the offset

@@ -17,7 +17,7 @@ pub const STREAM_BYTES: usize = 300;
 /// Memory of a stored message without its sender, id and body, in bytes.
 pub const ENTRY_BYTES: usize = 180;
 /// Memory of a message's changes without its steps, in bytes.
-pub const REVISION_BYTES: usize = 288;
+pub const REVISION_BYTES: usize = 328;
 /// Memory of a mention in the index of its stream, in bytes.
 pub const MENTION_BYTES: usize = 32;
 /// Memory of the details of a membership without their lists and texts, in bytes.

@@ -33,7 +33,7 @@ pub struct Meta<'a> {
     pub state: Option<MessageState>,
     /// The timeout of an open message. It is kept only together with a state.
     pub timeout: OpenTimeout,
-    /// The body is only the beginning of the real one. No stored message has this; see [`Message::preview`](super::Message::preview).
+    /// The body was shortened for a room list or a push. Never set in a stored message.
     pub is_truncated: bool,
     /// The message is never unread, never the last one in a list of conversations, and causes no push.
     pub is_silent: bool,

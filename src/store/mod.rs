@@ -24,6 +24,7 @@
 //! | `keyed`, `keyed_entries`, `version`, `sent` | what streams store beside messages, such as marks of removal |
 //! | `member`, `members`, `tally`, `number_set`, `counting` | the members of rooms, the index of a user's rooms, and the counts of unread messages |
 //! | `revision`, `changes`, `open_body` | edits, deletes, appends and cancels of messages: what is stored, and the rules |
+//! | `part`, `preview` | the text within a body, and the previews that room lists show |
 //! | `reactions`, `reacting` | the reactions to a message, and the changes that turn them on and off |
 //! | `data`, `patches` | the data of rooms and members, the settings of members, and the changes that patch them |
 //! | `feed_event`, `feed`, `reporting`, `unread`, `feed_trim` | the feed: its events, where they wait, what causes them, and how they are given up |
@@ -63,7 +64,9 @@ mod meta;
 mod number_set;
 mod open_body;
 mod operation;
+mod part;
 mod patches;
+mod preview;
 mod reacting;
 mod reactions;
 mod read;

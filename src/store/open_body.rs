@@ -5,23 +5,18 @@
 //! surrogate pair may come in two appends.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::ops::Range;
 
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use crate::util::json_text::decoded_len;
+use super::part::{Part, parts_of};
+use crate::util::json_text::{decoded_len, prefix, range_within};
 
 /// Returns what is between the quotes of a string, or between the brackets of a list.
 fn inside(json: &str) -> &str {
     json.get(1..json.len().saturating_sub(1))
         .unwrap_or_default()
-}
-
-/// Returns the parts of a list, or `None` if the JSON is no list of objects.
-fn parts_of(json: &str) -> Option<Vec<&RawValue>> {
-    let parts: Vec<&RawValue> = serde_json::from_str(json).ok()?;
-    (parts.iter().all(|part| part.get().starts_with('{'))).then_some(parts)
 }
 
 /// Returns true if a JSON value can be the body of an open message.
@@ -76,11 +71,12 @@ impl<'a> Addition<'a> {
     }
 
     /// Returns the list of parts, unless it is empty.
-    fn some_parts(self) -> Option<&'a str> {
+    pub(super) fn some_parts(self) -> Option<&'a str> {
         self.parts.filter(|parts| !inside(parts).trim().is_empty())
     }
 
-    fn bare_text(self) -> &'a str {
+    /// Returns the text without its quotes, still escaped.
+    pub(super) fn bare_text(self) -> &'a str {
         self.text.map_or("", inside)
     }
 
@@ -100,6 +96,7 @@ impl<'a> Addition<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Tail {
     is_list: bool,
+    has_parts: bool,
     /// Number of bytes from the quote that ends the last text to the end of the body. `None` if the last part has no text.
     after_text: Option<usize>,
 }
@@ -108,24 +105,18 @@ impl Tail {
     /// Returns `None` for a body that cannot grow. Takes linear time for a list.
     fn of(body: &str) -> Option<Self> {
         if body.len() >= 2 && body.starts_with('"') && body.ends_with('"') {
-            let (is_list, after_text) = (false, Some(1));
             return Some(Self {
-                is_list,
-                after_text,
+                is_list: false,
+                has_parts: false,
+                after_text: Some(1),
             });
         }
-        let after_text = parts_of(body)?.last().and_then(|part| {
-            // Of two fields with one name the map keeps the last, as the JSON libraries of clients do.
-            let fields: BTreeMap<String, &RawValue> = serde_json::from_str(part.get()).ok()?;
-            let text = fields.get("text")?.get();
-            let start = text.as_ptr().addr() - body.as_ptr().addr();
-            text.starts_with('"')
-                .then(|| body.len() + 1 - start - text.len())
-        });
-        let is_list = true;
-        body.ends_with(']').then_some(Self {
-            is_list,
-            after_text,
+        let parts = parts_of(body)?;
+        let text = parts.last().and_then(|part| Part::parse(part.get()).text);
+        body.ends_with(']').then(|| Self {
+            is_list: true,
+            has_parts: !parts.is_empty(),
+            after_text: text.map(|text| body.len() + 1 - range_within(body, text).end),
         })
     }
 
@@ -165,35 +156,90 @@ impl Growth {
     }
 }
 
-/// A body to which appends are applied.
-#[derive(Debug)]
-pub(super) struct OpenBody {
-    pub json: String,
-    /// Found by the first append.
-    tail: Option<Tail>,
+/// Where the bytes of an append go. It is computed when the append is written, so that a read can
+/// assemble the body without parsing it. The default changes nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Splice {
+    /// The new parts within the append, from after `[` through `]`.
+    parts: Range<u32>,
+    /// The new text within the append, without its quotes.
+    text: Range<u32>,
+    needs_comma: bool,
+    /// Number of bytes that follow the insertion point of the text in the resulting body.
+    after_text: u32,
 }
 
-impl OpenBody {
-    pub fn new(json: &str) -> Self {
-        let (json, tail) = (json.to_owned(), None);
-        Self { json, tail }
+impl Splice {
+    /// Describes an append that takes a body from `before` to `after`. `addition` must be parsed
+    /// from `append`.
+    pub fn new(append: &str, addition: Addition<'_>, before: Growth, after: Growth) -> Self {
+        let narrow = |index: usize| u32::try_from(index).expect("bodies are below 4 GiB");
+        let locate = |piece: &str| {
+            let range = range_within(append, piece);
+            narrow(range.start)..narrow(range.end)
+        };
+        let text = Some(addition.bare_text()).filter(|text| !text.is_empty());
+        Self {
+            parts: addition
+                .some_parts()
+                .map_or(0..0, |list| locate(&list[1..])),
+            text: text.map_or(0..0, locate),
+            needs_comma: before.tail.is_some_and(|tail| tail.has_parts),
+            after_text: narrow(after.tail.and_then(|tail| tail.after_text).unwrap_or(1)),
+        }
+    }
+}
+
+/// Assembles a body from its appends by copying each byte once.
+#[derive(Debug)]
+pub(super) struct Assembler<'a> {
+    /// The body up to the insertion point of the last append.
+    head: String,
+    /// The rest of the body.
+    rest: &'a str,
+    bytes_max: usize,
+}
+
+impl<'a> Assembler<'a> {
+    /// Starts with `body`. Bytes beyond `bytes_max` are skipped, which leaves the JSON unterminated.
+    pub fn new(body: &'a str, bytes_max: usize) -> Self {
+        Self {
+            head: String::new(),
+            rest: body,
+            bytes_max,
+        }
     }
 
-    /// Applies an append. One that does not fit changes nothing; an owner accepts none of those.
-    pub fn append(&mut self, addition: Addition<'_>) {
-        self.tail = self.tail.or_else(|| Tail::of(&self.json));
-        let Some(after) = self.tail.and_then(|tail| tail.after(addition)) else {
-            return;
-        };
-        if let Some(parts) = addition.some_parts().and_then(|parts| parts.get(1..)) {
-            let is_first = inside(&self.json).trim().is_empty();
-            self.json.pop();
-            self.json.extend([if is_first { "" } else { "," }, parts]);
+    /// Applies an append with the splice that was computed for it.
+    pub fn append(&mut self, append: &'a str, splice: &Splice) {
+        let piece = |range: &Range<u32>| &append[range.start as usize..range.end as usize];
+        if !splice.parts.is_empty() {
+            self.advance_to_last("]".len());
+            self.push(if splice.needs_comma { "," } else { "" });
+            self.rest = piece(&splice.parts);
         }
-        if let Some(after_text) = after.after_text {
-            (self.json).insert_str(self.json.len() - after_text, addition.bare_text());
+        if !splice.text.is_empty() {
+            self.advance_to_last(splice.after_text as usize);
+            self.push(piece(&splice.text));
         }
-        self.tail = Some(after);
+    }
+
+    /// Returns the body.
+    pub fn finish(mut self) -> String {
+        self.push(self.rest);
+        self.head
+    }
+
+    /// Moves all but the last `bytes` of `rest` to `head`.
+    fn advance_to_last(&mut self, bytes: usize) {
+        let (passed, rest) = self.rest.split_at(self.rest.len() - bytes);
+        self.push(passed);
+        self.rest = rest;
+    }
+
+    fn push(&mut self, json: &str) {
+        let space = self.bytes_max.saturating_sub(self.head.len());
+        self.head.push_str(prefix(json, space));
     }
 }
 
@@ -203,18 +249,24 @@ mod tests {
 
     /// Applies the bodies of appends. Returns `None` if one of them does not fit.
     fn grown(body: &str, appends: &[&str]) -> Option<String> {
-        let (mut growth, mut body) = (Growth::of(body), OpenBody::new(body));
+        let mut growth = Growth::of(body);
+        let [mut whole, mut bounded] = [usize::MAX, 9].map(|max| Assembler::new(body, max));
         for append in appends {
-            growth = growth.after(Addition::of(append))?;
-            body.append(Addition::of(append));
-            let measured = Growth::of(&body.json);
-            assert_eq!(growth.tail, measured.tail);
-            assert!(
-                (0..=1).contains(&(growth.size - measured.size)),
-                "a comma before the first part"
-            );
+            let (addition, before) = (Addition::of(append), growth);
+            growth = growth.after(addition)?;
+            let splice = Splice::new(append, addition, before, growth);
+            whole.append(append, &splice);
+            bounded.append(append, &splice);
         }
-        Some(body.json)
+        let json = whole.finish();
+        assert_eq!(bounded.finish(), prefix(&json, 9));
+        let measured = Growth::of(&json);
+        assert_eq!(growth.tail, measured.tail);
+        assert!(
+            (0..=1).contains(&(growth.size - measured.size)),
+            "a comma before the first part"
+        );
+        Some(json)
     }
 
     #[test]

@@ -2,12 +2,14 @@
 //! fold them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use super::history::Offset;
 use super::limits::{Author, ENTRY_BYTES, REVISION_BYTES};
 use super::message::Message;
 use super::meta::{ChangeKind, MessageState};
-use super::open_body::Growth;
+use super::open_body::{Addition, Growth, Splice};
+use super::preview::Excerpt;
 use super::reactions::Reactions;
 use super::version::Version;
 
@@ -63,6 +65,15 @@ impl ChangeStep {
     }
 }
 
+/// The result of parsing a step when it was written, so that reads need not. Each replica derives
+/// this for itself.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct ParsedStep {
+    pub splice: Splice,
+    /// The excerpt of the body after this step. Shared with the previous step if it is the same.
+    pub excerpt: Option<Arc<Excerpt>>,
+}
+
 /// What is left of the last change that was folded into a message. The default stands for none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Folded {
@@ -110,6 +121,12 @@ pub struct Revision {
     pub(super) steps: Vec<ChangeStep>,
     /// Sum of the sizes of the steps.
     pub(super) step_bytes: usize,
+    /// One for each of `steps`.
+    pub(super) parsed: Vec<ParsedStep>,
+    /// The excerpt of the body before `steps`.
+    pub(super) excerpt: Option<Arc<Excerpt>>,
+    /// Memory of all distinct excerpts, in bytes.
+    pub(super) excerpt_bytes: usize,
     /// Size of the body after all steps, in bytes. It means nothing without steps.
     pub(super) body_len: usize,
     /// Describes the body after all steps, if the message is open.
@@ -130,6 +147,43 @@ impl Revision {
         self.steps.iter().chain(reactions)
     }
 
+    /// Parses a change of the text, and adds it.
+    pub(super) fn push_step(&mut self, step: ChangeStep) {
+        let (body, is_open) = (step.change.body(), step.state() == Some(MessageState::Open));
+        let mut excerpt = self.excerpt_after(self.steps.len()).cloned();
+        let (mut splice, mut growth, mut new_excerpt) = (Splice::default(), self.growth, None);
+        match step.kind() {
+            Some(ChangeKind::Append | ChangeKind::Finish) => {
+                let addition = Addition::of(body);
+                // An owner accepts only appends that fit. Any other changes nothing.
+                if let Some(after) = growth.after(addition) {
+                    splice = Splice::new(body, addition, growth, after);
+                    new_excerpt = excerpt.as_ref().and_then(|before| before.after(addition));
+                    growth = after;
+                }
+            }
+            Some(ChangeKind::Cancel) => {}
+            _ => {
+                (excerpt, new_excerpt) = (None, Excerpt::of(body, is_open));
+                if is_open {
+                    growth = Growth::of(body);
+                }
+            }
+        }
+        self.growth = if is_open { growth } else { Growth::default() };
+        self.excerpt_bytes += new_excerpt.as_deref().map_or(0, Excerpt::size);
+        self.step_bytes += step.size();
+        self.steps.push(step);
+        let excerpt = new_excerpt.or(excerpt);
+        self.parsed.push(ParsedStep { splice, excerpt });
+    }
+
+    /// Returns the excerpt of the body after the first `steps` steps.
+    pub(super) fn excerpt_after(&self, steps: usize) -> Option<&Arc<Excerpt>> {
+        let last = self.parsed[..steps].last();
+        last.map_or(&self.excerpt, |step| &step.excerpt).as_ref()
+    }
+
     /// Returns the memory of all steps, in bytes.
     pub(super) fn all_step_bytes(&self) -> usize {
         self.step_bytes + self.reactions.as_ref().map_or(0, |log| log.step_bytes)
@@ -137,7 +191,7 @@ impl Revision {
 
     /// Returns the memory that the changes of the text take, in bytes.
     pub(super) fn text_size(&self) -> usize {
-        REVISION_BYTES + self.folded.id.len() + self.step_bytes
+        REVISION_BYTES + self.folded.id.len() + self.step_bytes + self.excerpt_bytes
     }
 
     /// Returns the memory that all changes take, in bytes.

@@ -16,7 +16,7 @@ use super::limits::{
 };
 use super::lookup::MessageLookup;
 use super::message::Message;
-use super::revision::{ChangeIndex, Folded, Revision};
+use super::revision::{ChangeIndex, Revision};
 use super::tally::Number;
 use super::version::Version;
 use crate::config::Shares;
@@ -74,10 +74,7 @@ impl Entry {
                 })
             }),
         };
-        if entry.is_open() {
-            // This measures the body once. Otherwise each append that is refused would do so.
-            entry.set_changes(Folded::default(), None, []);
-        }
+        entry.parse_body();
         entry
     }
 
@@ -94,7 +91,7 @@ impl Entry {
         }
     }
 
-    /// Returns the changes of the message, if it has had any or is open.
+    /// Returns the changes of the message, if it has had any, is open, or has an excerpt.
     pub fn revision(&self) -> Option<&Revision> {
         self.rare.as_ref()?.revision.as_deref()
     }

@@ -56,7 +56,7 @@ pub(crate) struct Overdue {
 pub(crate) struct NoticeContext {
     /// The node's wall clock.
     pub clock: Version,
-    /// See [`Message::preview`].
+    /// See [`Message::for_push`].
     pub body_bytes_max: usize,
 }
 
@@ -410,7 +410,7 @@ impl PartitionLog {
         let (mut events, mut memberships) = (Vec::<Operation>::new(), Vec::new());
         for (notice, (entry, readers)) in (self.end() + 1..).zip(by_message.into_values()) {
             let mut record = self.record_of(entry, Offset::MAX);
-            record.message = record.message.preview(context.body_bytes_max);
+            record.message = record.message.for_push(context.body_bytes_max);
             record.reactions = Reactions::NONE;
             let users = readers.iter().map(count).collect();
             let event = FeedEvent {

@@ -3,6 +3,7 @@
 //! These functions expect valid JSON. For other text their results mean nothing, but they do not panic.
 
 use std::borrow::Cow;
+use std::ops::Range;
 
 use memchr::{memchr, memchr2};
 
@@ -85,6 +86,18 @@ pub(crate) fn string_end(json: &[u8], mut at: usize) -> usize {
         at += 1;
     }
     json.len()
+}
+
+/// Returns the first `bytes` bytes of `json`, rounded up to a whole character.
+pub(crate) fn prefix(json: &str, bytes: usize) -> &str {
+    let end = (bytes..json.len()).find(|at| json.is_char_boundary(*at));
+    &json[..end.unwrap_or(json.len())]
+}
+
+/// Returns the position of `slice`, which must be borrowed from `json`.
+pub(crate) fn range_within(json: &str, slice: &str) -> Range<usize> {
+    let start = slice.as_ptr().addr() - json.as_ptr().addr();
+    start..start + slice.len()
 }
 
 /// Returns the last index up to `limit` at which the string whose text begins at `start` can be cut.

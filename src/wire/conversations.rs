@@ -319,6 +319,7 @@ impl Wire for RoomSummary {
             data_bytes: self.data_bytes,
             read: Some(self.read.into_proto()),
             top: Some(self.top.into_proto()),
+            since: self.since.into_proto(),
             last,
         }
     }
@@ -333,6 +334,7 @@ impl Wire for RoomSummary {
             data_bytes: proto.data_bytes,
             read: required(proto.read)?,
             top: required(proto.top)?,
+            since: Version::from_proto(proto.since)?,
             recency: None,
             last_bytes: 0,
             last: None,

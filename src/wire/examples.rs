@@ -342,6 +342,7 @@ fn step_results() -> Answer {
         unread: 300,
         read,
         top: position(21),
+        since: VERSION,
         recency: Some(Recency {
             ts_ms: 1_732_350_000_123,
             version: VERSION,

@@ -165,8 +165,9 @@ pub(super) struct RoomPageQuery {
     limit: Option<Limit<1, ENTRIES_MAX>>,
 }
 
-/// Returns the rooms of which a user is a member, the newest last message first
+/// Returns the rooms of which a user is a member, the most recent first
 ///
+/// Rooms are ordered by `last.ts`, or by `added_ts` if they have no `last`.
 /// A page also ends when its last messages and its data have about 512 KB.
 #[utoipa::path(
     get,

@@ -1234,7 +1234,11 @@ fn the_nodes_own_methods_are_requests_and_all_others_are_calls() {
         json!({"id": 5, "rpc": {"method": method, "data": data}}).to_string()
     };
     let rooms = request(&mut client, rpc("ringpost.rooms", json!({"limit": 3})));
-    assert!(matches!(rooms, Request::Rooms { query, .. } if query.limit == 3));
+    let is_page = |selection| matches!(selection, crate::protocol::conversation::RoomSelection::Page(query) if query.limit == 3);
+    let Request::Rooms { selection, .. } = rooms else {
+        panic!("{rooms:?}")
+    };
+    assert!(is_page(selection));
     let read = json!({"room": "a", "epoch": epoch(1), "offset": 8});
     let read = request(&mut client, rpc("ringpost.read", read));
     assert!(matches!(read, Request::Read { position, .. } if position == Some(at(1, 8))));

@@ -150,7 +150,6 @@ impl<T> PartitionSet<T> {
             room: StreamKey::Room(room.clone()),
             copy,
             log,
-            body_bytes_max: ctx.config.message_bytes_max,
             committed,
         })
     }

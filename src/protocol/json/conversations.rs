@@ -118,7 +118,10 @@ struct UserRoom<'a> {
     #[schema(value_type = schemas::Data)]
     data: CheckedJson<'a>,
     prefs: PrefsFields<'a>,
-    /// The last message that is not silent. Absent if the member may see none.
+    /// When the user became a member, in milliseconds since the Unix epoch.
+    added_ts: u64,
+    /// The last message that is not silent, with a body of at most 512 bytes. Absent if the member
+    /// may see none.
     #[serde(skip_serializing_if = "Option::is_none")]
     last: Option<MessageObject<'a>>,
 }
@@ -139,6 +142,7 @@ impl Serialize for RoomObject<'_> {
             read: conversation.read.into(),
             top: conversation.top.into(),
             start: conversation.start.map(Into::into),
+            added_ts: conversation.added_ts_ms,
             last: conversation
                 .last
                 .as_ref()

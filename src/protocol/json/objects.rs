@@ -210,7 +210,7 @@ pub struct MessageObject<'a> {
     #[schema(value_type = Option<schemas::MessageState>, inline)]
     #[serde(skip_serializing_if = "Option::is_none")]
     state: Option<&'static str>,
-    /// Only in `last`: the body has grown beyond `--max-message-bytes`, and this is its first 4 KiB.
+    /// Only in `last`: the body exceeds 512 bytes, and `body` is a preview of it.
     #[schema(value_type = Option<bool>)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     truncated: bool,

@@ -11,7 +11,7 @@ use crate::error::{ErrorCode, Refusal};
 use crate::id::{StreamKey, UserId};
 use crate::protocol::body::within_limits;
 use crate::protocol::conversation::{
-    ENTRIES_MAX, MembersQuery, NOT_A_CURSOR, RoomCursor, RoomsQuery,
+    ENTRIES_MAX, MembersQuery, NAMED_ROOMS_MAX, NOT_A_CURSOR, RoomCursor, RoomSelection, RoomsQuery,
 };
 use crate::protocol::mentions::MentionList;
 use crate::protocol::message::Recipient;
@@ -36,8 +36,8 @@ pub fn parse<'a>(text: &'a str, limits: &RequestLimits) -> Result<Request<'a>, I
 
 /// Parses the fields of `rooms`, for another protocol that carries them and has an `id` of its own.
 pub(crate) fn parse_rooms<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Refusal> {
-    let query = rooms_query(&fields_of(text).map_err(|invalid| invalid.refusal)?)?;
-    Ok(Request::Rooms { id, query })
+    let selection = room_selection(&fields_of(text).map_err(|invalid| invalid.refusal)?)?;
+    Ok(Request::Rooms { id, selection })
 }
 
 /// Like [`parse_rooms`], for `read`.
@@ -185,7 +185,7 @@ fn request<'a>(
         "ack" => ack(fields)?,
         "history" => history(fields)?,
         "rooms" => Request::Rooms {
-            query: rooms_query(fields)?,
+            selection: room_selection(fields)?,
             id: id(fields)?,
         },
         "members" => members(fields)?,
@@ -439,6 +439,27 @@ fn history<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Refusal> {
 fn around(json: &str) -> Result<MessageName, Refusal> {
     let name = Fields::of(json).map_err(|_| bad("`around` must be {\"from\":…,\"id\":…}"))?;
     checked_around(&name.string("from")?, &name.string("id")?)
+}
+
+fn room_selection(fields: &Fields<'_>) -> Result<RoomSelection, Refusal> {
+    let Some(only) = fields.get("only")? else {
+        return rooms_query(fields).map(RoomSelection::Page);
+    };
+    if fields.get("after")?.is_some() || fields.get("limit")?.is_some() {
+        return Err(bad("`only` excludes `after` and `limit`"));
+    }
+    let names = serde_json::from_str::<Vec<Text<'_>>>(only).unwrap_or_default();
+    if names.is_empty() {
+        return Err(bad("`only` must be a non-empty list of strings"));
+    }
+    if names.len() > NAMED_ROOMS_MAX as usize {
+        return Err(too_many("rooms", NAMED_ROOMS_MAX as usize));
+    }
+    let rooms = names.iter().map(|name| checked_room(&name.0));
+    let mut rooms = rooms.collect::<Result<Vec<_>, _>>()?;
+    rooms.sort_unstable();
+    rooms.dedup();
+    Ok(RoomSelection::Named(rooms))
 }
 
 fn rooms_query(fields: &Fields<'_>) -> Result<RoomsQuery, Refusal> {

@@ -1020,7 +1020,7 @@ fn a_list_names_the_rooms_of_an_owner_that_does_not_answer_and_has_the_others() 
         let caller = Caller::new(|listed| _ = done.send(listed));
         node.call_conversations(Call::ListRooms(
             chat.user.clone(),
-            RoomsQuery::default(),
+            RoomsQuery::default().into(),
             None,
             caller,
         ));
@@ -1117,7 +1117,7 @@ fn the_sessions_of_a_member_enter_their_rooms_at_the_rate_of_its_work_and_before
         }
     }
     // A list of all rooms waits behind the sessions that are still to come.
-    assert!(book_rooms(&*sessions[0]) > 5 * SECOND);
+    assert!(book_rooms(&*sessions[0], &RoomsQuery::default().into()) > 5 * SECOND);
     assert_eq!(node.counters().member_waits_expired.get(), 0);
 }
 

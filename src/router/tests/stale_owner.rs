@@ -50,7 +50,7 @@ impl Asked {
         let caller = Caller::new(move |page| _ = done.send(Result::is_ok(&page)));
         node.call_conversations(Call::ListRooms(
             user.clone(),
-            RoomsQuery::default(),
+            RoomsQuery::default().into(),
             None,
             caller,
         ));

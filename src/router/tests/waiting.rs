@@ -167,7 +167,7 @@ fn replays_lists_and_sends_of_members_fail_at_once_while_their_partitions_wait()
     });
     (node.router).call_conversations(Call::ListRooms(
         user("bob"),
-        RoomsQuery::default(),
+        RoomsQuery::default().into(),
         None,
         caller,
     ));

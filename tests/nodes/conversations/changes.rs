@@ -410,6 +410,6 @@ fn an_answer_takes_512_kib_of_utf8_and_a_list_has_only_its_beginning() {
     let last = &reply["rooms"][0]["last"];
     assert_eq!(
         (&last["body"], &last["truncated"]),
-        (&json!("я".repeat(2047)), &json!(true))
+        (&json!("я".repeat(255)), &json!(true))
     );
 }

@@ -9,4 +9,5 @@ mod data;
 mod lasting;
 mod library;
 mod reactions;
+mod room_list;
 mod sessions;

@@ -4,6 +4,7 @@ use serde_json::Value;
 
 use super::fact::LastLoss;
 use super::model::Counts;
+use super::text::Text;
 use super::values::{prefs_fields, room_fields};
 use super::viewer::message_number;
 use crate::excuses::Excuse;
@@ -16,6 +17,9 @@ pub fn entry_for(list: &Value, room: usize) -> Option<&Value> {
     let mut entries = list["rooms"].as_array()?.iter();
     entries.find(|entry| number_in(text_of(&entry["room"]), "r") == Some(room))
 }
+
+/// Maximum size of the body of `last`.
+const PREVIEW_BYTES: usize = 512;
 
 impl World {
     /// Handles the reply to a `rooms` that was sent at `asked`.
@@ -35,7 +39,7 @@ impl World {
         let times = entries
             .iter()
             .rev()
-            .map(|entry| entry["last"]["ts"].as_u64());
+            .map(|entry| entry["last"]["ts"].as_u64().or(entry["added_ts"].as_u64()));
         if list["unread"] != sum || !times.is_sorted() {
             return self.wrong(id, "a list with a wrong sum or order", list);
         }
@@ -79,12 +83,31 @@ impl World {
             return Err("the user is no member".to_owned());
         }
         if let Some(last) = entry.get("last") {
-            self.check_text(id, room, asked, last);
+            if last["body"].to_string().len() > PREVIEW_BYTES {
+                return Err("the last message is too long for a preview".to_owned());
+            } else if last["truncated"] == true {
+                self.check_truncated((room, loss), asked, last)?;
+            } else {
+                self.check_text(id, room, asked, last);
+            }
         }
         self.check_last((room, loss), user, asked, entry.get("last"))?;
         self.check_fields(room, asked, &room_fields(&entry["data"]))?;
         self.check_fields(room, asked, &prefs_fields(user, &entry["prefs"]))?;
         self.check_counts((room, loss), user, asked, entry)
+    }
+
+    /// Checks a preview that lacks the end of its text.
+    fn check_truncated(
+        &mut self,
+        (room, loss): (usize, LastLoss),
+        asked: u64,
+        last: &Value,
+    ) -> Result<(), String> {
+        let (number, text) = (message_number(text_of(&last["id"])), Text::of(last));
+        let checked = self.chat.rooms[room].messages[number].check_preview(&text, asked, loss);
+        checked.map_err(|wrong| format!("a wrong preview: {wrong:?}"))?;
+        self.check_reactions(room, number, asked, &text)
     }
 
     /// Checks that the user may see no message that was sent after the last one.

@@ -274,6 +274,21 @@ impl Message {
         }
     }
 
+    /// Checks a truncated preview. Edits are short, so it must be the start of the original text.
+    pub fn check_preview(&self, text: &Text, asked: u64, loss: LastLoss) -> Result<(), WrongText> {
+        let is_replaced = self.revisions.iter().any(|(revision, fact)| {
+            matches!(revision, Revision::Edit | Revision::Delete) && fact.holds(asked, loss)
+        });
+        require(!is_replaced, WrongText::Stale)?;
+        let name = |body: &str| body.split(['+', ' ']).next().map(str::to_owned);
+        // The preview of a list has only the `text` of its parts, not their `head`.
+        let is_own = self.has_parts || name(&text.body) == name(&self.first_word);
+        require(
+            is_own && !self.sent.is_refused && text.mentions == self.mentions,
+            WrongText::Impossible,
+        )
+    }
+
     fn check_appends(
         &self,
         text: &Text,

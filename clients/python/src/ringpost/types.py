@@ -391,8 +391,10 @@ class UserRoom(TypedDict):
     """The position for which the other fields are true."""
     data: Data
     prefs: Prefs
+    added_ts: int
+    """When the user became a member, in milliseconds since the Unix epoch."""
     last: NotRequired[StoredMessage]
-    """The last message that is not silent. Absent if the member may see none."""
+    """The last message that is not silent, with a body of at most 512 bytes. Absent if the member may see none."""
 
 
 class UserRooms(TypedDict):

@@ -460,7 +460,6 @@ fn a_message_counts_until_its_delete_is_committed() {
             room: stream(),
             copy: &copy,
             log: &log,
-            body_bytes_max: 1000,
             committed,
         };
         assert_eq!(conversation.summary(&user("ann")).unwrap().unread, unread);
@@ -528,7 +527,6 @@ fn a_mention_counts_once_at_each_step_of_the_drop_of_its_message() {
             room: stream(),
             copy: &copy,
             log: &log,
-            body_bytes_max: 1000,
             committed,
         };
         let summary = conversation.summary(&user("ann")).unwrap();

@@ -53,8 +53,8 @@ export interface paths {
             cookie?: never;
         };
         /**
-         * Returns the rooms of which a user is a member, the newest last message first
-         * @description A page also ends when its last messages and its data have about 512 KB.
+         * Returns the rooms of which a user is a member, the most recent first
+         * @description Rooms are ordered by `last.ts`, or by `added_ts` if they have no `last`. A page also ends when its last messages and its data have about 512 KB.
          */
         get: operations["getUserRooms"];
         put?: never;
@@ -1119,7 +1119,7 @@ export interface components {
              * @enum {string}
              */
             state?: "open" | "cancelled" | "edited" | "deleted" | "timed_out";
-            /** @description Only in `last`: the body has grown beyond `--max-message-bytes`, and this is its first 4 KiB. */
+            /** @description Only in `last`: the body exceeds 512 bytes, and `body` is a preview of it. */
             truncated?: boolean;
             /** @description The users that it mentions, if there are any. */
             mentions?: string[];
@@ -1174,7 +1174,12 @@ export interface components {
             top: components["schemas"]["Position"];
             data: components["schemas"]["Data"];
             prefs: components["schemas"]["Prefs"];
-            /** @description The last message that is not silent. Absent if the member may see none. */
+            /**
+             * Format: int64
+             * @description When the user became a member, in milliseconds since the Unix epoch.
+             */
+            added_ts: number;
+            /** @description The last message that is not silent, with a body of at most 512 bytes. Absent if the member may see none. */
             last?: components["schemas"]["StoredMessage"];
         };
         /** @description The fields of a page of the rooms of a user. */

@@ -1,0 +1,215 @@
+//! Previews: the shortened bodies that room lists show.
+//!
+//! A preview is normally the start of the body. That is useless if the text comes late, as in an AI
+//! response that begins with reasoning or a tool call. Finding such text takes a scan of the whole
+//! body, so it is extracted on write, as an [`Excerpt`]. A read only copies a bounded prefix of the
+//! excerpt or the body, and closes its brackets.
+
+use std::sync::Arc;
+
+use super::open_body::Addition;
+use super::part::{Part, parts_of};
+use crate::util::json_text::{beginning, prefix, range_within};
+
+/// Maximum size of a preview, in bytes of JSON.
+pub(super) const PREVIEW_BYTES: usize = 512;
+/// A preview depends only on this many leading bytes of a body. The margin covers an escaped
+/// surrogate pair that straddles the cut.
+pub(super) const PREFIX_BYTES: usize = PREVIEW_BYTES + 12;
+/// An object whose `text` starts within this many bytes needs no excerpt.
+const EARLY_TEXT_BYTES: usize = PREVIEW_BYTES / 4;
+
+/// The JSON that precedes an excerpt's text, for each shape of body. A preview keeps the shape.
+const IN_LIST: &str = r#"[{"type":"text","text":""#;
+const IN_PARTS: &str = r#"{"parts":[{"type":"text","text":""#;
+const IN_TEXT: &str = r#"{"text":""#;
+
+/// Returns the preview of a body over [`PREVIEW_BYTES`], from its first [`PREFIX_BYTES`].
+pub(super) fn preview(body_prefix: &str, excerpt: Option<&Excerpt>) -> String {
+    match excerpt.filter(|excerpt| !excerpt.text.is_empty()) {
+        Some(Excerpt { opening, text, .. }) => {
+            beginning(&format!("{opening}{text}\""), PREVIEW_BYTES)
+        }
+        None => beginning(body_prefix, PREVIEW_BYTES),
+    }
+}
+
+/// The start of a body's readable text: the same text that the client libraries extract.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Excerpt {
+    opening: &'static str,
+    /// A [`prefix`] of the text, still escaped. It may end inside an escape, beyond the cut.
+    text: String,
+    /// The next text starts a new paragraph.
+    at_paragraph_start: bool,
+    /// The last part is readable, so text that is appended to it belongs here.
+    is_in_text: bool,
+}
+
+impl Excerpt {
+    /// Scans a body, unless its start will do as a preview. An open list always gets an excerpt,
+    /// because it may grow.
+    pub fn of(body: &str, is_open: bool) -> Option<Arc<Self>> {
+        let is_growing_list = is_open && body.starts_with('[');
+        let has_text = || memchr::memmem::find(body.as_bytes(), br#""text""#).is_some();
+        if !is_growing_list && (body.len() <= PREVIEW_BYTES || body.starts_with('"') || !has_text())
+        {
+            return None;
+        }
+        let mut excerpt = Self {
+            opening: IN_LIST,
+            text: String::new(),
+            at_paragraph_start: false,
+            is_in_text: false,
+        };
+        match Part::parse(body) {
+            Part {
+                text: Some(text), ..
+            } => {
+                if range_within(body, text).start < EARLY_TEXT_BYTES {
+                    return None;
+                }
+                excerpt.opening = IN_TEXT;
+                excerpt.push_text(&text[1..text.len() - 1]);
+            }
+            Part {
+                parts: Some(parts), ..
+            } => {
+                excerpt.opening = IN_PARTS;
+                excerpt.push_parts(parts);
+            }
+            Part { .. } => excerpt.push_parts(body),
+        }
+        (is_growing_list || !excerpt.text.is_empty()).then(|| Arc::new(excerpt))
+    }
+
+    /// Returns the excerpt after an append, or `None` if the append does not change it.
+    pub fn after(&self, addition: Addition<'_>) -> Option<Arc<Self>> {
+        if self.is_full() {
+            return None;
+        }
+        let mut next = self.clone();
+        if let Some(parts) = addition.some_parts() {
+            next.push_parts(parts);
+        }
+        if next.is_in_text {
+            next.push_text(addition.bare_text());
+        }
+        (next != *self).then(|| Arc::new(next))
+    }
+
+    /// Returns the memory that the excerpt takes, in bytes.
+    pub fn size(&self) -> usize {
+        2 * size_of::<usize>() + size_of::<Self>() + self.text.len()
+    }
+
+    fn is_full(&self) -> bool {
+        self.text.len() >= PREVIEW_BYTES
+    }
+
+    /// Adds the text parts of a list. These are the AI SDK's types; a part without one counts, too.
+    fn push_parts(&mut self, list: &str) {
+        for part in parts_of(list).unwrap_or_default() {
+            if self.is_full() {
+                break;
+            }
+            let Part { kind, text, .. } = Part::parse(part.get());
+            let starts_paragraph = matches!(kind, None | Some(r#""text""# | r#""text-start""#));
+            self.at_paragraph_start |= starts_paragraph;
+            self.is_in_text = starts_paragraph || kind == Some(r#""text-delta""#);
+            if let Some(text) = text.filter(|_| self.is_in_text) {
+                self.push_text(&text[1..text.len() - 1]);
+            }
+        }
+    }
+
+    fn push_text(&mut self, text: &str) {
+        if text.is_empty() {
+            return;
+        }
+        let has_break = std::mem::take(&mut self.at_paragraph_start) && !self.text.is_empty();
+        for piece in [if has_break { r"\n\n" } else { "" }, text] {
+            let piece = prefix(piece, PREVIEW_BYTES.saturating_sub(self.text.len()));
+            self.text.reserve_exact(piece.len());
+            self.text.push_str(piece);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::store::open_body::{Assembler, Growth, Splice};
+
+    fn preview_of(body: &str) -> String {
+        let excerpt = Excerpt::of(body, false);
+        preview(prefix(body, PREFIX_BYTES), excerpt.as_deref())
+    }
+
+    #[test]
+    fn a_preview_keeps_the_shape_of_its_body_and_skips_to_the_text() {
+        let filler = "x".repeat(2000);
+        let text = |text: &str| json!([{"type": "text", "text": text}]);
+        for (body, wanted) in [
+            (json!(filler), json!(filler[..510])),
+            (
+                json!({"id": 7, "text": filler}),
+                json!({"id": 7, "text": filler[..494]}),
+            ),
+            (json!({"file": filler, "text": "Hi"}), json!({"text": "Hi"})),
+            (json!({"file": filler}), json!({"file": filler[..501]})),
+            (
+                json!({"parts": [{"type": "file", "url": filler}, {"type": "text", "text": "Hi"}]}),
+                json!({"parts": text("Hi")}),
+            ),
+            (
+                json!([
+                    {"type": "reasoning-delta", "text": filler},
+                    {"type": "text-start", "id": "0"},
+                    {"type": "text-delta", "id": "0", "signature": filler, "text": "It "},
+                    {"type": "text-delta", "id": "0", "text": "is."},
+                    {"type": "text", "text": "Bye"},
+                ]),
+                text("It is.\n\nBye"),
+            ),
+        ] {
+            let preview: Value = serde_json::from_str(&preview_of(&body.to_string())).unwrap();
+            assert_eq!(preview, wanted);
+        }
+    }
+
+    fn appends() -> impl Strategy<Value = Vec<String>> {
+        let text = || r"(a|é|😀|\\n|\\\\|\\ud83d|\\ude00|\\ud83d\\ude00){0,30}";
+        let part = ("text|text-start|text-delta|reasoning", text())
+            .prop_map(|(kind, text)| format!(r#"{{"text":"{text}","type":"{kind}"}}"#));
+        let append = (prop::collection::vec(part, 0..3), text()).prop_map(|(parts, text)| {
+            format!(r#"{{"parts":[{}],"text":"{text}"}}"#, parts.join(","))
+        });
+        prop::collection::vec(append, 1..20)
+    }
+
+    proptest! {
+        #[test]
+        fn a_streamed_body_has_the_same_valid_preview_as_one_sent_whole(appends in appends()) {
+            const START: &str = r#"[{"type":"reasoning","text":""}]"#;
+            let (mut growth, mut excerpt) = (Growth::of(START), Excerpt::of(START, true).unwrap());
+            let mut body = Assembler::new(START, usize::MAX);
+            for append in &appends {
+                let (addition, before) = (Addition::of(append), growth);
+                growth = growth.after(addition).unwrap();
+                body.append(append, &Splice::new(append, addition, before, growth));
+                excerpt = excerpt.after(addition).unwrap_or(excerpt);
+            }
+            let body = body.finish();
+            let streamed = preview(&body, Some(&excerpt));
+            prop_assert!(streamed.len() <= PREVIEW_BYTES);
+            prop_assert!(parts_of(&streamed).is_some(), "{streamed}");
+            if body.len() > PREVIEW_BYTES {
+                prop_assert_eq!(streamed, preview_of(&body));
+            }
+        }
+    }
+}
