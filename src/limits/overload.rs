@@ -86,10 +86,14 @@ impl Default for MessageBacklog {
     reason = "limits are estimates, and a conversion to an integer saturates"
 )]
 impl MessageBacklog {
-    /// Counts a message until the returned value is dropped.
-    pub fn enter(self: &Arc<Self>) -> InBacklog {
-        self.add(1);
-        InBacklog(Arc::clone(self))
+    /// Counts messages that are sent at `now`, until the returned guard is dropped.
+    pub fn enter(self: Arc<Self>, messages: usize, now: Duration) -> InFlight {
+        self.add(messages);
+        InFlight {
+            backlog: self,
+            messages,
+            sent_at: now,
+        }
     }
 
     /// Counts messages until [`Self::finish_all`]. Returns the new length.
@@ -104,7 +108,7 @@ impl MessageBacklog {
 
     /// Records that messages were finished after this wait. Do not record failed ones:
     /// they say nothing about the speed of the stage.
-    pub fn record(&self, messages: usize, waited: Duration) {
+    fn record(&self, messages: usize, waited: Duration) {
         let waited_us = u64::try_from(waited.as_micros()).unwrap_or(u64::MAX);
         self.finished.fetch_add(messages, Relaxed);
         self.shortest_us.fetch_min(waited_us, Relaxed);
@@ -165,19 +169,27 @@ impl MessageBacklog {
     }
 }
 
-/// A guard that counts one message in a [`MessageBacklog`] until it is dropped.
+/// Counts the messages of one request in a [`MessageBacklog`] until it is dropped.
 #[derive(Debug)]
-pub struct InBacklog(Arc<MessageBacklog>);
+pub struct InFlight {
+    backlog: Arc<MessageBacklog>,
+    messages: usize,
+    sent_at: Duration,
+}
 
-impl InBacklog {
-    pub fn backlog(&self) -> &MessageBacklog {
-        &self.0
+impl InFlight {
+    /// Records the latency of the request, of whose messages this many were accepted.
+    pub fn record(&self, accepted: usize, now: Duration) {
+        if accepted > 0 {
+            let waited = now.saturating_sub(self.sent_at);
+            self.backlog.record(accepted, waited);
+        }
     }
 }
 
-impl Drop for InBacklog {
+impl Drop for InFlight {
     fn drop(&mut self) {
-        self.0.len.fetch_sub(1, Relaxed);
+        self.backlog.len.fetch_sub(self.messages, Relaxed);
     }
 }
 

@@ -25,7 +25,7 @@ use super::peer_link::PeerLink;
 use super::removal::Removals;
 use super::replies::{ReplyQueue, ReplyTo};
 use super::senders::{
-    Path, PendingReceipt, QueuedSender, ReceiptSender, Sender, TransientSender, TransientSource,
+    Path, PendingReceipt, ReceiptSender, Sender, TransientSender, TransientSource,
 };
 use super::session::{Session, SessionConfig, SessionServices};
 use super::sessions::Sessions;
@@ -594,7 +594,7 @@ impl Router {
             || Source::Backends(from.clone()),
             |session| Source::Session(session.id()),
         );
-        let (queue, sender) = ((to.clone(), source), session.map(QueuedSender::of_failed));
+        let (queue, sender) = ((to.clone(), source), session.cloned().map(Sender::Session));
         let message = self.stored_message(from, send, send.meta.view());
         self.with_shard(to, |shard, ctx| {
             shard
@@ -619,14 +619,7 @@ impl Router {
         condition: SendCondition,
         trace: Option<TraceContext>,
     ) {
-        let topology = self.topology();
-        let backlog = self.door.backlog_of(&topology, &queue.0);
-        let messages = messages.into_iter().map(|(who, message)| {
-            let in_backlog = Some(backlog.enter());
-            (QueuedSender { who, in_backlog }, message)
-        });
-        let partition = topology.view.partition(queue.0.as_str());
-        self.with_partition(partition, |shard, ctx| {
+        self.with_partition(self.partition_of(&queue.0), |shard, ctx| {
             shard.sending.send(ctx, queue, messages, condition, trace);
         });
     }
@@ -1803,6 +1796,7 @@ impl Router {
             counters: &self.counters,
             timings: &self.timings,
             is_stale: &|read_at| self.standstills.is_stale(read_at),
+            backlog_of: &|owner| Arc::clone(self.door.backlog_of(&topology, owner)),
         };
         work(&ctx, &topology)
     }

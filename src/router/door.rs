@@ -1,8 +1,9 @@
 //! The place where a node refuses new messages that it could not finish in time. [`crate::limits::overload`] has the rule.
 //!
-//! A stored message waits in the backlog of its owner until its receipt. So the backlog is long whether this node, the owner, a
-//! replica or a disk is the bottleneck, and senders to other owners are not refused. A transient message may have no receipt, and
-//! waits only for the network threads. It counts in a backlog of theirs, which a probe empties in each of their rounds.
+//! A stored message counts in its owner's backlog while it is in flight to that owner. So the backlog
+//! grows whether the link, the owner or a replica is the bottleneck, and senders to other owners are
+//! unaffected. A transient message may have no receipt, and waits only for the network threads. It
+//! counts in their backlog, which a probe empties in each of their rounds.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -12,7 +13,7 @@ use tokio::sync::Notify;
 
 use super::session::Session;
 use super::topology::Topology;
-use crate::id::StreamKey;
+use crate::id::{NodeId, StreamKey};
 use crate::limits::overload::{self, MessageBacklog, RecentWork, Tolerance, TypicalSender};
 use crate::limits::work;
 use crate::metrics::counters::Counters;
@@ -91,14 +92,13 @@ impl Door {
         !self.is_limited() || self.admits(topology, recent_work, messages)
     }
 
-    /// Returns the backlog of the stored messages for a stream.
+    /// Returns the backlog of the stored messages that are in flight to an owner.
     pub(crate) fn backlog_of<'a>(
         &'a self,
         topology: &'a Topology,
-        to: &StreamKey,
+        owner: &NodeId,
     ) -> &'a Arc<MessageBacklog> {
-        let link = topology.link_to_owner(topology.view.partition(to.as_str()));
-        link.map_or(&self.own, |link| &link.backlog)
+        topology.link(owner).map_or(&self.own, |link| &link.backlog)
     }
 
     /// Returns whether some messages may be refused now.
@@ -114,9 +114,12 @@ impl Door {
         messages: impl IntoIterator<Item = (Option<&'a StreamKey>, Qos)>,
     ) -> bool {
         let share = locked(&self.typical).share_of(recent_work);
+        let has_room = |to: &StreamKey| {
+            let owner = topology.owner(to.as_str());
+            self.backlog_of(topology, &owner).has_room(share)
+        };
         messages.into_iter().all(|(to, qos)| {
-            to.is_none_or(|to| self.backlog_of(topology, to).has_room(share))
-                && (qos == Qos::AtLeastOnce || self.threads_have_room(share))
+            to.is_none_or(has_room) && (qos == Qos::AtLeastOnce || self.threads_have_room(share))
         })
     }
 

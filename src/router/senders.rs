@@ -10,7 +10,6 @@ use super::session::Session;
 use crate::error::{ErrorCode, Outcome, Refusal};
 use crate::id::{NodeId, Quoted, StreamKey};
 use crate::inspect::Observation;
-use crate::limits::overload::InBacklog;
 use crate::metrics::counters::Counters;
 use crate::metrics::timings::Timings;
 use crate::protocol::{Receipt, Reply, RequestIds, Shared, TransientMessages};
@@ -29,48 +28,30 @@ pub enum Sender {
     Backend(Box<PendingReceipt>),
 }
 
-/// What a send queue keeps with each message.
-#[derive(Debug)]
-pub struct QueuedSender {
-    pub who: Sender,
-    /// Counts the message until it has left the queue. `None` for a message that has failed, and is only remembered.
-    pub in_backlog: Option<InBacklog>,
-}
-
-impl QueuedSender {
-    /// Returns the sender of a message that is in no backlog.
-    pub fn of_failed(session: &Arc<Session>) -> Self {
-        Self {
-            who: Sender::Session(Arc::clone(session)),
-            in_backlog: None,
-        }
-    }
-}
-
-impl SenderHandle for QueuedSender {
+impl SenderHandle for Sender {
     fn session(&self) -> Option<Self> {
-        match &self.who {
-            Sender::Session(session) => Some(Self::of_failed(session)),
-            Sender::Backend(_) => None,
+        match self {
+            Self::Session(session) => Some(Self::Session(Arc::clone(session))),
+            Self::Backend(_) => None,
         }
     }
 
     fn count_failed_parts(&self, before: usize, after: usize) {
-        if let Sender::Session(session) = &self.who {
+        if let Self::Session(session) = self {
             session.count_failed_parts(before, after);
         }
     }
 }
 
-impl sending::Sender for QueuedSender {
+impl sending::Sender for Sender {
     fn is_gone(&self) -> bool {
-        matches!(&self.who, Sender::Session(session) if session.is_gone())
+        matches!(self, Self::Session(session) if session.is_gone())
     }
 
     fn read_at(&self) -> Option<Duration> {
-        match &self.who {
-            Sender::Backend(pending) => pending.read_at,
-            Sender::Session(_) => None,
+        match self {
+            Self::Backend(pending) => pending.read_at,
+            Self::Session(_) => None,
         }
     }
 }
@@ -187,25 +168,22 @@ impl ReceiptSender {
     }
 
     /// Sends the receipts of stored messages.
-    pub(super) fn stored(&self, receipts: Receipts<QueuedSender>) {
+    pub(super) fn stored(&self, receipts: Receipts<Sender>) {
         let Receipts {
             to,
             messages,
             outcome,
             receipt,
-            took,
+            ..
         } = receipts;
         let first = &messages[0];
-        if let (Receipt::Accepted { .. }, Some(in_backlog)) = (&receipt, &first.sender.in_backlog) {
-            in_backlog.backlog().record(messages.len(), took);
-        }
         if outcome == Outcome::OverNodeShare
             && let Some(refused) = locked(&self.share_warnings).allow()
         {
             tracing::warn!(node = %self.me, user = %Quoted::new(first.message.from()), refused,
                 "a user's messages have filled its share of a node's memory; more are refused");
         }
-        let session = match &first.sender.who {
+        let session = match &first.sender {
             Sender::Session(session) => Some(Arc::clone(session)),
             Sender::Backend(_) => None,
         };
@@ -229,7 +207,7 @@ impl ReceiptSender {
             position,
         } in messages
         {
-            match sender.who {
+            match sender {
                 Sender::Session(session) => {
                     // The id of a refused message may be used for another recipient.
                     if is_refused {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::archive::ArchiveRequest;
 use super::continuation::{Continuation, InShard, Waiter};
 use super::join::JoinTicket;
-use super::senders::{Path, QueuedSender};
+use super::senders::{Path, Sender};
 use super::session::Session;
 use crate::config::WebhookEvent;
 use crate::conversations::owner::{self, Propagation};
@@ -46,7 +46,7 @@ pub(crate) struct Shard {
     index: usize,
     me: PeerId,
     pub streams: PartitionSet<Continuation>,
-    pub(super) sending: Sending<QueuedSender>,
+    pub(super) sending: Sending<Sender>,
     pub(super) subscribers: Subscribers<Continuation>,
     pub(super) inboxes: Inboxes<Session>,
     pub(super) rooms: Rooms<Session, JoinTicket, Continuation>,
@@ -83,7 +83,7 @@ pub(super) enum Output {
     Announce(NodeId, Request),
     /// A response for someone outside this shard.
     Answer(Continuation, Response),
-    Receipts(Receipts<QueuedSender>),
+    Receipts(Receipts<Sender>),
     /// See [`transients::Effect::Failed`].
     Failed(Shared<TransientMessages>, Outcome),
     /// See [`rooms::Effect::Dropped`].

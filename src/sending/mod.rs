@@ -23,6 +23,7 @@ use self::send_queue::{Item, SendQueues, Ticket};
 pub(crate) use self::send_queue::{SenderHandle, Source};
 use crate::error::Outcome;
 use crate::id::StreamKey;
+use crate::limits::overload::InFlight;
 use crate::link::{Answer, Append, Request};
 use crate::partition::PartitionSet;
 use crate::protocol::Receipt;
@@ -51,6 +52,9 @@ pub(crate) struct Sending<S> {
 pub(crate) struct Awaited {
     ticket: Ticket,
     is_owner_here: bool,
+    /// Only an attempt counts towards overload. A message that waits in its send queue says nothing
+    /// about the owner: its sender can cause that wait at will, and only its sender suffers it.
+    in_flight: InFlight,
 }
 
 /// The receipt of messages that one sender has sent together, and that have the same outcome.
@@ -62,7 +66,7 @@ pub(crate) struct Receipts<S> {
     pub outcome: Outcome,
     pub receipt: Receipt,
     /// The time since the messages were queued.
-    pub took: Duration,
+    took: Duration,
 }
 
 /// A message that has its outcome.
@@ -131,6 +135,7 @@ impl<S: Sender> Sending<S> {
             let awaited = Awaited {
                 ticket,
                 is_owner_here: owner == ctx.me(),
+                in_flight: (ctx.backlog_of)(owner).enter(append.messages.len(), ctx.now),
             };
             let request = Request::Append(append);
             return Some(PeerRequest::new(ctx, owner, request, Some(awaited)));
@@ -145,6 +150,9 @@ impl<S: Sender> Sending<S> {
         (self.queues).outcome(ctx.now, ticket, all, |item, outcome| {
             ended.push((item, outcome));
         });
+        let is_accepted = |outcome| matches!(outcome, Outcome::Done | Outcome::Repeated);
+        let accepted = ended.iter().filter(|(_, outcome)| is_accepted(*outcome));
+        awaited.in_flight.record(accepted.count(), ctx.now);
         let deliveries = if awaited.is_owner_here {
             &ctx.timings.local
         } else {

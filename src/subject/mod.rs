@@ -24,6 +24,7 @@ pub(crate) mod testing;
 use std::collections::VecDeque;
 use std::fmt;
 use std::ops::Deref;
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -37,6 +38,7 @@ use crate::auth::access::Access;
 use crate::config::Config;
 use crate::error::Outcome;
 use crate::id::{NodeId, StreamKey};
+use crate::limits::overload::MessageBacklog;
 use crate::link::{Answer, Request};
 use crate::metrics::counters::Counters;
 use crate::metrics::timings::Timings;
@@ -57,6 +59,8 @@ pub(crate) struct Context<'a> {
     pub timings: &'a Timings,
     /// Returns whether a backend's call that this node has read at some time may have waited while the node stood still.
     pub is_stale: &'a dyn Fn(Duration) -> bool,
+    /// Returns the backlog of the stored messages that are in flight to an owner.
+    pub backlog_of: &'a dyn Fn(&NodeId) -> Arc<MessageBacklog>,
 }
 
 impl<'a> Deref for Context<'a> {

@@ -153,6 +153,7 @@ impl TestNode {
             counters: &self.counters,
             timings: &self.timings,
             is_stale: &|_| false,
+            backlog_of: &|_| Arc::default(),
         }
     }
 

@@ -17,7 +17,7 @@ const QUIET: usize = GREEDY_SENDERS;
 struct Stage {
     now: Duration,
     backlog: Arc<MessageBacklog>,
-    waiting: VecDeque<(Duration, InBacklog)>,
+    waiting: VecDeque<(Duration, InFlight)>,
     typical: TypicalSender,
     senders: Vec<RecentWork>,
     /// The time until which each sender is refused, as a session is that does not repeat a refused message.
@@ -53,7 +53,8 @@ impl Stage {
         if self.now < self.refused_until[sender] {
             self.seen.refused += 1;
         } else if self.backlog.has_room(self.typical.share_of(recent_work)) {
-            self.waiting.push_back((self.now, self.backlog.enter()));
+            let in_flight = Arc::clone(&self.backlog).enter(1, self.now);
+            self.waiting.push_back((self.now, in_flight));
         } else {
             let spread = u32::try_from(self.seen.refused * 37 % 100).unwrap();
             self.refused_until[sender] = self.now + (100 + spread) * STEP;
@@ -142,7 +143,7 @@ fn a_limit_ends_although_the_place_stands_still() {
 #[test]
 fn few_slow_messages_are_no_overload() {
     let (backlog, mut now) = (Arc::<MessageBacklog>::default(), Duration::ZERO);
-    let _waiting: Vec<_> = (1..TOLERANCE.limit_min).map(|_| backlog.enter()).collect();
+    let _waiting = Arc::clone(&backlog).enter(TOLERANCE.limit_min - 1, now);
     for _ in 0..100 {
         now += INTERVAL;
         backlog.record(5, Duration::from_secs(1));
