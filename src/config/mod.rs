@@ -797,6 +797,7 @@ pub struct Limits {
     /// Messages a second of one client; more are refused with `rate_limited`. Default: 200
     ///
     /// Acks and pings do not count. A client that sends more than twice the rate is closed with 4429.
+    /// A higher rate also raises each user's CPU budget, which is 10 % of a core by default.
     #[arg(value_name = "N", value_parser = number::<u32>, default_value_t = 200)]
     pub message_rate: u32,
 

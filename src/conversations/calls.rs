@@ -41,7 +41,7 @@ pub enum Call {
     /// Lists the members of a room. A client has to be one of them; a backend is no [`Asker`].
     ListMembers(RoomName, MembersQuery, Option<Asker>, Done<MemberPage>),
     /// Lists the rooms of a user. A client sees only the last messages that the rules let it read.
-    ListRooms(UserId, RoomSelection, Option<Asker>, Done<Listed>),
+    ListRooms(UserId, RoomSelection, Option<Asker>, Done<Conversations>),
     /// Reads the data of a room that has members.
     ReadData(RoomName, Done<Data>),
     /// Reads the settings of a member.
@@ -72,15 +72,6 @@ impl Asker {
     }
 }
 
-/// A page of a user's rooms, and the work that it took.
-#[derive(Debug)]
-pub struct Listed {
-    /// The rooms.
-    pub page: Conversations,
-    /// Number of rooms whose owners were asked.
-    pub asked: usize,
-}
-
 /// The steps that a call needs next.
 pub(crate) struct NextRound {
     pub steps: Vec<Step>,
@@ -109,7 +100,7 @@ pub(crate) enum Stage {
     /// Each of these rooms is summarised without its last message.
     Summarising(RoomList, Vec<RoomName>),
     /// The rooms that were chosen for the page are summarised with theirs.
-    Filling(Listed, Vec<Chosen>, Done<Listed>),
+    Filling(Conversations, Vec<Chosen>, Done<Conversations>),
     ReadingData(Done<Data>),
     ReadingPrefs(Done<Prefs>),
     MarkingRead(Done<u8>),
@@ -120,7 +111,7 @@ pub(crate) struct RoomList {
     user: UserId,
     selection: RoomSelection,
     asker: Option<Asker>,
-    done: Done<Listed>,
+    done: Done<Conversations>,
 }
 
 impl Call {
@@ -255,10 +246,10 @@ impl Stage {
                 _ => end(list.done, Err(unanswered("the user's node did not answer"))),
             },
             Self::Summarising(list, rooms) => Some(list.choose(ctx, rooms, results)),
-            Self::Filling(Listed { page, asked }, chosen, done) => {
+            Self::Filling(page, chosen, done) => {
                 let page = lists::fill(page, chosen.into_iter().zip(results));
                 (ctx.counters.rooms_unavailable).add_many(page.unavailable.len() as u64);
-                end(done, Ok(Listed { page, asked }))
+                end(done, Ok(page))
             }
             Self::ReadingData(done) => match only() {
                 Ok(StepAnswer::Data(data)) => end(done, Ok(data)),
@@ -302,7 +293,6 @@ impl RoomList {
             let actions = [Action::Join(room), history];
             (self.asker.as_ref()).is_none_or(|asker| asker.closed(ctx, &actions).is_none())
         };
-        let asked = rooms.len();
         let (page, chosen) = lists::choose(
             rooms.into_iter().zip(summaries),
             &self.selection,
@@ -311,7 +301,7 @@ impl RoomList {
         NextRound {
             steps: chosen.iter().map(|room| room.summary(&self.user)).collect(),
             deadline: deadline_within(ctx, SUMMARY_TIME),
-            stage: Stage::Filling(Listed { page, asked }, chosen, self.done),
+            stage: Stage::Filling(page, chosen, self.done),
         }
     }
 }

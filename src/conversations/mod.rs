@@ -28,7 +28,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 pub(crate) use self::calls::NextRound;
-pub use self::calls::{Asker, Call, Listed};
+pub use self::calls::{Asker, Call};
 use self::calls::{SHORT_TIME, Stage, deadline_within};
 use self::owner::{Changes, Propagation};
 pub(crate) use self::repair::Task;

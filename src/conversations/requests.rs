@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::calls::{Asker, Call, Listed};
+use super::calls::{Asker, Call};
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::limits::work;
-use crate::protocol::conversation::{MemberPage, MembersQuery, RoomSelection};
+use crate::protocol::conversation::{Conversations, MemberPage, MembersQuery, RoomSelection};
 use crate::protocol::{Receipt, Reply};
 use crate::store::Position;
 use crate::subject::{Caller, OpenRequest, SessionHandle, Subscriptions};
@@ -26,18 +26,16 @@ pub fn book_rooms(session: &impl SessionHandle, selection: &RoomSelection) -> Du
 pub fn rooms<S: SessionHandle>(session: &Arc<S>, id: &str, selection: RoomSelection) -> Call {
     let estimate = estimate_list(&**session, &selection);
     let request = OpenRequest::begin(session, id, estimate);
-    let answer = move |listed: Result<Listed, Refusal>| {
-        let Listed { mut page, asked } = match listed {
-            Ok(listed) => listed,
-            Err(refusal) => return request.fail(refusal, 0),
+    let answer = move |page: Result<Conversations, Refusal>| {
+        let mut page = match page {
+            Ok(page) => page,
+            Err(refusal) => return request.fail(refusal),
         };
         for conversation in &mut page.rooms {
             conversation.start = request.session.member_start(&conversation.room);
         }
-        let cost = work::of_conversations(asked + page.rooms.len())
-            .saturating_add(work::of_stored(page.rooms.len(), page.size()));
         let id = request.id.clone();
-        request.answer(Reply::Rooms { id, page }, cost);
+        request.answer(Reply::Rooms { id, page });
     };
     Call::ListRooms(
         session.user().clone(),
@@ -58,13 +56,10 @@ pub fn members<S: SessionHandle>(
     let asked = room.clone();
     let answer = move |page: Result<MemberPage, Refusal>| match page {
         Ok(page) => {
-            let (id, cost) = (
-                request.id.clone(),
-                work::of_stored(page.members.len(), page.size()),
-            );
-            request.answer(Reply::Members { id, room, page }, cost);
+            let id = request.id.clone();
+            request.answer(Reply::Members { id, room, page });
         }
-        Err(refusal) => request.fail(refusal, 0),
+        Err(refusal) => request.fail(refusal),
     };
     Call::ListMembers(asked, query, Some(asker(&**session)), Caller::new(answer))
 }
@@ -107,9 +102,9 @@ pub fn mark_read<S: SessionHandle>(
             let (ids, duplicate) = (smallvec::smallvec![request.id.clone()], false);
             let receipt = Receipt::Accepted { copies, duplicate };
             request.session.send_reply(Reply::Receipts { ids, receipt });
-            request.end(0);
+            request.end();
         }
-        Err(refusal) => request.fail(refusal, 0),
+        Err(refusal) => request.fail(refusal),
     };
     Call::MarkRead(room, position, asker(&**session), Caller::new(answer))
 }

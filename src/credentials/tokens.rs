@@ -12,9 +12,9 @@ use tokio::time::{Duration, Instant, timeout, timeout_at};
 
 use super::files::{Files, Reloaded};
 use crate::auth::login::provider::{Schedule, WAIT_MAX};
-use crate::auth::login::{KeySet, Keyring, MissingKey, TokenError};
+use crate::auth::login::{KeySet, Keyring, MissingKey, SignedClaims, TokenError};
 use crate::config::{ConfigError, UserTrust};
-use crate::session::{KeySource, SignatureCheck};
+use crate::session::KeySource;
 use crate::util::lock::locked;
 
 /// Maximum number of tokens that wait for keys, each of at most 16 KiB. Further ones get a temporary refusal at once.
@@ -98,7 +98,7 @@ impl TokenKeys {
         wanted: &UserTrust,
         now: u64,
     ) -> Result<(), TokenError> {
-        let (token, error) = (attempt.token, attempt.check.claims.as_ref().err());
+        let (token, error) = (attempt.token, attempt.claims.as_ref().err());
         let error = error.filter(|_| !self.providers.is_empty());
         let Some(key) = error.and_then(|error| Keyring::missing_key(token, error)) else {
             return Ok(());
@@ -138,12 +138,15 @@ impl TokenKeys {
 
 #[async_trait::async_trait]
 impl KeySource for TokenKeys {
-    async fn check_signature(&self, token: &str, wanted: &UserTrust, now: u64) -> SignatureCheck {
+    async fn check_signature(
+        &self,
+        token: &str,
+        wanted: &UserTrust,
+        now: u64,
+    ) -> Result<SignedClaims, TokenError> {
         let mut attempt = Attempt::new(token, self.keys());
-        if let Err(error) = self.fetch_key(&mut attempt, wanted, now).await {
-            attempt.check.claims = Err(error);
-        }
-        attempt.check
+        self.fetch_key(&mut attempt, wanted, now).await?;
+        attempt.claims
     }
 }
 
@@ -151,26 +154,25 @@ impl KeySource for TokenKeys {
 struct Attempt<'a> {
     token: &'a str,
     keys: Keyring,
-    check: SignatureCheck,
+    claims: Result<SignedClaims, TokenError>,
 }
 
 impl<'a> Attempt<'a> {
     fn new(token: &'a str, keys: Keyring) -> Self {
-        let start = Instant::now();
         let claims = keys.check_signature(token);
-        let busy = start.elapsed();
-        let check = SignatureCheck { claims, busy };
-        Self { token, keys, check }
+        Self {
+            token,
+            keys,
+            claims,
+        }
     }
 
     /// Checks the signature again if `keys` differ from those of the last check. Returns whether it is valid.
     fn repeat_with(&mut self, keys: Keyring) -> bool {
         if !keys.is_same_as(&self.keys) {
-            let before = self.check.busy;
             *self = Self::new(self.token, keys);
-            self.check.busy += before;
         }
-        self.check.claims.is_ok()
+        self.claims.is_ok()
     }
 }
 
@@ -280,18 +282,15 @@ mod tests {
         let (keys, token) = (token_keys(), token_of(2));
         let mut attempt = Attempt::new(&token, keys.keys());
         // A check would replace this error.
-        attempt.check.claims = Err(TokenError::Expired);
+        attempt.claims = Err(TokenError::Expired);
         assert!(!attempt.repeat_with(keys.keys()));
-        assert_eq!(
-            attempt.check.claims.as_ref().err(),
-            Some(&TokenError::Expired)
-        );
+        assert_eq!(attempt.claims.as_ref().err(), Some(&TokenError::Expired));
         keys.providers[0].set_keys(set_of(2));
         assert!(attempt.repeat_with(keys.keys()));
     }
 
     #[tokio::test]
-    async fn the_wait_for_a_key_does_not_count_as_work() {
+    async fn a_check_waits_for_a_key_that_is_being_fetched() {
         const FETCH_TIME: Duration = Duration::from_millis(200);
         let (keys, token, wanted) = (token_keys(), token_of(2), UserTrust::default());
         let fetch = async {
@@ -302,12 +301,7 @@ mod tests {
             provider.end_fetch(LIFETIME);
         };
         let (check, ()) = tokio::join!(keys.check_signature(&token, &wanted, 0), fetch);
-        assert_eq!(check.claims.err(), None);
-        assert!(
-            !check.busy.is_zero() && check.busy < FETCH_TIME,
-            "{:?}",
-            check.busy
-        );
+        assert_eq!(check.err(), None);
     }
 
     #[tokio::test]
@@ -315,11 +309,7 @@ mod tests {
         let (keys, wanted) = (token_keys(), UserTrust::default());
         let (known, unknown) = (token_of(1), token_of(2));
         let check = |token| keys.check_signature(token, &wanted, 0);
-        let error_at_once = |token| {
-            check(token)
-                .now_or_never()
-                .map(|checked| checked.claims.err())
-        };
+        let error_at_once = |token| check(token).now_or_never().map(Result::err);
         let mut waiting: Vec<_> = (0..WAITING_MAX).map(|_| check(&unknown)).collect();
         assert!(
             waiting

@@ -20,10 +20,11 @@ use crate::util::map::Set;
 /// With so many queued bytes, a session gets no earlier messages of rooms until its client has read more. With half of
 /// them, it gets no stored messages of its inbox.
 pub const PACED_BYTES: usize = 2 * DELIVERY_BYTES;
-/// The node's budget for one tick, in units of [`work`]: 4 MiB of large messages, or about 6,000 small ones.
-const TICK_WORK: u64 = 64 * 1024;
+/// The node's budget for one tick, in [estimated](work) microseconds: 4 MiB of large messages, or
+/// about 6,000 small ones.
+const TICK_WORK: u64 = 20 * 1024;
 /// The work that is charged for a fetch until its page has arrived. Most pages are nearly empty.
-const FETCH_WORK: u32 = 4 * work::PAGE;
+const FETCH_WORK: u32 = 4 * work::PAGE_US;
 /// Pages for one session that may be under way. Its queue has space for all of them.
 const PAGES_MAX: usize = 8;
 /// Pages for one session while its `join` is not answered. Most of them are empty, and a client may return to 1,000 rooms.
@@ -128,7 +129,7 @@ impl CatchUpBudget {
             self.refund(FETCH_WORK.into());
         }
         if purpose != Purpose::Check {
-            session.end_page(charged, 0);
+            session.end_page(charged);
         }
     }
 
@@ -144,7 +145,11 @@ impl CatchUpBudget {
         if purpose == Purpose::Lag {
             self.spend(cost);
         } else {
-            session.charge(if is_taken { cost } else { cost.min(work::PAGE) });
+            session.charge(if is_taken {
+                cost
+            } else {
+                cost.min(work::PAGE_US)
+            });
         }
     }
 

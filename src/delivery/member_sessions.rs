@@ -13,6 +13,7 @@ use super::member_listeners::{MemberLimit, MemberListeners};
 use crate::error::Outcome;
 use crate::id::{RoomName, StreamKey};
 use crate::limits::rate::PAUSE_MAX;
+use crate::limits::user_work::PAUSE_MIN;
 use crate::limits::work;
 use crate::link::{Announcement, Answer, Question, Request};
 use crate::protocol::Outgoing;
@@ -295,7 +296,7 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
         ) else {
             return self.end_part(read.welcome);
         };
-        if pause >= work::PAUSE_MIN {
+        if pause >= PAUSE_MIN {
             ctx.counters.reads_put_off.add();
         } else if read.rooms.len() <= ROOMS_AT_ONCE {
             return self.enter(ctx, read);

@@ -31,45 +31,24 @@ pub fn request_of<S: SessionHandle>(
     session: &Arc<S>,
     id: &str,
     (key, page): (StreamKey, Page),
-    has_archive: bool,
 ) -> Caller<Response> {
     // After a position the owner sends a whole page, whatever the limit is.
     let messages = page.latest().unwrap_or(PAGE_MESSAGES_MAX);
-    let mut estimate = work::of_stored(messages as usize, PAGE_BYTES);
-    // A page around a message reads the archive for that message, and then in both directions.
-    let of_archive = work::ARCHIVE * if page.around.is_some() { 2 } else { 1 };
-    if page.latest().is_some() && has_archive {
-        estimate = estimate.max(of_archive);
-    }
-    let request = OpenRequest::begin(session, id, estimate);
+    let request = OpenRequest::begin(session, id, work::of_stored(messages as usize, PAGE_BYTES));
     Caller::new(move |Response { outcome, answer }| {
         let Some(page) = answer.page(&page) else {
             return match (answer, key) {
                 (Answer::Membership(check), StreamKey::Room(room)) => match *check {
-                    MemberCheck::Removed => request.fail(no_member(&room), 0),
+                    MemberCheck::Removed => request.fail(no_member(&room)),
                     _ => request.unanswered("the membership has just changed"),
                 },
-                _ if outcome == Outcome::NotFound => {
-                    let cost = if has_archive { of_archive } else { 0 };
-                    request.fail(ErrorCode::NotFound.into(), cost);
-                }
-                _ if outcome == Outcome::Done => {
-                    let refusal =
-                        Refusal::new(ErrorCode::Unreachable, "the archive did not answer");
-                    request.fail(refusal, of_archive);
-                }
+                _ if outcome == Outcome::NotFound => request.fail(ErrorCode::NotFound.into()),
+                _ if outcome == Outcome::Done => request.unanswered("the archive did not answer"),
                 _ => request.unanswered("the node that owns the messages did not answer"),
             };
         };
-        let least = match &answer {
-            Answer::History(history) => work::of_history(history),
-            _ => of_archive,
-        };
-        let (id, stream, messages) = (request.id.clone(), key, page.messages.len());
-        let reply = Reply::History { id, stream, page };
-        // The reply repeats the room's name for each message, and may be much larger than the messages.
-        let cost = least.max(work::of_stored(messages, reply.size()));
-        request.answer(reply, cost);
+        let (id, stream) = (request.id.clone(), key);
+        request.answer(Reply::History { id, stream, page });
     })
 }
 

@@ -135,10 +135,9 @@ impl Admitted {
             return self.identify_without_token(&credentials).await;
         };
         let wanted = &self.server.config.users;
-        let claims = (tokens
+        let claims = tokens
             .check_signature(token, wanted, router.unix_ms())
-            .await)
-            .claims;
+            .await;
         if matches!(claims, Err(TokenError::KeysUnavailable)) {
             router.counters().tokens_deferred.add();
         }

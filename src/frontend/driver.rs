@@ -4,6 +4,9 @@
 //! the largest state of its future. That is why rare or large futures are boxed here.
 //!
 //! While the session waits for a handler or the backend, the task writes and pings, but reads nothing.
+//!
+//! The task charges its user for the CPU time of all that the client causes: reading, decoding, and
+//! handling or rejecting requests. A new kind of request is covered without further code.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -24,7 +27,6 @@ use super::transport::Transport;
 use super::writer::Writer;
 use crate::error::{CloseCode, ErrorCode};
 use crate::handler::Connection;
-use crate::limits::work;
 use crate::protocol::{ClientProtocol, Decoded, Input, Outgoing, RawMessage};
 use crate::router::{Session, SessionConfig, Slot};
 use crate::session::{BACKPRESSURE_BYTES, ClientSession, welcome_delay};
@@ -145,23 +147,36 @@ enum Wakeup {
 impl<T: Transport> ConnectionDriver<'_, T> {
     async fn run(&mut self) {
         let (server, session) = (self.io.server, self.io.session);
+        let clock = server.router.clock();
         if self.serve().await.is_ok() {
-            Box::pin((self.io.transport).end(self.has_client_closed, &server.frames)).await;
+            let end = self
+                .io
+                .transport
+                .end(self.has_client_closed, &server.frames);
+            clock
+                .charge_polls(session.cpu(), Box::pin(end).as_mut())
+                .await;
         }
         if tracing::enabled!(tracing::Level::DEBUG) {
             let (remote, code) = (self.client.address(), session.outbox().close_code());
             (self.session.span()).in_scope(|| tracing::debug!(%remote, ?code, "session ended"));
         }
-        self.io.writer.charge(self.session.work());
-        Box::pin(self.session.close()).await;
+        clock
+            .charge_polls(session.cpu(), Box::pin(self.session.close()).as_mut())
+            .await;
     }
 
     /// Serves the session until its end is written. An error means that the connection is of no more use.
     async fn serve(&mut self) -> io::Result<()> {
+        let (clock, payer) = (self.io.server.router.clock(), self.io.session.cpu());
         loop {
             match poll_fn(|cx| self.poll_wakeup(cx)).await? {
-                Wakeup::Opened => Box::pin(self.open()).await,
-                Wakeup::Read => self.take_unread().await,
+                Wakeup::Opened => {
+                    clock
+                        .charge_polls(payer, Box::pin(self.open()).as_mut())
+                        .await
+                }
+                Wakeup::Read => clock.charge_polls(payer, pin!(self.take_unread())).await,
                 Wakeup::Deadline => self.on_deadline(Instant::now())?,
                 Wakeup::Closed => return Ok(()),
             }
@@ -206,8 +221,6 @@ impl<T: Transport> ConnectionDriver<'_, T> {
         self.session.open();
         (self.io.protocol).add_conversations(session.first_conversations());
         self.take_own_request().await;
-        // Work is usually charged after a read. A client that sends nothing would not pay for these joins until its session ends.
-        self.session.charge_user();
         // The handler is not told about a session that was refused.
         if let Some(program) = &server.program
             && !session.outbox().is_closing()
@@ -235,11 +248,12 @@ impl<T: Transport> ConnectionDriver<'_, T> {
     /// Reads into `unread`, unless a request waits already.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.unread.is_empty() && !self.io.protocol.has_own_request() {
-            let received = ready!((self.io.transport).poll_receive(cx, &self.io.server.frames))?;
+            let (server, transport) = (self.io.server, &mut *self.io.transport);
+            let receive = || transport.poll_receive(cx, &server.frames);
+            let (received, cpu_time) = server.router.clock().measure(receive);
+            self.session.charge_read(cpu_time);
+            self.unread = ready!(received)?.into();
             self.io.alive();
-            self.session.work().owe_as_user(work::READ);
-            self.session.work().add(work::FRAME * received.frames);
-            self.unread = received.events.into();
         }
         Poll::Ready(Ok(()))
     }
@@ -247,7 +261,6 @@ impl<T: Transport> ConnectionDriver<'_, T> {
     /// Handles what was read, as far as the session's limits allow.
     async fn take_unread(&mut self) {
         self.session.begin_read();
-        self.io.writer.charge(self.session.work());
         while !self.session.has_to_wait() {
             if self.io.protocol.has_own_request() {
                 Box::pin(self.take_own_request()).await;
@@ -257,9 +270,6 @@ impl<T: Transport> ConnectionDriver<'_, T> {
                 }
             } else {
                 break;
-            }
-            if self.session.work().is_due() {
-                self.session.charge_work_and_pause();
             }
             self.session.yield_if_due().await;
         }
@@ -278,7 +288,7 @@ impl<T: Transport> ConnectionDriver<'_, T> {
     async fn take_own_request(&mut self) {
         if let Some(request) = self.io.protocol.take_own_request()
             && !self.io.session.outbox().is_closing()
-            && let Some(waiting) = self.session.handle(Input::Request(request), 0)
+            && let Some(waiting) = self.session.handle(Input::Request(request))
         {
             self.io.wait_for(waiting).await;
         }
@@ -294,10 +304,7 @@ impl<T: Transport> ConnectionDriver<'_, T> {
                 let inflated = self.inflate(&message);
                 return self.take_event(inflated);
             }
-            Ok(Event::Ping(payload)) => {
-                self.session.work().add(work::PING);
-                session.push(Outgoing::Pong(payload));
-            }
+            Ok(Event::Ping(payload)) => _ = session.push(Outgoing::Pong(payload)),
             Ok(Event::Pong(_)) => {}
             Ok(Event::Close(reason)) => {
                 self.stop_reading();
@@ -318,16 +325,10 @@ impl<T: Transport> ConnectionDriver<'_, T> {
         self.has_client_closed = true;
     }
 
-    /// Inflates a message. Few bytes can take much time and become many, so the session is charged for both.
-    fn inflate(&mut self, message: &Deflated) -> Result<Event, Violation> {
+    fn inflate(&self, message: &Deflated) -> Result<Event, Violation> {
         let start = Instant::now();
         let is_late = || start.elapsed() > INFLATE_TIMEOUT;
-        let event = message.inflate(self.io.server.frames.message_bytes_max, is_late);
-        self.session.work().add(work::of_time(start.elapsed()));
-        if let Ok(Event::Text(message) | Event::Binary(message)) = &event {
-            self.session.work().owe(work::of_message(message.len()));
-        }
-        event
+        message.inflate(self.io.server.frames.message_bytes_max, is_late)
     }
 
     /// Has the session carry out the first request in a message. The rest of the message returns to `unread`.
@@ -374,21 +375,18 @@ fn begin_request<'s, T>(
     message: &'s RawMessage,
     unread: &mut VecDeque<Result<Event, Violation>>,
 ) -> Option<BoxFuture<'s, ()>> {
-    let mut bytes = message.payload().len();
     if io.session.outbox().is_closing() {
-        session.work().step(work::of_message(bytes));
         return None;
     }
     let limits = io.server.sessions.request_limits();
     let Decoded { input, rest } = io.protocol.decode(message, &limits);
     if let Some(rest) = rest {
-        bytes -= rest.payload().len();
         unread.push_front(Ok(match rest {
             RawMessage::Text(text) => Event::Text(text),
             RawMessage::Binary(bytes) => Event::Binary(bytes),
         }));
     }
-    session.handle(input, bytes)
+    session.handle(input)
 }
 
 impl<T: Transport> ConnectionIo<'_, T> {
@@ -453,17 +451,19 @@ impl<T: Transport> ConnectionIo<'_, T> {
     /// gone.
     async fn wait_for(&mut self, mut waiting: BoxFuture<'_, ()>) {
         // The results of these writes are ignored. After an error or the end of the session, the next write returns the same.
+        // They are not part of the request: the writer charges the user for replies by itself.
+        let clock = self.server.router.clock();
         poll_fn(|cx| {
             if self.server.program.is_some() {
                 // Write first, because the handler may block this thread.
-                let _ = self.poll_write(cx);
+                let _ = clock.exempt(|| self.poll_write(cx));
             }
             let progress = waiting.poll_unpin(cx);
             self.alive();
             // If a client always has more to read, `poll_wakeup` never gets to the timer. Such a client is pinged from here.
             self.keep_alive(Instant::now());
             if progress.is_pending() {
-                let _ = self.poll_write(cx);
+                let _ = clock.exempt(|| self.poll_write(cx));
                 if matches!(self.stage, Stage::Open(_))
                     && self.poll_timer(cx, self.deadline()).is_ready()
                 {

@@ -18,9 +18,9 @@ use tokio_util::io::ReaderStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::response::Body;
-use super::transport::{Received, Transport};
+use super::transport::Transport;
 use crate::session::Commands;
-use crate::websocket::frame::{Event, FrameLimits};
+use crate::websocket::frame::{Event, Events, FrameLimits};
 use crate::websocket::handshake::set_headers;
 
 /// Size of the pipe to the response, in bytes.
@@ -88,7 +88,7 @@ impl Transport for HttpStream {
         &mut self,
         cx: &mut Context<'_>,
         limits: &FrameLimits,
-    ) -> Poll<io::Result<Received>> {
+    ) -> Poll<io::Result<Events>> {
         let ended = || io::Error::from(io::ErrorKind::UnexpectedEof);
         let (commands, _) = self.commands.as_mut().ok_or_else(ended)?;
         // Nothing is written to the other end of the pipe. So it is readable only once the response is dropped.
@@ -103,7 +103,7 @@ impl Transport for HttpStream {
             Event::message(self.is_text, command, limits)
         };
         let events = vec![event];
-        Poll::Ready(Ok(Received { events, frames: 1 }))
+        Poll::Ready(Ok(events))
     }
 
     async fn end(&mut self, _: bool, _: &FrameLimits) {
@@ -135,7 +135,7 @@ mod tests {
 
     async fn receive(stream: &mut HttpStream) -> Option<Bytes> {
         let received = poll_fn(|cx| stream.poll_receive(cx, &LIMITS)).await.ok()?;
-        match &received.events[..] {
+        match &received[..] {
             [Ok(Event::Text(text))] => Some(text.clone()),
             other => panic!("{other:?}"),
         }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::time::timeout;
 
-use super::transport::{Received, Transport};
+use super::transport::Transport;
 use crate::websocket::frame::{Decoder, Deflate, Event, Events, FrameLimits};
 
 /// Most bytes that one read returns.
@@ -75,7 +75,7 @@ impl<S: Stream> Transport for WebSocket<S> {
         &mut self,
         cx: &mut Context<'_>,
         limits: &FrameLimits,
-    ) -> Poll<io::Result<Received>> {
+    ) -> Poll<io::Result<Events>> {
         let mut decode = |read: &mut [u8]| self.decoder.decode(limits, read);
         let events = match &mut self.already_read {
             AlreadyRead::Bytes(bytes) if !bytes.is_empty() => {
@@ -84,8 +84,7 @@ impl<S: Stream> Transport for WebSocket<S> {
             AlreadyRead::Events(events) if !events.is_empty() => std::mem::take(events),
             _ => ready!(poll_read(&mut self.stream, cx, decode))?,
         };
-        let frames = std::mem::take(&mut self.decoder.frames);
-        Poll::Ready(Ok(Received { events, frames }))
+        Poll::Ready(Ok(events))
     }
 
     async fn end(&mut self, has_client_closed: bool, limits: &FrameLimits) {

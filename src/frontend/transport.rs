@@ -15,12 +15,13 @@ pub(super) trait Transport: Send + 'static {
     /// Returns the direction to the client.
     fn output(&mut self) -> &mut Self::Output;
 
-    /// Returns what has arrived from the client. The end of the connection is an error.
+    /// Returns the complete messages and control frames that have arrived; perhaps none.
+    /// The end of the connection is an error.
     fn poll_receive(
         &mut self,
         cx: &mut Context<'_>,
         limits: &FrameLimits,
-    ) -> Poll<io::Result<Received>>;
+    ) -> Poll<io::Result<Events>>;
 
     /// Ends the connection after the last bytes are written, within a few seconds. `has_client_closed` is true if the
     /// client has said that it sends no more, or cannot be understood any more.
@@ -29,13 +30,4 @@ pub(super) trait Transport: Send + 'static {
         has_client_closed: bool,
         limits: &FrameLimits,
     ) -> impl Future<Output = ()> + Send;
-}
-
-/// The result of one read.
-#[derive(Debug)]
-pub(super) struct Received {
-    /// The complete messages and control frames; perhaps none.
-    pub events: Events,
-    /// The number of frames that have begun. One message may have thousands.
-    pub frames: u32,
 }

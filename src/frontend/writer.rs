@@ -9,9 +9,8 @@ use bytes::{Buf as _, Bytes};
 use tokio::io::AsyncWrite;
 use tokio::time::Instant;
 
-use crate::limits::work::{self, Work};
 use crate::net::tls::poll_write_parts;
-use crate::protocol::{ClientProtocol, Outgoing};
+use crate::protocol::ClientProtocol;
 use crate::router::{OutboxState, PACED_BYTES, Router, Session, Taken};
 use crate::session::BACKPRESSURE_BYTES;
 use crate::websocket::frame::{self, Compressor, Deflate};
@@ -21,9 +20,6 @@ const WRITE_BUFFERS: usize = 64;
 /// An outbox with several entries or more than this many bytes counts as busy: more is likely to follow at once, so a write
 /// waits for it. See [`Writer::postpones`].
 const BUSY_BYTES: usize = 1024;
-/// The user is charged the measured time of encoding a reply with more bytes. For a smaller one, the fixed cost of its
-/// request is enough.
-const LARGE_REPLY_BYTES: usize = 1024;
 /// Maximum number of times that a write is postponed. A higher number gained nothing.
 const POSTPONED_MAX: u8 = 4;
 
@@ -45,10 +41,9 @@ pub(super) struct Writer<'a> {
     stalled_at: Option<Instant>,
     /// A write has shown that the client is alive.
     has_sign_of_life: bool,
-    /// The work of encoding replies that is not charged yet; see [`work`].
-    encoding_work: u32,
-    /// The same for compressing them.
-    compression_work: u32,
+    /// Most of the current batch consists of replies, so the user pays for writing it. Users do not
+    /// pay for messages from others, or a flood could silence its recipient.
+    is_requested: bool,
 }
 
 impl<'a> Writer<'a> {
@@ -70,8 +65,7 @@ impl<'a> Writer<'a> {
             is_ending: false,
             stalled_at: None,
             has_sign_of_life: false,
-            encoding_work: 0,
-            compression_work: 0,
+            is_requested: false,
         }
     }
 
@@ -83,12 +77,6 @@ impl<'a> Writer<'a> {
     /// Returns whether a write has shown since the last call that the client is alive.
     pub fn take_sign_of_life(&mut self) -> bool {
         std::mem::take(&mut self.has_sign_of_life)
-    }
-
-    /// Charges the work of encoding and compressing the answers to the client's own requests.
-    pub fn charge(&mut self, work: &mut Work) {
-        work.owe_as_user(std::mem::take(&mut self.encoding_work));
-        work.owe(std::mem::take(&mut self.compression_work));
     }
 
     /// Returns when to call [`Self::on_deadline`] next.
@@ -141,7 +129,7 @@ impl<'a> Writer<'a> {
         let mut has_compressed = false;
         loop {
             let written = if !self.buffers.is_empty() {
-                ready!(self.poll_write_buffers(cx, output))?
+                ready!(self.charge(|writer| writer.poll_write_buffers(cx, output)))?
             } else if has_compressed {
                 // Compressing takes long, so other tasks run before the next batch is compressed.
                 cx.waker().wake_by_ref();
@@ -149,7 +137,8 @@ impl<'a> Writer<'a> {
             } else if self.is_ending {
                 return Pin::new(output).poll_flush(cx);
             } else if may_take && let Poll::Ready(taken) = self.session.outbox().poll_take(cx) {
-                has_compressed = self.encode(taken, protocol);
+                self.is_requested = taken.is_mostly_replies();
+                has_compressed = self.charge(|writer| writer.encode(taken, protocol));
                 if !self.buffers.is_empty() {
                     continue;
                 }
@@ -162,6 +151,12 @@ impl<'a> Writer<'a> {
             };
             self.release(written, protocol.holds_back());
         }
+    }
+
+    /// Runs `work` on the current batch, and charges the user if that has requested it.
+    fn charge<R>(&mut self, work: impl FnOnce(&mut Self) -> R) -> R {
+        let payer = self.is_requested.then_some(self.session.cpu());
+        self.router.clock().charge(payer, || work(self))
     }
 
     /// Encodes a batch into `buffers`. Returns whether it has compressed any of it.
@@ -177,22 +172,11 @@ impl<'a> Writer<'a> {
                 observer.show_written(&self.session.observed(), &outgoing);
             }
             let first = self.buffers.len();
-            // The client has asked for a reply, and pays for it.
-            let is_reply = matches!(outgoing, Outgoing::Reply(_));
-            let is_timed =
-                is_reply && !protocol.is_encoding_prepaid() && outgoing.size() > LARGE_REPLY_BYTES;
-            let start = is_timed.then(Instant::now);
             if let Err(abort) = protocol.encode(&outgoing, &mut self.buffers) {
                 self.session.outbox().finish(abort.code, abort.reason);
             }
-            self.encoding_work = self.encoding_work.saturating_add(work_since(start));
-            let Some(deflate) = self.deflate else {
-                continue;
-            };
-            let start = is_reply.then(Instant::now);
-            if self.compress(first, deflate) {
-                has_compressed = true;
-                self.compression_work = self.compression_work.saturating_add(work_since(start));
+            if let Some(deflate) = self.deflate {
+                has_compressed |= self.compress(first, deflate);
             }
         }
         has_compressed
@@ -267,11 +251,6 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// Returns the cost of the time since `start`, or 0 for what is not timed.
-fn work_since(start: Option<Instant>) -> u32 {
-    start.map_or(0, |start| work::of_time(start.elapsed()))
-}
-
 #[cfg(test)]
 mod tests {
     use std::task::Waker;
@@ -282,26 +261,23 @@ mod tests {
     use super::*;
     use crate::id::UserId;
     use crate::protocol::json::{self, JsonProtocol};
-    use crate::protocol::{Abort, Decoded, RawMessage, Reply, RequestLimits};
-    use crate::router::tests::{doubtful, session};
+    use crate::protocol::{Abort, Decoded, Outgoing, RawMessage, Reply, RequestLimits};
+    use crate::router::tests::{CPU_PER_READING, doubtful, session};
     use crate::websocket::handshake::agree_compression;
 
-    const ENCODING_TIME: Duration = Duration::from_millis(2);
-
-    /// A protocol that takes long to encode, and can hold its bytes back.
+    /// A protocol that can hold its bytes back.
     #[derive(Default)]
-    struct SlowProtocol {
+    struct HoldingProtocol {
         holds_back: bool,
         held: Vec<Bytes>,
     }
 
-    impl ClientProtocol for SlowProtocol {
+    impl ClientProtocol for HoldingProtocol {
         fn decode<'m>(&mut self, _: &'m RawMessage, _: &RequestLimits) -> Decoded<'m> {
             unreachable!("a writer decodes nothing")
         }
 
         fn encode(&mut self, outgoing: &Outgoing, out: &mut VecDeque<Bytes>) -> Result<(), Abort> {
-            std::thread::sleep(ENCODING_TIME);
             self.held.push(json::encode(outgoing));
             if !self.holds_back {
                 out.extend(self.held.drain(..));
@@ -346,18 +322,21 @@ mod tests {
     }
 
     #[test]
-    fn the_user_pays_for_encoding_a_large_reply_unless_its_request_has() {
+    fn the_user_pays_for_writing_replies_but_not_for_what_others_send() {
         with_writer(None, |writer| {
-            let mut cost = |protocol: &mut dyn ClientProtocol, bytes| {
-                writer.session.push(reply(bytes));
-                write(writer, protocol, &mut Vec::new());
-                let mut work = Work::default();
-                writer.charge(&mut work);
-                work.take_owed_by_user()
+            let session = writer.session;
+            CPU_PER_READING.set(Duration::from_millis(1));
+            let mut cost = |batch: Vec<Outgoing>| {
+                batch
+                    .into_iter()
+                    .for_each(|outgoing| _ = session.push(outgoing));
+                write(writer, &mut JsonProtocol, &mut Vec::new());
+                session.cpu().take_us()
             };
-            assert!(cost(&mut SlowProtocol::default(), 5000) >= work::of_time(ENCODING_TIME));
-            assert_eq!(cost(&mut SlowProtocol::default(), 10), 0);
-            assert_eq!(cost(&mut JsonProtocol, 5000), 0);
+            let flood = || Outgoing::Raw(RawMessage::Text("x".repeat(5000).into()));
+            assert!(cost(vec![reply(10).into()]) > 0);
+            assert_eq!(cost(vec![flood()]), 0);
+            assert_eq!(cost(vec![flood(), reply(10).into()]), 0);
         });
     }
 
@@ -385,7 +364,7 @@ mod tests {
     #[test]
     fn bytes_count_while_the_protocol_holds_them_back() {
         with_writer(None, |writer| {
-            let (session, mut protocol) = (writer.session, SlowProtocol::default());
+            let (session, mut protocol) = (writer.session, HoldingProtocol::default());
             for holds_back in [true, false] {
                 protocol.holds_back = holds_back;
                 session.push(reply(100));

@@ -2,6 +2,7 @@
 
 pub(crate) mod admission;
 pub(crate) mod anonymous;
+pub(crate) mod cpu;
 pub(crate) mod overload;
 pub(crate) mod pre_auth;
 pub(crate) mod rate;

@@ -193,7 +193,7 @@ impl Drop for InFlight {
     }
 }
 
-/// The work that a sender has asked for in the last seconds, refused or not, in the units of [`super::work`].
+/// The [estimated](super::work) work that a sender has requested in the last seconds, rejected or not.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RecentWork {
     amount: f64,

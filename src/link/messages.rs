@@ -407,6 +407,12 @@ pub enum Remove {
 }
 
 impl Request {
+    /// Returns whether the receiver reports its CPU time, so that the sender can charge a user for
+    /// it. These are the three kinds of request through which an owner serves a client.
+    pub(crate) fn is_metered(&self) -> bool {
+        matches!(self, Self::Append(_) | Self::Ask(_) | Self::Steps(_))
+    }
+
     /// Returns true for a client's message on its way to the owner. Only these requests count in the window.
     pub fn is_message(&self) -> bool {
         match self {
@@ -601,4 +607,19 @@ pub struct Reply {
     pub seq: u64,
     pub outcome: Outcome,
     pub answer: Answer,
+    /// The CPU time that the request took at the peer, in microseconds, if it
+    /// [is metered](Request::is_metered).
+    pub cpu_us: u32,
+}
+
+impl Reply {
+    /// Creates a reply that reports no CPU time.
+    pub fn new(seq: u64, outcome: Outcome, answer: Answer) -> Self {
+        Self {
+            seq,
+            outcome,
+            answer,
+            cpu_us: 0,
+        }
+    }
 }

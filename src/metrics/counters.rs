@@ -144,7 +144,7 @@ counters! {
     rooms_over_limit,
     /// Times that reading from a session paused because too many of its messages or pages lacked an answer.
     sends_paused,
-    /// Times that reading from a session paused because it or its user had caused too much work.
+    /// Times that reading from a session paused because its user was over the CPU budget.
     reads_put_off,
     /// Sessions closed because their client read too slowly.
     slow_readers,

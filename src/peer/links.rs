@@ -269,11 +269,7 @@ impl OutgoingLink {
                     tracing::warn!(%error, count,
                         "a peer sent an invalid reply");
                 }
-                Reply {
-                    seq,
-                    outcome: Outcome::Unknown,
-                    answer: Answer::None,
-                }
+                Reply::new(seq, Outcome::Unknown, Answer::None)
             });
             for reply in batch.items.into_iter().chain(invalid) {
                 router.link_reply(link, reply);
@@ -423,7 +419,8 @@ impl IncomingLink {
                     tracing::warn!(%error, count,
                         "a peer sent an invalid request");
                 }
-                self.replies.push(seq, Outcome::Unreachable, Answer::None);
+                let reply = Reply::new(seq, Outcome::Unreachable, Answer::None);
+                self.replies.push(reply, None);
             }
             router.peer_requests(peer, batch.items, &self.replies);
         }

@@ -52,16 +52,14 @@ impl Query {
         room: RoomName,
         after: Option<UserId>,
     ) -> Self {
-        let request = OpenRequest::begin(session, id, work::of_roster(ROOM_USERS_MAX as usize));
+        let request = OpenRequest::begin(session, id, work::PAGE_US);
         let asked = room.clone();
         let answer = move |page: Option<RosterPage>| {
             let Some(page) = page else {
                 return request.unanswered("the room's node did not answer");
             };
-            let (id, users) = (request.id.clone(), page.users.len());
-            let reply = Reply::RoomPresence { id, room, page };
-            let cost = work::of_roster(users) + work::of_message(reply.size());
-            request.answer(reply, cost);
+            let id = request.id.clone();
+            request.answer(Reply::RoomPresence { id, room, page });
         };
         Self::Users(asked, after, Caller::new(answer))
     }
@@ -74,7 +72,7 @@ impl Query {
         lists: bool,
     ) -> Self {
         let (estimate, bytes_max) = if lists {
-            (work::PAGE, SESSION_LIST_BYTES)
+            (work::PAGE_US, SESSION_LIST_BYTES)
         } else {
             (0, 0)
         };
@@ -83,9 +81,8 @@ impl Query {
             let Some(clients) = clients else {
                 return request.unanswered("a node with clients of the channel did not answer");
             };
-            let cost = work::of_stored(clients.entries.len(), clients.size());
             let id = request.id.clone();
-            request.answer(Reply::Clients { id, clients }, cost);
+            request.answer(Reply::Clients { id, clients });
         };
         Self::Clients(key, bytes_max, Caller::new(answer))
     }

@@ -53,12 +53,6 @@ pub trait ClientProtocol: Send {
         false
     }
 
-    /// Returns whether the fixed cost of a request in `limits::work` covers the encoding of
-    /// its reply. If not, the user is charged the measured time of encoding each large reply.
-    fn is_encoding_prepaid(&self) -> bool {
-        false
-    }
-
     /// Returns whether the client's requests have to wait for the reply to one of the protocol's own. Nothing is read meanwhile.
     fn delays_requests(&self) -> bool {
         false

@@ -546,7 +546,8 @@ impl Cluster {
         let deadline = self.clock.now() + self.settings.request_timeout;
         for (index, order) in missed.into_iter().enumerate() {
             // Requests are handled in order, so the last answer is enough.
-            let then = (index == last).then(|| Continuation(Waiter::MissedOrders(member.clone())));
+            let then =
+                (index == last).then(|| Continuation::new(Waiter::MissedOrders(member.clone())));
             if link
                 .push(Request::Order(Box::new(order)), then, deadline)
                 .is_err()

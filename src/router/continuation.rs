@@ -9,13 +9,19 @@ use super::session::Session;
 use crate::delivery::{inboxes, member_sessions, rooms, subscribers, transients};
 use crate::feed::InboxWatch;
 use crate::id::StreamKey;
+use crate::limits::cpu::CpuCounter;
 use crate::link::{PeerId, Question};
 use crate::store::Skipped;
 use crate::{conversations, presence, sending};
 
 /// Who waits for a response.
 #[derive(Debug)]
-pub struct Continuation(pub(super) Waiter);
+pub struct Continuation {
+    pub(super) waiter: Waiter,
+    /// Pays for the CPU time of handling the request, on any node, and of resuming the waiter.
+    /// `None` for work that no single user has requested.
+    pub(super) payer: Option<CpuCounter>,
+}
 
 #[derive(Debug)]
 pub(super) enum Waiter {
@@ -54,16 +60,29 @@ pub(super) enum InShard {
 
 impl Continuation {
     /// Ignores the response.
-    pub(super) const NOBODY: Self = Self(Waiter::Outside(ReplyTo::Nobody));
+    pub(super) const NOBODY: Self = Self::new(Waiter::Outside(ReplyTo::Nobody));
+
+    /// Creates a continuation that nobody pays for.
+    pub(super) const fn new(waiter: Waiter) -> Self {
+        Self {
+            waiter,
+            payer: None,
+        }
+    }
+
+    /// Sets who pays.
+    pub(super) fn paid_by(self, payer: Option<CpuCounter>) -> Self {
+        Self { payer, ..self }
+    }
 
     /// Returns `None` if nobody waits.
     pub(super) fn if_awaited(self) -> Option<Self> {
-        (!matches!(self.0, Waiter::Outside(ReplyTo::Nobody))).then_some(self)
+        (!matches!(self.waiter, Waiter::Outside(ReplyTo::Nobody))).then_some(self)
     }
 
     /// Notes for the metrics which node has decided the outcome of transient messages.
     pub(super) fn via(mut self, path: Path) -> Self {
-        if let Waiter::Receipt(sender) = &mut self.0 {
+        if let Waiter::Receipt(sender) = &mut self.waiter {
             sender.path = path;
         }
         self
@@ -72,6 +91,10 @@ impl Continuation {
 
 impl From<ReplyTo> for Continuation {
     fn from(reply_to: ReplyTo) -> Self {
-        Self(Waiter::Outside(reply_to))
+        let payer = match &reply_to {
+            ReplyTo::Peer { cpu, .. } => cpu.clone(),
+            ReplyTo::Nobody | ReplyTo::Caller(_) => None,
+        };
+        Self::new(Waiter::Outside(reply_to)).paid_by(payer)
     }
 }

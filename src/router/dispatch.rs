@@ -45,6 +45,7 @@ use crate::error::{ErrorCode, Outcome, Refusal};
 use crate::feed::Payload;
 use crate::id::{Generation, NodeId, Quoted, RoomName, StreamKey, UserId};
 use crate::inspect::{ActivityKind, Observation};
+use crate::limits::cpu::CpuCounter;
 use crate::limits::work;
 use crate::link::{
     Answer, Contents, Envelope, MemberGrant, PageReader, PeerId, PresenceState, Question, Reply,
@@ -181,6 +182,7 @@ impl Router {
             );
             Shard::new(
                 (index, me.clone()),
+                clock.clone(),
                 streams,
                 config.fan_out_work,
                 &catch_up_budget,
@@ -561,7 +563,11 @@ impl Router {
                 }),
                 ..Envelope::new(to.clone(), Contents::Messages(message))
             };
-            return self.route(envelope, Some(Continuation(Waiter::Receipt(sender))), None);
+            return self.route(
+                envelope,
+                Some(Continuation::new(Waiter::Receipt(sender))),
+                None,
+            );
         }
         if let Err(refusal) = check_exists(to) {
             let seen = Observation::default().with_send(from, send);
@@ -638,7 +644,7 @@ impl Router {
                     .map(|message| RequestId::new(message.id))
                     .collect(),
             };
-            Continuation(Waiter::Receipt(TransientSender {
+            Continuation::new(Waiter::Receipt(TransientSender {
                 who,
                 read_at,
                 path: Path::Local,
@@ -838,15 +844,14 @@ impl Router {
         });
     }
 
-    /// Applies new rules or claims to the memberships of a session. Returns their number.
-    pub(crate) fn review_memberships(&self, session: &Session) -> usize {
+    /// Applies new rules or claims to the memberships of a session.
+    pub(crate) fn review_memberships(&self, session: &Session) {
         let rooms = session.subscriptions(Subscriptions::member_rooms);
         for room in &rooms {
             self.with_room(room, |shard, ctx| {
                 shard.rooms.review_membership(ctx, session, room);
             });
         }
-        rooms.len()
     }
 
     /// Answers a client's question for stored messages of a room or of its user's inbox, now or later. If the right to ask rests
@@ -865,8 +870,14 @@ impl Router {
         }
         let (owner, user) = (self.topology().owner(key.as_str()), session.user().clone());
         let question = Question::page(key.clone(), &page, Some(PageReader { user, grant }));
-        let caller = pages::request_of(session, id, (key, page), self.archive.is_some());
-        self.request(&owner, Request::Ask(question), self.deadline(), caller);
+        let caller = ReplyTo::Caller(pages::request_of(session, id, (key, page)));
+        self.send_request(PeerRequest {
+            to: owner,
+            request: Request::Ask(question),
+            then: Some(Continuation::from(caller).paid_by(Some(session.cpu().clone()))),
+            deadline: self.since_start() + self.config.node.limits.request_timeout,
+            waits_for_connection: true,
+        });
     }
 
     /// Runs the next turn of the room that has waited longest. Returns whether there was one.
@@ -944,7 +955,7 @@ impl Router {
         if is_new && !session.may_have_conversation(&room) {
             self.leave(&session, &room);
         } else if is_new {
-            session.charge(work::ROOM);
+            session.charge(work::ROOM_US);
             // A position from before the addition would bring messages that a new member has to ask for.
             let since = position.filter(|_| !has_begun).or(start.map(Resume::After));
             let deadline = self.since_start() + self.config.node.limits.request_timeout;
@@ -960,9 +971,9 @@ impl Router {
 
     // ---- presence -------------------------------------------------------------------------------
 
-    /// Answers a question about presence, now or later.
-    pub fn query_presence(&self, query: Query) {
-        self.with_queries(|queries, ctx| queries.begin(ctx, query));
+    /// Answers a question about presence, now or later. `payer` is charged for it on all nodes.
+    pub fn query_presence(&self, query: Query, payer: Option<&CpuCounter>) {
+        self.with_queries(payer, |queries, ctx| queries.begin(ctx, query));
     }
 
     /// Subscribes a client to changes of presence, or unsubscribes it.
@@ -1002,8 +1013,8 @@ impl Router {
         self.with_shard(key, |shard, ctx| shard.presence.unwatch(ctx, session, key));
     }
 
-    /// Applies the info of a session's new token to all of its rooms. Returns their number.
-    pub(crate) fn renew_session_info(&self, session: &Arc<Session>) -> usize {
+    /// Applies the info of a session's new token to all of its rooms.
+    pub(crate) fn renew_session_info(&self, session: &Arc<Session>) {
         let rooms = session.subscriptions(Subscriptions::rooms);
         for room in &rooms {
             let change = |profile: &mut ProfileFields| profile.session_info = session.info();
@@ -1011,7 +1022,6 @@ impl Router {
                 shard.presence.change_profile(ctx, session, room, change);
             });
         }
-        rooms.len()
     }
 
     /// Applies the info of a session's new token for a room.
@@ -1031,14 +1041,19 @@ impl Router {
     // ---- conversations --------------------------------------------------------------------------
 
     /// Begins a call about conversations. Its caller gets exactly one result, within twice `--request-timeout`.
-    pub fn call_conversations(&self, call: Call) {
-        self.advance_call(|ctx| call.begin(ctx));
+    /// `payer` is charged for it on all nodes.
+    pub fn call_conversations(&self, call: Call, payer: Option<&CpuCounter>) {
+        self.advance_call(payer, |ctx| call.begin(ctx));
     }
 
     /// Works out the next round of a call without any lock, and begins it.
-    fn advance_call(&self, next: impl FnOnce(&Context<'_>) -> Option<NextRound>) {
+    fn advance_call(
+        &self,
+        payer: Option<&CpuCounter>,
+        next: impl FnOnce(&Context<'_>) -> Option<NextRound>,
+    ) {
         if let Some(round) = self.with_context(|ctx, _| next(ctx)) {
-            self.with_conversations(|conversations, ctx| conversations.go_on(ctx, round));
+            self.with_conversations(payer, |conversations, ctx| conversations.go_on(ctx, round));
         }
     }
 
@@ -1065,7 +1080,7 @@ impl Router {
                 seen += conversations.walk(ctx, &shard.streams, partition);
             });
         }
-        self.carry_out_for_conversations(effects);
+        self.carry_out_for_conversations(None, effects);
     }
 
     // ---- requests between nodes -----------------------------------------------------------------
@@ -1158,7 +1173,11 @@ impl Router {
                 let reply_to = if seq == 0 {
                     ReplyTo::Nobody
                 } else {
-                    ReplyTo::Peer(Arc::clone(replies), seq)
+                    ReplyTo::Peer {
+                        replies: Arc::clone(replies),
+                        seq,
+                        cpu: request.is_metered().then(CpuCounter::default),
+                    }
                 };
                 self.serve(peer, request, reply_to);
             }
@@ -1239,12 +1258,15 @@ impl Router {
     fn handle(&self, from: &PeerId, request: Request, then: Continuation) {
         let result = match request {
             Request::Steps(steps) => {
-                return self.with_conversations(|conversations, ctx| {
-                    conversations.take_steps(ctx, steps, then);
-                });
+                return self.with_conversations(
+                    then.payer.clone().as_ref(),
+                    |conversations, ctx| {
+                        conversations.take_steps(ctx, steps, then);
+                    },
+                );
             }
             Request::Reindex(partitions) => {
-                self.with_conversations(|conversations, ctx| {
+                self.with_conversations(None, |conversations, ctx| {
                     conversations.reindex(ctx, partitions);
                 });
                 Ok(Answer::None)
@@ -1283,7 +1305,8 @@ impl Router {
 
     /// Lets someone who has waited for a response go on.
     pub fn resume(&self, then: Continuation, response: Response) {
-        match then.0 {
+        let (waiter, payer) = (then.waiter, then.payer.as_ref());
+        self.clock.charge(payer, || match waiter {
             Waiter::Outside(reply_to) => reply_to.answer(response),
             Waiter::Receipt(sender) => {
                 self.receipts
@@ -1295,17 +1318,19 @@ impl Router {
                 });
             }
             Waiter::Conversations(awaited) => {
-                self.with_conversations(|conversations, ctx| {
+                self.with_conversations(payer, |conversations, ctx| {
                     conversations.resume(ctx, awaited, response);
                 });
             }
             Waiter::Query(awaited) => {
-                self.with_queries(|queries, ctx| queries.resume(ctx, awaited, response.answer));
+                self.with_queries(payer, |queries, ctx| {
+                    queries.resume(ctx, awaited, response.answer)
+                });
             }
             Waiter::MissedOrders(member) => self
                 .cluster
                 .missed_orders_answered(&member, response.outcome),
-        }
+        });
     }
 
     // ---- links ----------------------------------------------------------------------------------
@@ -1318,9 +1343,13 @@ impl Router {
             seq,
             outcome,
             answer,
+            cpu_us,
         }: Reply,
     ) {
         if let Some(then) = link.with_window(|link| link.reply(seq)) {
+            if let Some(payer) = &then.payer {
+                payer.add(Duration::from_micros(cpu_us.into()));
+            }
             self.resume(then.via(Path::Hop), Response { outcome, answer });
         }
     }
@@ -1492,7 +1521,7 @@ impl Router {
             self.move_session(&guest);
         }
         self.repair_indexes();
-        self.with_conversations(Conversations::tick);
+        self.with_conversations(None, Conversations::tick);
     }
 
     /// Catches up with the routing of the other nodes; see [`OwnerSync`].
@@ -1826,7 +1855,10 @@ impl Router {
                     }
                 }
                 Output::Answer(
-                    to @ Continuation(Waiter::Outside(_) | Waiter::Receipt(_)),
+                    to @ Continuation {
+                        waiter: Waiter::Outside(_) | Waiter::Receipt(_),
+                        ..
+                    },
                     response,
                 ) => self.resume(to, response),
                 Output::Answer(to, response) => jobs.push(Job::Resume(to, response)),
@@ -1921,11 +1953,11 @@ impl Router {
                 self.catch_up_waiting(2);
             }
             Job::Propagate(changes) => {
-                self.with_conversations(|conversations, ctx| {
+                self.with_conversations(None, |conversations, ctx| {
                     conversations.propagate(ctx, *changes);
                 });
             }
-            Job::Opened(partitions) => self.with_conversations(|conversations, ctx| {
+            Job::Opened(partitions) => self.with_conversations(None, |conversations, ctx| {
                 for (partition, follows_loss) in partitions {
                     conversations.opened(ctx, partition, follows_loss);
                 }
@@ -1933,13 +1965,15 @@ impl Router {
         }
     }
 
+    /// Calls `work`, and carries out its effects. They belong to the same call, so they inherit its `payer`.
     fn with_conversations(
         &self,
+        payer: Option<&CpuCounter>,
         work: impl FnOnce(&mut Conversations<Continuation>, &Context<'_>),
     ) {
         let mut effects = Vec::new();
         self.lock_conversations(&mut effects, work);
-        self.carry_out_for_conversations(effects);
+        self.carry_out_for_conversations(payer, effects);
     }
 
     /// Calls `work`, and takes its effects under the same lock. So each thread carries out only what it has caused.
@@ -1955,9 +1989,14 @@ impl Router {
         });
     }
 
-    fn carry_out_for_conversations(&self, effects: Vec<conversations::Effect<Continuation>>) {
+    fn carry_out_for_conversations(
+        &self,
+        payer: Option<&CpuCounter>,
+        effects: Vec<conversations::Effect<Continuation>>,
+    ) {
         use conversations::Effect;
-        let waiter = |awaited| Continuation(Waiter::Conversations(awaited));
+        let waiter =
+            |awaited| Continuation::new(Waiter::Conversations(awaited)).paid_by(payer.cloned());
         for effect in effects {
             match effect {
                 Effect::Request(request) => self.send_request(request.map(waiter)),
@@ -1981,7 +2020,7 @@ impl Router {
                     });
                 }
                 Effect::Advance(stage, results) => {
-                    self.advance_call(|ctx| stage.advance(ctx, results));
+                    self.advance_call(payer, |ctx| stage.advance(ctx, results));
                 }
                 Effect::ClearPending(changes) => {
                     self.with_room(&changes[0].room, |shard, ctx| {
@@ -1993,14 +2032,19 @@ impl Router {
         }
     }
 
-    fn with_queries(&self, work: impl FnOnce(&mut Queries, &Context<'_>)) {
+    fn with_queries(
+        &self,
+        payer: Option<&CpuCounter>,
+        work: impl FnOnce(&mut Queries, &Context<'_>),
+    ) {
         let requests: Vec<_> = self.with_context(|ctx, _| {
             let mut queries = locked(&self.queries);
             work(&mut queries, ctx);
             std::iter::from_fn(|| queries.next_request()).collect()
         });
+        let waiter = |awaited| Continuation::new(Waiter::Query(awaited)).paid_by(payer.cloned());
         for request in requests {
-            self.send_request(request.map(|awaited| Continuation(Waiter::Query(awaited))));
+            self.send_request(request.map(waiter));
         }
     }
 

@@ -85,6 +85,14 @@ pub struct Taken {
 }
 
 impl Taken {
+    /// Returns whether most of the bytes are replies to the client's own requests.
+    pub fn is_mostly_replies(&self) -> bool {
+        let is_reply =
+            |entry: &&Entry| matches!(entry.outgoing, Outgoing::Reply(_) | Outgoing::Pong(_));
+        let replies = self.entries.iter().filter(is_reply);
+        2 * replies.map(|entry| entry.bytes).sum::<usize>() > self.bytes
+    }
+
     /// Returns the entries in their order.
     pub fn into_outgoing(self) -> impl ExactSizeIterator<Item = Outgoing> {
         self.entries.into_iter().map(|entry| entry.outgoing)

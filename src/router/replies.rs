@@ -5,8 +5,8 @@ use std::task::{Context, Poll};
 
 use futures_util::task::AtomicWaker;
 
-use crate::error::Outcome;
-use crate::link::{Answer, Reply};
+use crate::limits::cpu::CpuCounter;
+use crate::link::Reply;
 use crate::subject::{Caller, Response};
 use crate::util::lock::locked;
 
@@ -15,8 +15,14 @@ use crate::util::lock::locked;
 pub enum ReplyTo {
     /// The request needs no reply.
     Nobody,
-    /// Another node, with the queue for the reply and the number of the request on that connection.
-    Peer(Arc<ReplyQueue>, u64),
+    /// Another node.
+    Peer {
+        replies: Arc<ReplyQueue>,
+        /// The number of the request on its connection.
+        seq: u64,
+        /// Collects the CPU time of a metered request, which the reply reports.
+        cpu: Option<CpuCounter>,
+    },
     /// A task or a client of this node.
     Caller(Caller<Response>),
 }
@@ -26,7 +32,9 @@ impl ReplyTo {
     pub fn answer(self, response: Response) {
         match self {
             Self::Nobody => {}
-            Self::Peer(replies, seq) => replies.push(seq, response.outcome, response.answer),
+            Self::Peer { replies, seq, cpu } => {
+                replies.push(Reply::new(seq, response.outcome, response.answer), cpu);
+            }
             Self::Caller(caller) => caller.answer(response),
         }
     }
@@ -35,19 +43,17 @@ impl ReplyTo {
 /// The answers to one connection of a peer. While too many wait, the peer's requests are not read.
 #[derive(Debug, Default)]
 pub struct ReplyQueue {
-    replies: Mutex<Vec<Reply>>,
+    /// A counter is read only when its reply is taken, because a reply may be queued from within
+    /// the measurement.
+    replies: Mutex<Vec<(Reply, Option<CpuCounter>)>>,
     sender: AtomicWaker,
 }
 
 impl ReplyQueue {
     /// Queues an answer. Requests with number 0 need none.
-    pub(crate) fn push(&self, seq: u64, outcome: Outcome, answer: Answer) {
-        if seq != 0 {
-            locked(&self.replies).push(Reply {
-                seq,
-                outcome,
-                answer,
-            });
+    pub(crate) fn push(&self, reply: Reply, cpu: Option<CpuCounter>) {
+        if reply.seq != 0 {
+            locked(&self.replies).push((reply, cpu));
             self.sender.wake();
         }
     }
@@ -59,7 +65,12 @@ impl ReplyQueue {
 
     /// Takes all answers that wait.
     pub fn take(&self) -> Vec<Reply> {
-        std::mem::take(&mut *locked(&self.replies))
+        let queued = std::mem::take(&mut *locked(&self.replies));
+        let with_cpu = |(reply, cpu): (Reply, Option<CpuCounter>)| Reply {
+            cpu_us: cpu.map_or(0, |cpu| cpu.take_us()),
+            ..reply
+        };
+        queued.into_iter().map(with_cpu).collect()
     }
 
     /// Like [`Self::take`]. If there are none, wakes the caller when there are some.

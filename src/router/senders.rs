@@ -10,6 +10,7 @@ use super::session::Session;
 use crate::error::{ErrorCode, Outcome, Refusal};
 use crate::id::{NodeId, Quoted, StreamKey};
 use crate::inspect::Observation;
+use crate::limits::cpu::CpuCounter;
 use crate::metrics::counters::Counters;
 use crate::metrics::timings::Timings;
 use crate::protocol::{Receipt, Reply, RequestIds, Shared, TransientMessages};
@@ -52,6 +53,13 @@ impl sending::Sender for Sender {
         match self {
             Self::Backend(pending) => pending.read_at,
             Self::Session(_) => None,
+        }
+    }
+
+    fn payer(&self) -> Option<&CpuCounter> {
+        match self {
+            Self::Session(session) => Some(session.cpu()),
+            Self::Backend(_) => None,
         }
     }
 }

@@ -17,6 +17,7 @@ use crate::delivery::PACED_BYTES;
 use crate::error::{CloseCode, ErrorCode, Refusal};
 use crate::id::{RoomName, SessionId, StreamKey, UserId};
 use crate::inspect::{ActivityKind, ClientInfo, Observation};
+use crate::limits::cpu::CpuCounter;
 use crate::limits::user_work::UserBudget;
 use crate::link::Contents;
 use crate::metrics::counters::Counters;
@@ -238,6 +239,11 @@ impl Session {
     /// claims for a ticket cannot.
     pub(crate) fn can_be_redirected(&self) -> bool {
         self.may_move && !self.is_raw() && self.principal().fits_into_ticket()
+    }
+
+    /// Returns the counter of the CPU time that the user's requests take.
+    pub(crate) fn cpu(&self) -> &CpuCounter {
+        self.budget.measured()
     }
 
     /// Returns the queue to the client.
@@ -660,9 +666,10 @@ impl SessionHandle for Session {
         self.services.user_work.reserve(&self.budget, estimate)
     }
 
-    fn end_page(&self, charged: u32, cost: u32) {
-        self.services.user_work.refund(&self.budget, charged);
-        self.charge(cost);
+    fn end_page(&self, reserved_us: u32) {
+        self.services.user_work.refund(&self.budget, reserved_us);
+        // The session may have ended, and would then never charge what was measured for the page.
+        self.charge(0);
         self.pending_pages.fetch_sub(1, Ordering::Relaxed);
         self.take_pending(PAGE_BYTES);
         // The client may get nothing, but may be read again.

@@ -24,7 +24,9 @@ use crate::delivery::{
 use crate::error::Outcome;
 use crate::feed::{InboxWatch, Payload};
 use crate::id::{NodeId, RoomName, StreamKey, UserId};
+use crate::limits::cpu::CpuCounter;
 use crate::limits::user_work::UserBudgets;
+use crate::limits::work;
 use crate::link::conversations::{IndexWrite, Step};
 use crate::link::{Answer, Append, Contents, Envelope, PeerId, Question, Request};
 use crate::map::EntryChange;
@@ -33,6 +35,7 @@ use crate::presence::{self, Confirmed, Presence, Readership};
 use crate::protocol::presence::{ClientEntry, Profile};
 use crate::protocol::{JoinRoom, Shared, TransientMessages};
 use crate::ring::PartitionId;
+use crate::runtime::clock::NodeClock;
 use crate::sending::{self, Receipts, Sending};
 use crate::store::{Consumer, Coverage, Offset, Process, SentMark};
 use crate::subject::{
@@ -45,6 +48,7 @@ use crate::util::span;
 pub(crate) struct Shard {
     index: usize,
     me: PeerId,
+    clock: NodeClock,
     pub streams: PartitionSet<Continuation>,
     pub(super) sending: Sending<Sender>,
     pub(super) subscribers: Subscribers<Continuation>,
@@ -149,6 +153,7 @@ impl Shard {
     /// Creates the shard with this index, without any session.
     pub(super) fn new(
         (index, me): (usize, PeerId),
+        clock: NodeClock,
         streams: PartitionSet<Continuation>,
         fan_out_work: usize,
         catch_up_budget: &Arc<CatchUpBudget>,
@@ -157,6 +162,7 @@ impl Shard {
         let (budget, listeners) = (Arc::clone(catch_up_budget), Arc::clone(member_listeners));
         Self {
             index,
+            clock,
             streams,
             sending: Sending::default(),
             subscribers: Subscribers::new(me.node.clone()),
@@ -186,6 +192,21 @@ impl Shard {
         request: Request,
         then: Continuation,
     ) {
+        self.charge(then.payer.clone(), |shard| {
+            shard.dispatch(ctx, from, request, then)
+        });
+    }
+
+    /// Runs `work`, and adds its CPU time to `payer`.
+    fn charge(&mut self, payer: Option<CpuCounter>, work: impl FnOnce(&mut Self)) {
+        let stopwatch = payer.map(|payer| (payer, self.clock.start_stopwatch()));
+        work(self);
+        if let Some((payer, stopwatch)) = stopwatch {
+            payer.add(self.clock.stop(stopwatch));
+        }
+    }
+
+    fn dispatch(&mut self, ctx: &Context<'_>, from: &PeerId, request: Request, then: Continuation) {
         let (node, streams) = (&from.node, &mut self.streams);
         let mut response = Response::from(Outcome::Done);
         match request {
@@ -334,9 +355,9 @@ impl Shard {
 
     /// Gives a response to whoever waits for it: at once in this shard, and else by way of the router.
     pub(super) fn answer(&mut self, ctx: &Context<'_>, to: Continuation, response: Response) {
-        match to.0 {
+        match to.waiter {
             Waiter::Shard(index, awaited) if index == self.index => {
-                self.resume(ctx, awaited, response);
+                self.charge(to.payer, |shard| shard.resume(ctx, awaited, response));
             }
             _ => self
                 .outputs
@@ -345,7 +366,13 @@ impl Shard {
     }
 
     fn request(&mut self, ctx: &Context<'_>, request: PeerRequest<InShard>) {
-        let request = request.map(|awaited| in_shard(self.index, awaited));
+        let request = request.map(|mut awaited| {
+            let payer = match &mut awaited {
+                InShard::Sending(attempt) => attempt.payer.take(),
+                _ => None,
+            };
+            in_shard(self.index, awaited).paid_by(payer)
+        });
         if request.to == self.me.node {
             let then = request.then.unwrap_or(Continuation::NOBODY);
             // Gossip raises the generation if the clock was set back since the last start.
@@ -390,8 +417,9 @@ impl Shard {
             Question::IndexNames { user, .. } => user.into(),
             _ => return self.answer_question(ctx, question, then),
         };
+        let payer = then.payer.clone();
         let waiter = in_shard(self.index, InShard::Question(Box::new((question, then))));
-        self.streams.confirm(ctx, &key, waiter);
+        self.streams.confirm(ctx, &key, waiter.paid_by(payer));
     }
 
     fn answer_question(&mut self, ctx: &Context<'_>, question: Question, then: Continuation) {
@@ -417,6 +445,9 @@ impl Shard {
                         pages::archive_answer(&page, Coverage::Whole)
                     }
                     Ok(ControlFlow::Continue((page, coverage))) => {
+                        if let Some(payer) = &then.payer {
+                            payer.add(Duration::from_micros(work::ARCHIVE_US.into()));
+                        }
                         return self.outputs.push(Output::Archive(ArchiveRequest::Page {
                             page,
                             coverage,
@@ -528,8 +559,14 @@ impl Shard {
 
     /// Carries out a step of a conversation; see [`owner::Owner::take_step`].
     pub(super) fn take_step(&mut self, ctx: &Context<'_>, step: (Step, u64), then: Continuation) {
-        let waiter = |awaited| in_shard(self.index, InShard::Steps(Box::new(awaited)));
-        (self.conversations).take_step(ctx, &mut self.streams, step, then, waiter);
+        let (index, payer) = (self.index, then.payer.clone());
+        self.charge(payer.clone(), |shard| {
+            let waiter =
+                |awaited| in_shard(index, InShard::Steps(Box::new(awaited))).paid_by(payer.clone());
+            shard
+                .conversations
+                .take_step(ctx, &mut shard.streams, step, then, waiter);
+        });
     }
 
     /// See [`owner::Owner::write_indexes`].
@@ -905,5 +942,5 @@ impl Shard {
 
 /// Returns the continuation for someone who waits in the shard with this index.
 pub(super) fn in_shard(index: usize, awaited: InShard) -> Continuation {
-    Continuation(Waiter::Shard(index, awaited))
+    Continuation::new(Waiter::Shard(index, awaited))
 }

@@ -28,14 +28,16 @@ impl UserWork {
         }
     }
 
-    /// Charges work to a user. Returns the time until the user is within the limit again.
-    pub fn charge(&self, user: &UserId, budget: &UserBudget, cost: u32) -> Duration {
-        let now = self.clock.since_start();
-        let pause = budget.charge(&self.rate, cost, now);
+    /// Charges an estimate to a user, along with the time that was measured since the last call.
+    /// Returns the user's debt.
+    pub fn charge(&self, user: &UserId, budget: &UserBudget, estimate_us: u32) -> Duration {
+        let (now, measured_us) = (self.clock.since_start(), budget.measured().take_us());
+        let debt = budget.charge(&self.rate, estimate_us, measured_us, now);
         if user.is_anonymous() {
-            return pause.max(self.anonymous.charge(budget, cost, now));
+            let total_us = estimate_us.saturating_add(measured_us);
+            return debt.max(self.anonymous.charge(budget, total_us, now));
         }
-        pause
+        debt
     }
 
     /// See [`UserBudget::book`].

@@ -1,10 +1,20 @@
 //! The time of a node: the system's, or that of a simulation.
 
+use std::cell::Cell;
 use std::fmt::Debug;
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use super::cpu_time;
 use crate::config::millis;
+use crate::limits::cpu::CpuCounter;
+
+thread_local! {
+    /// The sum of this thread's finished measurements, which enclosing measurements exclude.
+    static MEASURED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+}
 
 /// A source of time.
 pub trait Clock: Debug + Send + Sync {
@@ -17,6 +27,12 @@ pub trait Clock: Debug + Send + Sync {
     /// Returns the wall-clock time in microseconds since the Unix epoch, as exactly as this clock has it.
     fn unix_us(&self) -> u64 {
         self.unix_ms().saturating_mul(1000)
+    }
+
+    /// Returns the CPU time of the calling thread, since any origin. By default work takes no time,
+    /// which keeps simulations deterministic.
+    fn thread_cpu_time(&self) -> Duration {
+        Duration::ZERO
     }
 }
 
@@ -39,6 +55,10 @@ impl Clock for SystemClock {
         since.map_or(0, |elapsed| {
             u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX)
         })
+    }
+
+    fn thread_cpu_time(&self) -> Duration {
+        cpu_time::of_this_thread()
     }
 }
 
@@ -85,5 +105,100 @@ impl NodeClock {
     /// Returns the moment at which [`Self::since_start`] has this value.
     pub fn instant_at(&self, since_start: Duration) -> Instant {
         self.started + since_start.saturating_sub(Self::AT_START)
+    }
+
+    /// Runs `work`, and adds its CPU time to `payer`. Time that a nested call measures is excluded,
+    /// so nothing is charged twice. Blocking and preemption are free.
+    pub fn charge<R>(&self, payer: Option<&CpuCounter>, work: impl FnOnce() -> R) -> R {
+        let Some(payer) = payer else { return work() };
+        let (result, time) = self.measure(work);
+        payer.add(time);
+        result
+    }
+
+    /// Like [`Self::charge`], for each poll of a future. The time between polls is free.
+    pub async fn charge_polls<F: Future>(
+        &self,
+        payer: &CpuCounter,
+        mut work: Pin<&mut F>,
+    ) -> F::Output {
+        poll_fn(|cx| self.charge(Some(payer), || work.as_mut().poll(cx))).await
+    }
+
+    /// Runs `work` without charging it to an enclosing [`Self::charge`].
+    pub fn exempt<R>(&self, work: impl FnOnce() -> R) -> R {
+        self.measure(work).0
+    }
+
+    /// Starts a measurement, for a caller whose work needs to borrow the owner of this clock.
+    pub fn start_stopwatch(&self) -> Stopwatch {
+        Stopwatch {
+            cpu_time: self.source.thread_cpu_time(),
+            measured: MEASURED.get(),
+        }
+    }
+
+    /// Returns the CPU time since `start` that no nested measurement has claimed.
+    pub fn stop(&self, start: Stopwatch) -> Duration {
+        let total = self.source.thread_cpu_time().saturating_sub(start.cpu_time);
+        let own = total.saturating_sub(MEASURED.get().saturating_sub(start.measured));
+        MEASURED.set(MEASURED.get() + own);
+        own
+    }
+
+    /// Runs `work`, and returns its CPU time without that of nested measurements.
+    pub fn measure<R>(&self, work: impl FnOnce() -> R) -> (R, Duration) {
+        let start = self.start_stopwatch();
+        let result = work();
+        (result, self.stop(start))
+    }
+}
+
+/// The start of a measurement of CPU time. It must end on the same thread.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Stopwatch {
+    cpu_time: Duration,
+    measured: Duration,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    thread_local! {
+        static CPU_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    }
+
+    #[derive(Debug)]
+    struct FakeCpu;
+
+    impl Clock for FakeCpu {
+        fn now(&self) -> Instant {
+            Instant::now()
+        }
+
+        fn unix_ms(&self) -> u64 {
+            0
+        }
+
+        fn thread_cpu_time(&self) -> Duration {
+            CPU_TIME.get()
+        }
+    }
+
+    #[test]
+    fn nested_work_is_charged_once_to_its_innermost_payer() {
+        let clock = NodeClock::start(Arc::new(FakeCpu));
+        let compute = |micros| CPU_TIME.set(CPU_TIME.get() + Duration::from_micros(micros));
+        let [outer, inner] = [(); 2].map(|()| CpuCounter::default());
+        clock.charge(Some(&outer), || {
+            compute(1);
+            clock.charge(None, || compute(2));
+            clock.charge(Some(&inner), || {
+                compute(10);
+                clock.exempt(|| compute(100));
+            });
+        });
+        assert_eq!((outer.take_us(), inner.take_us()), (3, 10));
     }
 }

@@ -23,6 +23,7 @@ use self::send_queue::{Item, SendQueues, Ticket};
 pub(crate) use self::send_queue::{SenderHandle, Source};
 use crate::error::Outcome;
 use crate::id::StreamKey;
+use crate::limits::cpu::CpuCounter;
 use crate::limits::overload::InFlight;
 use crate::link::{Answer, Append, Request};
 use crate::partition::PartitionSet;
@@ -38,6 +39,9 @@ pub(crate) trait Sender: SenderHandle {
 
     /// Returns when the node has read the call of a backend. `None` for all other senders.
     fn read_at(&self) -> Option<Duration>;
+
+    /// Returns the counter that pays for this sender's attempts. `None` for a backend.
+    fn payer(&self) -> Option<&CpuCounter>;
 }
 
 /// The stored messages of this node's senders to the streams of one shard, until they have an outcome.
@@ -55,6 +59,8 @@ pub(crate) struct Awaited {
     /// Only an attempt counts towards overload. A message that waits in its send queue says nothing
     /// about the owner: its sender can cause that wait at will, and only its sender suffers it.
     in_flight: InFlight,
+    /// See [`Sender::payer`].
+    pub payer: Option<CpuCounter>,
 }
 
 /// The receipt of messages that one sender has sent together, and that have the same outcome.
@@ -133,6 +139,7 @@ impl<S: Sender> Sending<S> {
             }
             let owner = ctx.owner_of(&append.to);
             let awaited = Awaited {
+                payer: self.queues.sender_of(&ticket).and_then(S::payer).cloned(),
                 ticket,
                 is_owner_here: owner == ctx.me(),
                 in_flight: (ctx.backlog_of)(owner).enter(append.messages.len(), ctx.now),

@@ -364,6 +364,12 @@ impl<S: SenderHandle> SendQueues<S> {
         expired
     }
 
+    /// Returns the sender of the messages in an attempt.
+    pub fn sender_of(&self, ticket: &Ticket) -> Option<&S> {
+        let send_queue = self.by_key.get(&ticket.send_queue)?;
+        send_queue.items.front().map(|item| &item.sender)
+    }
+
     /// Returns true if no message waits.
     pub fn is_empty(&self) -> bool {
         self.by_key.is_empty()

@@ -13,6 +13,10 @@ impl Sender for char {
     fn read_at(&self) -> Option<Duration> {
         None
     }
+
+    fn payer(&self) -> Option<&CpuCounter> {
+        None
+    }
 }
 
 /// Queues messages with these ids for a user of the node `n2`.

@@ -216,7 +216,10 @@ impl BackendService {
             let (sender, found) = oneshot::channel();
             // The caller may have stopped waiting.
             let done = move |clients| _ = sender.send(clients);
-            (self.router).query_presence(Query::Clients(key.clone(), bytes_max, Caller::new(done)));
+            (self.router).query_presence(
+                Query::Clients(key.clone(), bytes_max, Caller::new(done)),
+                None,
+            );
             let time_left = deadline.saturating_duration_since(self.router.now());
             if let Ok(Ok(Some(clients))) = tokio::time::timeout(time_left, found).await {
                 return Ok(clients);

@@ -52,7 +52,7 @@ impl BackendService {
     ) -> Result<Conversations, Refusal> {
         check_limit(query.limit)?;
         let begin = |done| Call::ListRooms(user.clone(), query.into(), None, done);
-        Ok(self.call(LARGE_CALL_WEIGHT, begin).await?.page)
+        self.call(LARGE_CALL_WEIGHT, begin).await
     }
 
     /// Returns the data of a room.
@@ -168,12 +168,14 @@ impl BackendService {
             return Err(Refusal::new(ErrorCode::RateLimited, message));
         };
         let (sender, result) = oneshot::channel();
-        self.router
-            .call_conversations(begin(Caller::new(move |result| {
+        self.router.call_conversations(
+            begin(Caller::new(move |result| {
                 drop(permit);
                 // The caller may have stopped waiting.
                 let _ = sender.send(result);
-            })));
+            })),
+            None,
+        );
         result
             .await
             .unwrap_or_else(|_| Err(ErrorCode::Unknown.into()))

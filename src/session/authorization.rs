@@ -19,7 +19,6 @@ use crate::auth::access::{
     Access, AccessVerdict, Action, Basis, Change, Decision, Lease, Question, Subject,
 };
 use crate::error::{ErrorCode, Refusal};
-use crate::limits::work;
 use crate::protocol::{JoinRoom, Reply};
 use crate::router::MemberStatus;
 use crate::store::{Rights, SendCondition};
@@ -98,7 +97,6 @@ impl ClientSession<'_> {
         let status = status.unwrap_or_default();
         let rights = status.grant().map(|grant| grant.rights);
         let known = subject(rights);
-        (self.usage.work).add(work::of_check(access.patterns(&known)));
         let decision = access.decide_on(basis, &known, action);
         // Whether a membership with these rights would change the verdict.
         let differs = |rights| {
@@ -153,7 +151,6 @@ impl ClientSession<'_> {
                 && let Err(refusal) = permission
                 && !refusal.code.retry()
             {
-                self.usage.work.add(work::ROOM);
                 confirmations.push(async move {
                     if !(may_ask && assumed.is_confirmed(router, session.user()).await) {
                         *refusal = membership_unknown();
@@ -313,15 +310,9 @@ impl ClientSession<'_> {
 
     /// Checks the session's rooms and subscriptions again, and withdraws those that are no longer allowed.
     pub(super) async fn recheck(&mut self, change: Change) {
-        let memberships = self.router().review_memberships(self.session);
-        self.usage.work.add(
-            u32::try_from(memberships)
-                .unwrap_or(u32::MAX)
-                .saturating_mul(work::FRAME),
-        );
+        self.router().review_memberships(self.session);
         for leased in self.session.leased() {
-            let cost = self.context.rights.review(self.session, &leased, change);
-            self.usage.work.add(cost.max(work::FRAME));
+            self.context.rights.review(self.session, &leased, change);
             self.yield_if_due().await;
         }
     }

@@ -13,7 +13,6 @@ use crate::auth::login::{LoginAnswer, SignedClaims, TokenError};
 use crate::config::{Config, UserTrust};
 use crate::error::Refusal;
 use crate::limits::rate::Rate;
-use crate::limits::work;
 use crate::protocol::RequestLimits;
 use crate::router::Router;
 
@@ -45,15 +44,15 @@ pub(crate) trait Backend: Send + Sync {
 pub(crate) trait KeySource: Send + Sync {
     /// Checks the signature of a token. If an identity provider may have its key by now, waits up to a few seconds for a
     /// fetch, unless no key could make the token valid. `now` is in Unix milliseconds.
-    async fn check_signature(&self, token: &str, wanted: &UserTrust, now: u64) -> SignatureCheck;
-}
-
-/// The result of [`KeySource::check_signature`].
-pub(crate) struct SignatureCheck {
+    ///
+    /// # Errors
     /// [`TokenError::KeysUnavailable`] if the key is unknown and cannot be fetched now.
-    pub claims: Result<SignedClaims, TokenError>,
-    /// The time of computing, without that of waiting for keys.
-    pub busy: Duration,
+    async fn check_signature(
+        &self,
+        token: &str,
+        wanted: &UserTrust,
+        now: u64,
+    ) -> Result<SignedClaims, TokenError>;
 }
 
 /// What all sessions of a node share.
@@ -65,8 +64,6 @@ pub(crate) struct SessionContext {
     pub(super) keys: Option<Arc<dyn KeySource>>,
     pub backend: Option<Arc<dyn Backend>>,
     pub(super) message_rate: Rate,
-    /// The work that each session may cause; see [`work`].
-    pub(super) work_rate: Rate,
     /// The start of the clock that the rates use.
     pub(super) started: Instant,
 }
@@ -83,7 +80,6 @@ impl SessionContext {
         let limits = &config.limits;
         Self {
             message_rate: Rate::new(limits.message_rate, limits.message_burst),
-            work_rate: work::rate(limits.message_rate, config.room.per_session_max),
             started: Instant::now(),
             router,
             rights,

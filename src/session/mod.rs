@@ -15,8 +15,8 @@
 //!
 //! Some words that these files use:
 //!
-//! - *Work* is estimated CPU time. It is charged to the session and to its user, and a session that causes too much is not
-//!   read for a while; see [`crate::limits::work`].
+//! - A *turn* is what a session's task does before it yields. A session gets no further turn while
+//!   its user is over the [CPU budget](crate::limits::user_work).
 //! - A *lease* records why a session may be in a room or watch presence, and until when.
 //! - A *slot* is the permission to have a login, a list or a page under way. A node has a limited number.
 //! - A *page* is one part of a long answer, such as history or the members of a room.
@@ -38,9 +38,7 @@ mod state;
 mod throttle;
 mod tokens;
 
-pub(crate) use self::context::{
-    Backend, KeySource, QUESTIONS_OF_USER_MAX, SessionContext, SignatureCheck,
-};
+pub(crate) use self::context::{Backend, KeySource, QUESTIONS_OF_USER_MAX, SessionContext};
 pub(crate) use self::hooks::{Decision, Hooks};
 pub(crate) use self::orders::{AccessCache, Orders};
 pub(crate) use self::relay::{CommandRelay, Commands, RelayError};

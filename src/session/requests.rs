@@ -17,7 +17,7 @@ use crate::auth::access::{Access, Action, Basis, Lease, Leased, Question, Subjec
 use crate::conversations::requests as conversations;
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
-use crate::limits::work;
+use crate::limits::user_work::PAUSE_MIN;
 use crate::presence::Query;
 use crate::protocol::check_qos;
 use crate::protocol::conversation::RoomSelection;
@@ -45,30 +45,31 @@ const MEMBERSHIP_WAIT: Duration = Duration::from_secs(5);
 struct UnsubscribedMeanwhile;
 
 impl ClientSession<'_> {
-    /// Begins to handle what was read from the client.
+    /// Begins to handle what was read from the client. This may pause the session.
     pub fn begin_read(&mut self) {
         self.read_clock();
+        self.usage.turn_resumed_at = self.usage.now;
+        self.pause_if_over_budget();
     }
 
-    /// Passes on the messages and the acknowledgement of this read, and charges its work.
+    /// Passes on the messages and the acknowledgement of this read.
     pub fn end_read(&mut self) {
         self.flush();
         if let Some(position) = self.ack.take() {
             self.router().ack(self.session, position);
         }
-        self.charge_work_and_pause();
         self.pause_after_shedding();
     }
 
-    /// Handles one input, which took `bytes` bytes. If that may take time, returns a future that does it. The caller must
+    /// Handles one input. If that may take time, returns a future that does it. The caller must
     /// finish the future before the next input, and should write to the client meanwhile.
     #[must_use]
-    pub fn handle<'s>(&'s mut self, input: Input<'s>, bytes: usize) -> Option<Waiting<'s>> {
+    pub fn handle<'s>(&'s mut self, input: Input<'s>) -> Option<Waiting<'s>> {
         match input {
-            Input::Request(request) if self.admit(&request, bytes) => {
+            Input::Request(request) if self.admit(&request) => {
                 return self.carry_out(request);
             }
-            Input::Raw(message) if self.admit_raw(bytes) => {
+            Input::Raw(message) if self.admit_raw(message.payload().len()) => {
                 return Some(self.pass_raw(message).boxed());
             }
             // These are over the rate, or refused because of overload, and have their answers. After a refused part of a streamed
@@ -83,11 +84,8 @@ impl ClientSession<'_> {
                 self.router().counters().protocol_errors.add();
                 self.session.outbox().close(close);
             }
-            Input::Invalid(invalid) => self.reject(invalid, bytes),
-            Input::Alive { ack } => {
-                self.usage.work.add(work::PING + work::of_fields(bytes));
-                self.acknowledge(ack);
-            }
+            Input::Invalid(invalid) => self.reject(invalid),
+            Input::Alive { ack } => self.acknowledge(ack),
         }
         None
     }
@@ -160,16 +158,11 @@ impl ClientSession<'_> {
                 async move { self.rooms(&id, selection).await }.boxed()
             }
             Request::Members { id, room, query } => {
-                self.router().call_conversations(conversations::members(
-                    self.session,
-                    &id,
-                    room,
-                    query,
-                ));
+                self.call_conversations(conversations::members(self.session, &id, room, query));
                 return None;
             }
             Request::Read { id, room, position } => {
-                self.router().call_conversations(conversations::mark_read(
+                self.call_conversations(conversations::mark_read(
                     self.session,
                     &id,
                     room,
@@ -309,6 +302,16 @@ impl ClientSession<'_> {
             Some(hooks) => self.call_handler(hooks.on_send(send)).await,
             None => Some(Decision::Pass),
         }
+    }
+
+    fn call_conversations(&self, call: crate::conversations::Call) {
+        self.router()
+            .call_conversations(call, Some(self.session.cpu()));
+    }
+
+    fn query_presence(&self, query: Query) {
+        self.router()
+            .query_presence(query, Some(self.session.cpu()));
     }
 
     /// Remembers an acknowledgement until the end of this read.
@@ -471,7 +474,6 @@ impl ClientSession<'_> {
                     return Ok(());
                 };
                 permission = answer.and(permission);
-                self.usage.work.step(work::ROOM);
                 self.yield_if_due().await;
             }
             let on_basis = |lease: Lease| {
@@ -506,7 +508,6 @@ impl ClientSession<'_> {
         }
         self.recheck_if_changed(rules).await;
         while router.join_next(&mut joining) {
-            self.usage.work.step(work::ROOM);
             self.yield_if_due().await;
         }
         Ok(())
@@ -520,8 +521,7 @@ impl ClientSession<'_> {
         };
         let keys = users.iter().map(StreamKey::from).collect();
         if self.watch(id, keys, leases, subscribe) {
-            self.router()
-                .query_presence(Query::online(self.session, id, users));
+            self.query_presence(Query::online(self.session, id, users));
         }
         self.recheck_if_changed(&rules).await;
     }
@@ -535,7 +535,7 @@ impl ClientSession<'_> {
         }
         let (done, members) = oneshot::channel();
         let done = move |members| _ = done.send(members);
-        router.call_conversations(conversations::members_for_presence(
+        self.call_conversations(conversations::members_for_presence(
             &**session,
             room.clone(),
             done,
@@ -550,8 +550,6 @@ impl ClientSession<'_> {
         {
             let claims = session.claims();
             let subject = Subject::new(session.user(), claims.as_deref());
-            (self.usage.work).add(work::of_check(users.len() * rules.patterns(&subject)));
-            (self.usage.work).add(work::of_presence(users.len(), subscribe));
             users.retain(|user| !rules.hides_user(&subject, user));
         }
         if subscribe == Some(true) {
@@ -575,7 +573,7 @@ impl ClientSession<'_> {
             // A membership that has ended meanwhile has found no subscription to end.
             self.context.rights.review_watched_members(session, &room);
         }
-        router.query_presence(Query::online(session, id, users));
+        self.query_presence(Query::online(session, id, users));
         self.recheck_if_changed(&rules).await;
     }
 
@@ -622,8 +620,7 @@ impl ClientSession<'_> {
             return;
         };
         if self.watch(id, vec![StreamKey::Room(room.clone())], leases, subscribe) {
-            self.router()
-                .query_presence(Query::users(self.session, id, room.clone(), after));
+            self.query_presence(Query::users(self.session, id, room.clone(), after));
         }
         // The right to watch may rest on being in the room. If the session has lost the room or the membership during the
         // check, that loss found no presence subscription to end. So it is checked now.
@@ -644,7 +641,7 @@ impl ClientSession<'_> {
             },
         };
         if self.authorize_all(id, &[action]).await.is_some() {
-            (self.context.router).query_presence(Query::clients(self.session, id, stream, lists));
+            self.query_presence(Query::clients(self.session, id, stream, lists));
         }
     }
 
@@ -698,15 +695,14 @@ impl ClientSession<'_> {
     /// Lists the user's conversations, when the user's rate of work allows that.
     async fn rooms(&mut self, id: &str, selection: RoomSelection) {
         let wait = conversations::book_rooms(&**self.session, &selection);
-        if wait >= work::PAUSE_MIN {
+        if wait >= PAUSE_MIN {
             self.router().counters().reads_put_off.add();
             let turn = tokio::time::sleep(wait);
             if self.wait_unless_revoked(turn).await.is_none() {
                 return;
             }
         }
-        self.router()
-            .call_conversations(conversations::rooms(self.session, id, selection));
+        self.call_conversations(conversations::rooms(self.session, id, selection));
     }
 
     /// Reads a page of a room's history, or of the user's inbox. The user's own inbox needs no right.

@@ -11,7 +11,6 @@ use tokio::sync::{Notify, oneshot};
 use crate::auth::access::{AccessVerdict, Basis, Change, Lease, Leased, Question, Subject};
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, SessionId, StreamKey, UserId};
-use crate::limits::work;
 use crate::protocol::{Event, JoinRoom};
 use crate::router::{JoinAnswer, MemberStatus, Router, Session, SessionConfig};
 use crate::store;
@@ -235,14 +234,15 @@ impl Rights {
         self.update_lease(session, leased, |old| Ok(new.replacing(old, now)));
     }
 
-    /// Checks a lease against the present token and rules. Returns the cost of the check; see [`work`].
-    pub fn review(&self, session: &Arc<Session>, leased: &Leased, change: Change) -> u32 {
-        let mut cost = 0;
+    /// Checks a lease against the present token and rules.
+    pub fn review(&self, session: &Arc<Session>, leased: &Leased, change: Change) {
         let watched = match leased {
             Leased::Presence(StreamKey::Inbox(user)) => Some(user),
             _ => None,
         };
-        let of_rooms = watched.map_or(0, |user| self.review_watched_member(session, user));
+        if let Some(user) = watched {
+            self.review_watched_member(session, user);
+        }
         let is_subscriber =
             matches!(leased, Leased::Presence(StreamKey::Room(room)) if session.is_in(room));
         let room = leased.action(is_subscriber).room();
@@ -267,7 +267,6 @@ impl Rights {
             let (access, claims) = (self.router.config.access.load(), session.claims());
             let subject =
                 Subject::new(session.user(), claims.as_deref()).with_membership(membership);
-            cost = work::of_check(access.patterns(&subject));
             let decision = access.decide_on(lease.basis, &subject, leased.action(is_subscriber));
             match decision.verdict {
                 AccessVerdict::Allowed if decision.rests_on_membership() => {
@@ -276,7 +275,6 @@ impl Rights {
                 AccessVerdict::Allowed => Ok(lease.allowed()),
                 AccessVerdict::AskBackend => Ok(lease.in_doubt(change, self.router.now())),
                 AccessVerdict::Refused => {
-                    cost = cost.saturating_add(work::ROOM);
                     Err(Refusal::new(ErrorCode::NotAllowed, decision.to_string()))
                 }
             }
@@ -287,23 +285,20 @@ impl Rights {
             && status != MemberStatus::NoMember
             && session.member_status(room) == MemberStatus::NoMember
         {
-            cost = cost.saturating_add(self.review(session, leased, change));
+            self.review(session, leased, change);
         }
-        cost.saturating_add(of_rooms)
     }
 
-    /// Stops watching a user as a member of the rooms in which a rule forbids that. Returns the cost of the check.
-    fn review_watched_member(&self, session: &Session, user: &UserId) -> u32 {
+    /// Stops watching a user as a member of the rooms in which a rule forbids that.
+    fn review_watched_member(&self, session: &Session, user: &UserId) {
         let (access, claims) = (self.router.config.access.load(), session.claims());
-        let (subject, mut cost) = (Subject::new(session.user(), claims.as_deref()), 0_u32);
+        let subject = Subject::new(session.user(), claims.as_deref());
         let is_hidden = |room: &RoomName| {
-            cost = cost.saturating_add(work::of_check(2 * access.patterns(&subject)));
             access.is_closed(&subject, room)
                 || access.hides_users(&subject, room)
                 || access.hides_user(&subject, user)
         };
         session.change_subscriptions(|all| all.unwatch_member(user, is_hidden));
-        cost
     }
 
     /// Ends the subscriptions to the members of a room that have lost their right, because the session's user or the watched

@@ -17,7 +17,6 @@ use crate::config::millis;
 use crate::error::CloseCode;
 use crate::id::Quoted;
 use crate::limits::rate::Bucket;
-use crate::limits::work::{self, Work};
 use crate::protocol::{Event, Join, JoinRoom, RequestId};
 use crate::router::{Batches, Router, Session, Slot};
 use crate::store::Position;
@@ -95,7 +94,12 @@ pub(super) struct Usage {
     pub now: Duration,
     /// The value of `now` when the client got its `welcome`.
     pub opened_at: Option<Duration>,
-    pub work: Work,
+    /// When the current turn began, or resumed with another read, on the same clock.
+    pub turn_resumed_at: Duration,
+    /// The time that earlier reads of the current turn took.
+    pub turn_used: Duration,
+    /// Estimated work that is not charged to the user yet, in microseconds.
+    pub uncharged_us: u32,
     /// How much of the message rate is used.
     pub messages: Bucket,
     /// Messages over the rate minus accepted ones, at least 0.
@@ -104,7 +108,7 @@ pub(super) struct Usage {
     pub malformed: u8,
     /// Reading is paused, because too many sends or requests for pages have no answer yet.
     pub has_too_many_unanswered: bool,
-    /// Nothing is read before this time, because the session has caused more work than it may.
+    /// Nothing is read before this time, because the user is over the CPU budget or the node is overloaded.
     pub paused_until: Option<Instant>,
     /// Until this time, rejections that a room's owner would have to confirm are retryable.
     pub skips_owners_until: Duration,
@@ -151,7 +155,6 @@ impl<'a> ClientSession<'a> {
     pub async fn close(&mut self) {
         let (router, outbox) = (self.router(), self.session.outbox());
         self.slot = None;
-        self.charge_user();
         let code = outbox.close_code();
         if code == Some(CloseCode::TooSlow.number()) {
             router.counters().slow_readers.add();
@@ -160,11 +163,12 @@ impl<'a> ClientSession<'a> {
         // All sessions of a user may end at once, each with thousands of rooms, so each yields to other tasks between rooms.
         for room in self.session.all_rooms() {
             router.vacate(self.session, &room);
-            self.usage.work.step(work::ROOM);
-            if self.usage.work.ends_turn() {
-                tokio::task::yield_now().await;
+            if self.ends_turn() {
+                self.yield_turn().await;
             }
         }
+        // The budget is dropped with the user's last session, unless it shows a debt by then.
+        self.charge_user();
         self.context.rights.close_session(self.session);
         if let Some(hooks) = self.hooks.take() {
             if let Some(code) = code {

@@ -1,6 +1,6 @@
-//! The limits of a session. Requests over the message rate are refused. The other limits refuse nothing, but pause
-//! reading: while the session has caused too much [`work`], while too many of its requests have no answer, and while its client
-//! does not read.
+//! The limits of a session. Requests over the message rate are rejected. The other limits only
+//! pause reading: while the user is over the [CPU budget](crate::limits::user_work), while too many
+//! requests have no reply, and while the client does not read.
 
 use std::time::Duration;
 
@@ -9,8 +9,9 @@ use tokio::time::Instant;
 use super::context::SessionContext;
 use super::state::ClientSession;
 use crate::error::{CloseCode, ErrorCode, Refusal};
-use crate::limits::work::{self, Work};
-use crate::protocol::{Event, InvalidRequest, Request};
+use crate::limits::user_work::PAUSE_MIN;
+use crate::limits::work;
+use crate::protocol::{Event, InvalidRequest, Request, SendKind};
 use crate::router::Session;
 use crate::subject::SessionHandle as _;
 
@@ -19,6 +20,8 @@ pub(crate) const BACKPRESSURE_BYTES: usize = 64 * 1024;
 /// A session with this many bytes of sends without a receipt, or 16 requests for pages without an answer, is not read. An
 /// estimate: more than a client needs for full throughput.
 const PENDING_BYTES_MAX: usize = 1024 * 1024;
+/// How long a session's task may run before it yields to other tasks.
+const TURN: Duration = Duration::from_micros(200);
 /// A session is closed after this many malformed messages in a row.
 const MALFORMED_MAX: u8 = 10;
 /// A session with this many failed appends and opening sends that it has not repeated is closed at its next one. The node
@@ -30,8 +33,8 @@ const FAILED_PARTS_MAX: u32 = 2048;
 /// request.
 pub(crate) fn welcome_delay(context: &SessionContext, session: &Session) -> Option<Duration> {
     let router = &context.router;
-    let pause = session.charge(work::SESSION);
-    if pause < work::PAUSE_MIN {
+    let pause = session.charge(work::SESSION_US);
+    if pause < PAUSE_MIN {
         return None;
     }
     router.counters().reads_put_off.add();
@@ -40,11 +43,6 @@ pub(crate) fn welcome_delay(context: &SessionContext, session: &Session) -> Opti
 }
 
 impl ClientSession<'_> {
-    /// Returns the session's account of work, so that the connection can add its own.
-    pub fn work(&mut self) -> &mut Work {
-        &mut self.usage.work
-    }
-
     /// Returns whether reading is paused, for too much work or too many unanswered requests. [`Self::deadline`] has the end of
     /// the first pause. The second ends with an answer, which wakes the task through the outbox.
     pub fn is_paused(&mut self) -> bool {
@@ -71,49 +69,72 @@ impl ClientSession<'_> {
         pending >= self.context.config.limits.pending_sends_max || bytes >= PENDING_BYTES_MAX
     }
 
-    /// Yields to other tasks if this session has used up its turn. Tokio runs all ready tasks and polls all sockets
-    /// before it returns to a task that yields.
+    /// Charges a read from the socket, including the decoding of its frames, and counts it in the turn.
+    pub fn charge_read(&mut self, cpu_time: Duration) {
+        self.session.cpu().add(cpu_time);
+        self.usage.turn_used += cpu_time;
+    }
+
+    /// Yields to other tasks if this session has used up its turn, and then checks the budget.
     pub async fn yield_if_due(&mut self) {
-        if self.usage.work.ends_turn() {
+        if self.ends_turn() {
             self.flush();
-            tokio::task::yield_now().await;
+            self.yield_turn().await;
+            self.pause_if_over_budget();
         }
     }
 
-    /// Charges the work so far to the user, without a pause.
-    pub fn charge_user(&mut self) {
-        let cost = self.usage.work.take_owed_by_user();
-        self.session.charge(cost);
+    /// Returns whether the session has used up its turn. This goes by elapsed time, since that is
+    /// what other tasks wait for.
+    pub(super) fn ends_turn(&mut self) -> bool {
+        let (now, usage) = (self.context.started.elapsed(), &mut self.usage);
+        usage.turn_used += now.saturating_sub(usage.turn_resumed_at);
+        usage.turn_resumed_at = now;
+        usage.turn_used >= TURN
     }
 
-    /// Charges the work so far, and pauses reading if the session or its user has caused more than it may.
-    pub fn charge_work_and_pause(&mut self) {
-        let (router, usage) = (self.router(), &mut self.usage);
-        let of_user = self.session.charge(usage.work.take_owed_by_user());
-        let of_user = Some(of_user).filter(|pause| *pause >= work::PAUSE_MIN);
-        let of_session = usage.work.pause(&self.context.work_rate, usage.now);
-        if let Some(pause) = of_session.max(of_user) {
-            (router.counters().reads_put_off).add_many(u64::from(usage.paused_until.is_none()));
-            usage.paused_until = Some(Instant::now() + pause);
+    /// Tokio runs all ready tasks and polls all sockets before it returns to a task that yields.
+    pub(super) async fn yield_turn(&mut self) {
+        tokio::task::yield_now().await;
+        self.usage.turn_used = Duration::ZERO;
+        self.usage.turn_resumed_at = self.context.started.elapsed();
+    }
+
+    /// Charges the work so far to the user. Returns the user's debt.
+    pub(super) fn charge_user(&mut self) -> Duration {
+        let estimate_us = std::mem::take(&mut self.usage.uncharged_us);
+        self.session.charge(estimate_us)
+    }
+
+    /// Pauses reading until the session's next turn if its user is in debt.
+    pub(super) fn pause_if_over_budget(&mut self) {
+        let debt = self.charge_user();
+        if debt >= PAUSE_MIN && self.usage.paused_until.is_none() {
+            let router = self.router();
+            let wait = self
+                .session
+                .budget()
+                .queue_for_turn(debt, router.since_start());
+            router.counters().reads_put_off.add();
+            self.usage.paused_until = Some(Instant::now() + wait);
         }
     }
 
-    /// Counts a request that took `bytes` bytes. Returns false if it exceeds the rate; then the client has its answer.
-    pub(super) fn admit(&mut self, request: &Request<'_>, bytes: usize) -> bool {
-        let body_bytes = request.body().map_or(0, str::len);
+    fn add_estimate(&mut self, estimate_us: u32) {
+        self.usage.uncharged_us = self.usage.uncharged_us.saturating_add(estimate_us);
+    }
+
+    /// Counts a request. Returns false if it is rejected; then the client has its reply.
+    pub(super) fn admit(&mut self, request: &Request<'_>) -> bool {
         self.usage.malformed = 0;
-        self.usage.work.step(work::of_message(bytes));
-        (self.usage.work).add(work::of_fields(bytes.saturating_sub(body_bytes)));
-        if matches!(request, Request::Send(send) if send.meta.kind.is_part_of_text()) {
-            let failed = self.session.failed_parts();
-            if failed >= FAILED_PARTS_MAX {
-                self.close_over_rate();
-                return false;
-            }
-            self.usage.work.owe_as_user(work::of_failed_parts(failed));
+        if matches!(request, Request::Send(send) if send.meta.kind.is_part_of_text())
+            && self.session.failed_parts() >= FAILED_PARTS_MAX
+        {
+            self.close_over_rate();
+            return false;
         }
         if !request.is_free() {
-            self.usage.work.owe_as_user(work::of_message(body_bytes));
+            self.add_estimate(work::of_message(request.body().map_or(0, str::len)));
             if !self.take_from_rate() {
                 match request {
                     Request::Send(send) => self.session.fail_send(send, over_rate()),
@@ -125,19 +146,14 @@ impl ClientSession<'_> {
         if matches!(request, Request::Send(send) if self.shed(send)) {
             return false;
         }
-        self.usage.work.owe(work::of_request(request));
-        self.usage.work.step(work::of_signature(request));
-        if self.context.config.postgres.archive {
-            self.usage.work.owe_as_user(work::of_lookup(request));
+        if self.context.config.postgres.archive && may_look_up(request) {
+            self.add_estimate(work::LOOKUP_US);
         }
         true
     }
 
-    /// Counts an invalid request that took `bytes` bytes, and answers it.
-    pub(super) fn reject(&mut self, invalid: InvalidRequest, bytes: usize) {
-        self.usage.work.step(work::of_message(bytes));
-        self.usage.work.add(work::of_fields(bytes));
-        self.usage.work.owe_as_user(work::MESSAGE);
+    /// Counts an invalid request, and replies to it.
+    pub(super) fn reject(&mut self, invalid: InvalidRequest) {
         let refusal = if self.take_from_rate() {
             invalid.refusal
         } else {
@@ -162,8 +178,7 @@ impl ClientSession<'_> {
     /// Counts a message of `bytes` bytes in the program's own protocol. That protocol has no answer for a refused message,
     /// so a client over the rate is closed at once. Returns false then.
     pub(super) fn admit_raw(&mut self, bytes: usize) -> bool {
-        self.usage.work.step(work::of_message(bytes));
-        self.usage.work.owe_as_user(work::of_message(bytes));
+        self.add_estimate(work::of_message(bytes));
         let passes = self.take_from_rate();
         if !passes {
             self.close_over_rate();
@@ -201,6 +216,18 @@ impl ClientSession<'_> {
             None => _ = self.session.push(Event::Error(refusal)),
         }
     }
+}
+
+/// Returns whether the target of a request may have to be looked up in the archive. Only the owner
+/// knows for sure.
+fn may_look_up(request: &Request<'_>) -> bool {
+    let Request::Send(send) = request else {
+        return false;
+    };
+    matches!(
+        send.meta.kind,
+        SendKind::Edit { .. } | SendKind::Delete { .. } | SendKind::React { .. }
+    )
 }
 
 fn over_rate() -> Refusal {

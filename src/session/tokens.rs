@@ -9,7 +9,6 @@ use crate::auth::login::{
 };
 use crate::error::{ErrorCode, Refusal};
 use crate::id::RoomName;
-use crate::limits::work;
 use crate::protocol::presence::JoinPresence;
 use crate::protocol::{JoinRoom, Reply};
 use crate::subject::SessionHandle as _;
@@ -28,7 +27,7 @@ pub(super) struct RoomToken {
 }
 
 impl ClientSession<'_> {
-    /// Checks the signature of a token, and charges the work. Returns `None` if the session ends while it waits for the key.
+    /// Checks the signature of a token. Returns `None` if the session ends while it waits for the key.
     async fn check_signature(
         &mut self,
         keys: &dyn KeySource,
@@ -36,11 +35,11 @@ impl ClientSession<'_> {
     ) -> Option<Result<SignedClaims, TokenError>> {
         let (router, context) = (self.router(), self.context);
         let check = keys.check_signature(token.reveal(), &context.config.users, router.unix_ms());
-        let check = self.wait_unless_revoked(check).await?;
-        self.usage.work.add(work::of_slow_signature(check.busy));
-        let is_deferred = matches!(check.claims, Err(TokenError::KeysUnavailable));
-        (router.counters().tokens_deferred).add_many(is_deferred.into());
-        Some(check.claims)
+        let claims = self.wait_unless_revoked(check).await?;
+        if matches!(claims, Err(TokenError::KeysUnavailable)) {
+            router.counters().tokens_deferred.add();
+        }
+        Some(claims)
     }
 
     /// Replaces the session's token, and applies its claims to what the session has. If the new token is invalid, the
@@ -61,9 +60,7 @@ impl ClientSession<'_> {
             return session.send_reply(*refused);
         }
         if session.info() != info {
-            self.usage
-                .work
-                .owe(work::of_rooms(router.renew_session_info(session)));
+            router.renew_session_info(session);
         }
         self.warn_at = Some(tokio::time::Instant::now());
         self.context.rights.check_token(session);

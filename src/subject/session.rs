@@ -108,20 +108,21 @@ pub trait SessionHandle: Debug + Send + Sync + 'static {
     /// Lets the inbox add one delivery even to a full outbox, so that rooms which catch up cannot starve it.
     fn let_inbox_go_next(&self);
 
-    // The work that the user causes, in the units of `limits::work`.
+    // The user's CPU budget, in microseconds; see `limits::user_work`.
 
     /// Returns the budget that the user's sessions share.
     fn budget(&self) -> &UserBudget;
-    /// Charges work. Returns the time until the user is within its limit again.
-    fn charge(&self, cost: u32) -> Duration;
+    /// Charges an estimate. Returns the time until the user is within the budget again.
+    fn charge(&self, estimate_us: u32) -> Duration;
     /// Books large work; see `UserBudget::book`.
-    fn book(&self, cost: u32, wait_max: Duration) -> Option<Duration>;
-    /// Counts a requested page until [`Self::end_page`]. Its size is not known yet, so the user is charged an estimate.
-    /// Otherwise a user could request hundreds of pages before the first one counts. Returns the part that was charged.
+    fn book(&self, estimate_us: u32, wait_max: Duration) -> Option<Duration>;
+    /// Counts a requested page until [`Self::end_page`], and reserves an estimate of its cost.
+    /// Otherwise a user could request hundreds of pages before the first one is measured. Returns
+    /// the amount that was reserved.
     #[must_use]
-    fn begin_page(&self, estimate: u32) -> u32;
-    /// Replaces what [`Self::begin_page`] has charged with the cost of the page.
-    fn end_page(&self, charged: u32, cost: u32);
+    fn begin_page(&self, estimate_us: u32) -> u32;
+    /// Releases what [`Self::begin_page`] has reserved.
+    fn end_page(&self, reserved_us: u32);
 
     // The rooms of the session.
 
@@ -215,38 +216,38 @@ pub trait SessionHandle: Debug + Send + Sync + 'static {
 pub(crate) struct OpenRequest<S> {
     pub session: Arc<S>,
     pub id: RequestId,
-    charged: u32,
+    reserved_us: u32,
 }
 
 impl<S: SessionHandle> OpenRequest<S> {
-    /// Charges the user an `estimate` of the work.
-    pub fn begin(session: &Arc<S>, id: &str, estimate: u32) -> Self {
+    /// Reserves an estimate of the work until the request ends. By then it has been measured.
+    pub fn begin(session: &Arc<S>, id: &str, estimate_us: u32) -> Self {
         Self {
-            charged: session.begin_page(estimate),
+            reserved_us: session.begin_page(estimate_us),
             session: Arc::clone(session),
             id: RequestId::new(id),
         }
     }
 
-    /// Queues the page, and charges its real `cost`.
-    pub fn answer(self, page: Reply, cost: u32) {
+    /// Queues the page.
+    pub fn answer(self, page: Reply) {
         self.session.push_paced(page.into());
-        self.end(cost);
+        self.end();
     }
 
-    /// Queues an error, and charges the work that was done in vain.
-    pub fn fail(self, refusal: Refusal, cost: u32) {
+    /// Queues an error.
+    pub fn fail(self, refusal: Refusal) {
         self.session.fail(&self.id, refusal);
-        self.end(cost);
+        self.end();
     }
 
     /// Tells the client that another node did not answer.
     pub fn unanswered(self, message: &'static str) {
-        self.fail(Refusal::new(ErrorCode::Unreachable, message), 0);
+        self.fail(Refusal::new(ErrorCode::Unreachable, message));
     }
 
     /// Ends a request whose reply is queued already.
-    pub fn end(self, cost: u32) {
-        self.session.end_page(self.charged, cost);
+    pub fn end(self) {
+        self.session.end_page(self.reserved_us);
     }
 }

@@ -312,7 +312,7 @@ impl SessionHandle for TestSession {
     fn begin_page(&self, estimate: u32) -> u32 {
         estimate
     }
-    fn end_page(&self, _: u32, _: u32) {}
+    fn end_page(&self, _: u32) {}
     fn subscriptions<T>(&self, read: impl FnOnce(&Subscriptions) -> T) -> T {
         read(&locked(&self.subscriptions))
     }

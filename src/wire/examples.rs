@@ -866,6 +866,7 @@ fn requests_of_users() -> Vec<(&'static str, Request)> {
 /// Returns named replies, with every outcome and every kind of answer at least once.
 pub fn replies() -> Vec<(&'static str, Reply)> {
     let reply = |outcome, answer| Reply {
+        cpu_us: 0,
         seq: 300,
         outcome,
         answer,

@@ -873,6 +873,7 @@ impl Wire for Reply {
             seq: self.seq,
             outcome: self.outcome.into_proto(),
             answer: Some(self.answer.into_proto()),
+            cpu_us: self.cpu_us,
         }
     }
 
@@ -881,6 +882,7 @@ impl Wire for Reply {
             seq: number(proto.seq)?,
             outcome: Outcome::from_proto(proto.outcome)?,
             answer: Answer::from_proto(proto.answer.ok_or(WireError::UnknownKind("answer"))?)?,
+            cpu_us: proto.cpu_us,
         })
     }
 }

@@ -653,6 +653,7 @@ proptest! {
 #[test]
 fn an_empty_reply_is_refused() {
     let reply = Reply {
+        cpu_us: 0,
         seq: 7,
         outcome: Outcome::Done,
         answer: Answer::None,

@@ -299,12 +299,6 @@ impl Access {
         };
         known.iter().any(|known| known == namespace)
     }
-
-    /// Returns the maximum number of patterns that a check compares, which is its cost.
-    pub fn patterns(&self, subject: &Subject<'_>) -> usize {
-        let of_token = |claims: &SessionClaims| claims.rooms.valid.len() + claims.users.valid.len();
-        self.rules.room.len() + self.rules.user.len() + subject.claims.map_or(0, of_token)
-    }
 }
 
 impl Decision<'_> {

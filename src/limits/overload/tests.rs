@@ -49,7 +49,7 @@ impl Stage {
     }
 
     fn offer(&mut self, sender: usize) {
-        let recent_work = self.senders[sender].add(work::MESSAGE, self.now);
+        let recent_work = self.senders[sender].add(work::MESSAGE_US, self.now);
         if self.now < self.refused_until[sender] {
             self.seen.refused += 1;
         } else if self.backlog.has_room(self.typical.share_of(recent_work)) {

@@ -44,8 +44,4 @@ impl ClientProtocol for JsonProtocol {
         out.extend(Some(encode(outgoing)).filter(|frames| !frames.is_empty()));
         Ok(())
     }
-
-    fn is_encoding_prepaid(&self) -> bool {
-        true
-    }
 }

@@ -71,6 +71,7 @@ fn messages_sent_in_one_go_travel_together_in_order() {
     router.link_reply(
         &link,
         Reply {
+            cpu_us: 0,
             seq: *seq,
             outcome,
             answer,

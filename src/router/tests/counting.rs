@@ -162,6 +162,7 @@ fn a_full_window_is_counted_once_until_the_next_answer() {
         assert_eq!(full(), 1);
     }
     let answer = |seq| Reply {
+        cpu_us: 0,
         seq,
         outcome: Outcome::Done,
         answer: Answer::None,
@@ -205,6 +206,7 @@ fn histograms_record_durations_by_path() {
         router.link_reply(
             &link,
             Reply {
+                cpu_us: 0,
                 seq,
                 outcome,
                 answer,

@@ -179,7 +179,7 @@ impl Chat {
         // Dropping it would close the session.
         let mut client = ManuallyDrop::new(ClientSession::new(&context, session, None));
         client.begin_read();
-        if let Some(mut rest) = client.handle(Input::Request(request), text.len()) {
+        if let Some(mut rest) = client.handle(Input::Request(request)) {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_time()
                 .start_paused(true)
@@ -1018,17 +1018,20 @@ fn a_list_names_the_rooms_of_an_owner_that_does_not_answer_and_has_the_others() 
         }
         let (done, mut listed) = oneshot::channel();
         let caller = Caller::new(|listed| _ = done.send(listed));
-        node.call_conversations(Call::ListRooms(
-            chat.user.clone(),
-            RoomsQuery::default().into(),
+        node.call_conversations(
+            Call::ListRooms(
+                chat.user.clone(),
+                RoomsQuery::default().into(),
+                None,
+                caller,
+            ),
             None,
-            caller,
-        ));
+        );
         chat.pair.run(4 * SECOND);
         // A failover would have ended by now.
         assert_eq!(listed.is_empty(), is_silent);
         chat.pair.run(2 * SECOND);
-        let page = listed.try_recv().unwrap().unwrap().page;
+        let page = listed.try_recv().unwrap().unwrap();
         assert_eq!((page.rooms.len(), page.unavailable), (rooms, unavailable));
         assert_eq!(page.unread, u64::from(chat.sent));
     }
@@ -1096,16 +1099,16 @@ fn the_sessions_of_a_member_enter_their_rooms_at_the_rate_of_its_work_and_before
 
     let is_refused = |session: &&Arc<Session>| session.outbox().close_code() == Some(1013);
     let refused = sessions.iter().filter(is_refused).count();
-    assert!((30..40).contains(&refused), "{refused}");
+    assert!((5..12).contains(&refused), "{refused}");
     assert_eq!(node.counters().sessions_over_limit.get(), refused as u64);
 
     for seconds in 1..=2 {
         chat.pair.run(SECOND);
-        // 6,000 rooms at once, and 8,000 a second.
+        // 20,000 rooms at once, and 10,000 a second.
         let entered = node
             .stats()
             .member_listener_count()
-            .abs_diff(6000 + seconds * 8000);
+            .abs_diff(20_000 + seconds * 10_000);
         assert!(
             entered <= 2 * ROOMS,
             "{}",

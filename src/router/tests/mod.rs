@@ -3,6 +3,7 @@
 mod batches;
 mod cleanup;
 mod counting;
+mod cpu;
 mod fan_out;
 mod followers;
 mod idle;
@@ -55,6 +56,9 @@ thread_local! {
     /// Runs when this thread reads a wall clock next, as the router does when it has taken a shard's lock. It stands for
     /// another thread that gets its turn just then.
     static INTERRUPTION: Cell<Option<Box<dyn FnOnce()>>> = const { Cell::new(None) };
+    /// The CPU time of this thread, and how much each reading adds to it.
+    static CPU_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    pub(crate) static CPU_PER_READING: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
 impl ManualClock {
@@ -81,6 +85,10 @@ impl Clock for ManualClock {
             interruption();
         }
         *locked(&self.2)
+    }
+
+    fn thread_cpu_time(&self) -> Duration {
+        CPU_TIME.replace(CPU_TIME.get() + CPU_PER_READING.get())
     }
 }
 

@@ -61,7 +61,7 @@ fn a_new_owner_reports_no_user_as_offline_before_it_knows_all_sessions() {
     let user = user_of(&router);
     let reply_to = session(&router, &user);
     reply_to.outbox().open(None);
-    router.query_presence(Query::online(&reply_to, "p", vec![user.clone()]));
+    router.query_presence(Query::online(&reply_to, "p", vec![user.clone()]), None);
     let answer = written(&reply_to);
     assert!(answer.contains(r#""code":"unreachable""#), "{answer}");
     let sessions = ask_self(&router, Request::Ask(Question::Sessions(user.clone()))).try_recv();
@@ -334,6 +334,7 @@ fn a_failed_fetch_is_repeated_at_the_next_tick_not_after_another_fetch() {
             router.link_reply(
                 link,
                 Reply {
+                    cpu_us: 0,
                     seq,
                     outcome,
                     answer,
@@ -348,6 +349,7 @@ fn a_failed_fetch_is_repeated_at_the_next_tick_not_after_another_fetch() {
     router.link_reply(
         link,
         Reply {
+            cpu_us: 0,
             seq: fetches[0],
             outcome: Outcome::Busy,
             answer: Answer::None,
@@ -363,6 +365,7 @@ fn a_failed_fetch_is_repeated_at_the_next_tick_not_after_another_fetch() {
     router.link_reply(
         link,
         Reply {
+            cpu_us: 0,
             seq: fetches[1],
             outcome: Outcome::Done,
             answer: Answer::History(Box::new(page)),
@@ -398,6 +401,7 @@ fn missed_requests_are_kept_until_a_returned_node_has_answered_all_of_them() {
             router.link_reply(
                 link,
                 Reply {
+                    cpu_us: 0,
                     seq,
                     outcome,
                     answer,

@@ -243,22 +243,22 @@ fn a_user_who_has_caused_too_much_work_catches_up_later() {
 }
 
 #[test]
-fn pages_are_charged_to_the_user_by_their_size_across_reconnects() {
+fn the_measured_time_of_a_page_is_charged_to_the_user_across_reconnects() {
     let node = Node::new();
-    node.send(10, &Recipient::from(&lobby()), Qos::AtLeastOnce);
     let user = UserId::new("busy").unwrap();
-    let debt_after_pages_of = |room: RoomName| {
+    let debt_after_pages = |cpu_time| {
+        super::CPU_PER_READING.set(cpu_time);
         let mut debt = Duration::ZERO;
         for _ in 0..300 {
             let busy = session(&node.router, &user);
-            (node.router).history(&busy, "h", Some(room.clone()), Page::default(), None);
+            (node.router).history(&busy, "h", Some(lobby()), Page::default(), None);
             debt = busy.charge(0);
             node.router.close(&busy);
         }
         debt
     };
-    assert!(debt_after_pages_of(RoomName::new("empty").unwrap()).is_zero());
-    assert!(!debt_after_pages_of(lobby()).is_zero());
+    assert!(debt_after_pages(Duration::from_micros(1)).is_zero());
+    assert!(!debt_after_pages(Duration::from_millis(1)).is_zero());
 }
 
 fn messages(replies: &[Value]) -> usize {

@@ -47,7 +47,7 @@ fn transient_messages_presence_and_redirects_work_with_an_old_map_or_none() {
             let recipient = Recipient::Stream((&pair.users[to]).into());
             nodes[from].send(&sessions[from], &message("m", recipient, Qos::AtMostOnce));
             let users = vec![pair.users[to].clone()];
-            nodes[from].query_presence(Query::online(&sessions[from], "p", users));
+            nodes[from].query_presence(Query::online(&sessions[from], "p", users), None);
         }
         pair.run(SECOND);
         for (session, other) in sessions.iter().zip([1, 0]) {

@@ -40,20 +40,16 @@ impl Asked {
         let (done, members) = oneshot::channel();
         let (after, limit) = (None, 10);
         let caller = Caller::new(move |page| _ = done.send(Result::is_ok(&page)));
-        node.call_conversations(Call::ListMembers(
-            room,
-            MembersQuery { after, limit },
+        node.call_conversations(
+            Call::ListMembers(room, MembersQuery { after, limit }, None, caller),
             None,
-            caller,
-        ));
+        );
         let (done, rooms) = oneshot::channel();
         let caller = Caller::new(move |page| _ = done.send(Result::is_ok(&page)));
-        node.call_conversations(Call::ListRooms(
-            user.clone(),
-            RoomsQuery::default().into(),
+        node.call_conversations(
+            Call::ListRooms(user.clone(), RoomsQuery::default().into(), None, caller),
             None,
-            caller,
-        ));
+        );
         let lists = [("members", members), ("rooms", rooms)];
         Self { session, lists }
     }

@@ -127,7 +127,7 @@ fn an_erasure_that_was_called_before_a_standstill_is_not_sent_after_it() {
         let (mut pair, room) = pair_with_room();
         let (done, result) = mpsc::channel();
         let caller = Caller::new(move |erased: Result<_, _>| done.send(erased.is_ok()).unwrap());
-        pair.nodes[0].call_conversations(Call::EraseRoom(room, None, caller));
+        pair.nodes[0].call_conversations(Call::EraseRoom(room, None, caller), None);
         stand_still(&pair.clock, pause);
         run(&mut pair, 3 * SECOND);
         assert_eq!(result.try_recv(), Ok(is_erased));

@@ -16,7 +16,7 @@ use crate::map::fixture;
 use crate::protocol::{Qos, Recipient};
 use crate::router::TICK;
 use crate::router::continuation::Continuation;
-use crate::router::{ReplyQueue, ReplyTo, Router, Session};
+use crate::router::{ReplyQueue, Router, Session};
 use crate::runtime::clock::Clock as _;
 use crate::service::Readiness;
 use crate::store::SendCondition;
@@ -47,6 +47,8 @@ pub(super) struct Pair {
     pub is_first_stale: bool,
     /// Latency in each direction, in steps.
     pub latency: u64,
+    /// The CPU time that each measurement takes while the second node handles a parcel.
+    pub cpu_of_second: Duration,
     steps: u64,
     pub sender: Arc<Session>,
     /// Users of the first node who have no message yet.
@@ -96,6 +98,7 @@ impl Pair {
             refuses: |_| false,
             is_first_stale: false,
             latency: 15,
+            cpu_of_second: Duration::ZERO,
             steps: 0,
             users,
         }
@@ -131,11 +134,12 @@ impl Pair {
                 }
                 let node = &self.nodes[place];
                 let peer = link(node);
+                super::CPU_PER_READING.set([Duration::ZERO, self.cpu_of_second][place]);
                 match parcel {
                     Parcel::Request(_, request) if (self.drops)(&request) => {}
                     Parcel::Request(seq, request) if (self.refuses)(&request) => {
-                        ReplyTo::Peer(Arc::clone(&self.replies[place]), seq)
-                            .answer(Outcome::Busy.into());
+                        self.replies[place]
+                            .push(Reply::new(seq, Outcome::Busy, Answer::None), None);
                     }
                     Parcel::Request(seq, request) => {
                         let batch = [(seq, request)];
@@ -143,6 +147,7 @@ impl Pair {
                     }
                     Parcel::Reply(reply) => node.link_reply(&peer, reply),
                 }
+                super::CPU_PER_READING.take();
             }
         }
     }
@@ -285,6 +290,7 @@ fn the_sender_of_a_link_is_woken_by_a_request_and_when_the_window_opens() {
     node.link_reply(
         &link,
         Reply {
+            cpu_us: 0,
             seq,
             outcome,
             answer,

@@ -165,12 +165,10 @@ fn replays_lists_and_sends_of_members_fail_at_once_while_their_partitions_wait()
     let caller = Caller::new(|page: Result<_, Refusal>| {
         _ = done.send(page.err().map(|refusal| refusal.code));
     });
-    (node.router).call_conversations(Call::ListRooms(
-        user("bob"),
-        RoomsQuery::default().into(),
+    (node.router).call_conversations(
+        Call::ListRooms(user("bob"), RoomsQuery::default().into(), None, caller),
         None,
-        caller,
-    ));
+    );
     node.router.tick();
     assert_eq!(fields(&bob, "/error/code"), ["unreachable"; 2]);
     assert_eq!(listed.try_recv(), Ok(Some(ErrorCode::Unreachable)));

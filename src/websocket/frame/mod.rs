@@ -43,9 +43,6 @@ pub struct Decoder {
     frame: Option<Frame>,
     /// The unfinished data message, between two of its fragments. Control frames may arrive there.
     data: Option<PartialMessage>,
-    /// Number of frames that have begun. The caller resets it when it charges their
-    /// cost, because one event may consist of thousands.
-    pub frames: u32,
 }
 
 #[derive(Debug)]
@@ -238,7 +235,6 @@ impl Decoder {
             mask,
             fin,
         });
-        self.frames = self.frames.saturating_add(1);
         Ok(())
     }
 }

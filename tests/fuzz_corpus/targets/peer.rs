@@ -259,13 +259,13 @@ impl Node {
             }
             Asked::Rooms { id, query } => self
                 .router
-                .call_conversations(requests::rooms(session, &id, query)),
+                .call_conversations(requests::rooms(session, &id, query), None),
             Asked::Members { id, room, query } => self
                 .router
-                .call_conversations(requests::members(session, &id, room, query)),
+                .call_conversations(requests::members(session, &id, room, query), None),
             Asked::Read { id, room, position } => {
                 self.router
-                    .call_conversations(requests::mark_read(session, &id, room, position));
+                    .call_conversations(requests::mark_read(session, &id, room, position), None);
             }
             Asked::Leave { room, .. } => _ = self.router.leave(session, &room),
             Asked::Presence {
@@ -276,7 +276,7 @@ impl Node {
                 let keys: Vec<_> = users.iter().map(StreamKey::from).collect();
                 let _ = self.router.watch(session, &keys, subscribe == Some(true));
                 self.router
-                    .query_presence(Query::online(session, &id, users));
+                    .query_presence(Query::online(session, &id, users), None);
             }
             Asked::RoomPresence {
                 id,
@@ -287,11 +287,11 @@ impl Node {
                 let key = StreamKey::Room(room.clone());
                 let _ = self.router.watch(session, &[key], subscribe == Some(true));
                 self.router
-                    .query_presence(Query::users(session, &id, room, after));
+                    .query_presence(Query::users(session, &id, room, after), None);
             }
             Asked::MembersPresence { room, .. } => {
                 let call = requests::members_for_presence(&**session, room, |_| ());
-                self.router.call_conversations(call);
+                self.router.call_conversations(call, None);
             }
             // Without authentication there are no tokens, and there is no backend for calls. JSON has no `Clients`.
             Asked::Ping { .. }

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::support::{Client, Cluster, Node, PATIENCE, frames, promised, wait_until};
+use super::RATE;
+use crate::support::{Client, Cluster, Node, PATIENCE, Signal, frames, promised, wait_until};
 
 /// Returns a `join` of this many rooms.
 fn join(id: &str, rooms: usize) -> String {
@@ -49,10 +50,10 @@ impl Drop for Flood {
     }
 }
 
-/// Asserts that other sessions are served in time during floods, and that the floods are slowed down.
+/// Asserts that other sessions are served in time during floods, and that the floods stay within
+/// their user's CPU budget.
 fn assert_others_are_served(bytes: &[u8], pause: Duration) {
-    // The limit for work depends on the message rate. It must be low enough for a debug build to exceed it.
-    let cluster = Cluster::of(1, &["--message-rate", "10"]);
+    let cluster = Cluster::of(1, &RATE);
     let node = &cluster.nodes[0];
     let (mut anna, _) = Client::welcomed(&node.url("anna"));
     let (mut ben, _) = Client::welcomed(&node.url("ben"));
@@ -61,6 +62,14 @@ fn assert_others_are_served(bytes: &[u8], pause: Duration) {
         .collect();
     let slowed = || node.metric("ringpost_reads_put_off_total") > 0;
     wait_until(PATIENCE, "the floods are slowed down", slowed);
+    // Scheduling and timers are not charged, so the node uses somewhat more than the budget.
+    let (start, cpu_before) = (Instant::now(), node.cpu_time());
+    thread::sleep(Duration::from_secs(2));
+    let load = node
+        .cpu_time()
+        .saturating_sub(cpu_before)
+        .div_duration_f64(start.elapsed());
+    assert!(load < 0.25, "{load:.2} of a core");
     let mut took: Vec<_> = (0..50)
         .map(|n| {
             let sent = Instant::now();
@@ -92,45 +101,110 @@ fn others_are_served_while_a_user_sends_fragments_without_pause() {
     assert_others_are_served(&ping, Duration::ZERO);
 }
 
+/// Returns an object with about 60 KB of short fields, which is slow to parse, after `first` fields.
+fn many_fields(first: &str) -> String {
+    let fields: Vec<_> = (0..6000)
+        .map(|number| format!(r#""f{number}":0"#))
+        .collect();
+    format!("{{{first},{}}}", fields.join(","))
+}
+
+fn text_frame(text: &str) -> Vec<u8> {
+    frames::encode(true, frames::TEXT, text.as_bytes())
+}
+
 #[test]
-fn long_lists_of_rooms_are_joined_slowly_and_do_not_count_towards_the_message_rate() {
-    let flags = [
-        "--message-rate",
-        "100",
-        "--message-burst",
-        "20",
-        "--heartbeat-interval",
-        "1s",
-        "--heartbeat-timeout",
-        "500ms",
-    ];
-    let cluster = Cluster::of(1, &flags);
+fn others_are_served_while_a_user_sends_large_pings() {
+    let ping = many_fields(r#""type":"ping""#);
+    assert_others_are_served(&text_frame(&ping), Duration::ZERO);
+}
+
+#[test]
+fn others_are_served_while_a_user_sends_large_requests_that_are_rejected() {
+    let unknown = many_fields(r#""type":"unknown","id":"x""#);
+    assert_others_are_served(&text_frame(&unknown), Duration::from_millis(5));
+}
+
+#[test]
+fn others_are_served_while_a_user_floods_control_frames() {
+    let pongs = frames::encode(true, frames::PONG, b"").repeat(10_000);
+    assert_others_are_served(&pongs, Duration::ZERO);
+}
+
+#[test]
+fn a_user_over_the_budget_is_delayed_but_neither_rejected_nor_taken_for_dead() {
+    let heartbeat = ["--heartbeat-interval", "1s", "--heartbeat-timeout", "500ms"];
+    let cluster = Cluster::reserve(1).with(&RATE).with(&heartbeat).started();
     let node = &cluster.nodes[0];
+    let _flood = Flood::new(node, "anna", text_frame(&join("j", 1000)), Duration::ZERO);
     let (mut anna, _) = Client::welcomed(&node.url("anna"));
     let start = Instant::now();
-    for n in 0..8 {
-        anna.send_text(&join(&format!("j{n}"), 1000));
-    }
-    for n in 0..8 {
-        let receipt = anna.expect("receipt");
-        assert_eq!(receipt["id"], format!("j{n}"), "{receipt}");
-        let rooms = receipt["rooms"]
-            .as_array()
-            .expect("the receipt has a list of rooms");
-        assert_eq!(rooms.len(), 1000);
-        assert!(
-            rooms.iter().all(|room| room["error"].is_null()),
-            "{receipt}"
-        );
-    }
-    // The first list is joined at once, and then one a second. Lists that arrive in one read are joined before the next
-    // pause. The node does not read the session in a pause, and must not consider the client dead.
-    assert!(start.elapsed() > Duration::from_secs(2));
-    assert!(node.metric("ringpost_reads_put_off_total") > 0);
-    assert_eq!(node.metric("ringpost_heartbeats_missed_total"), 0);
-    for n in 0..10 {
-        anna.send_json(&json!({"type": "leave", "id": "x", "room": format!("r{n}")}));
-        assert_eq!(anna.expect("receipt")["status"], "left");
-    }
+    wait_until(
+        3 * PATIENCE,
+        "several heartbeats pass during pauses",
+        || {
+            anna.send_text(&join("j", 1000));
+            let receipt = anna.expect("receipt");
+            let rooms = receipt["rooms"].as_array().expect("a list of rooms");
+            assert!(rooms.len() == 1000 && rooms.iter().all(|room| room["error"].is_null()));
+            node.metric("ringpost_reads_put_off_total") > 10
+                && start.elapsed() > Duration::from_secs(3)
+        },
+    );
+    anna.assert_quiet_and_alive();
     assert_eq!(node.metric("ringpost_rate_limited_total"), 0);
+}
+
+#[test]
+fn pauses_of_the_process_are_not_charged_to_the_user_whose_request_they_interrupt() {
+    let mut cluster = Cluster::of(1, &RATE);
+    let node = &mut cluster.nodes[0];
+    let (mut anna, _) = Client::welcomed(&node.url("anna"));
+    for round in 0..8 {
+        // The join keeps the node busy for long enough that the signal often lands in it.
+        anna.send_text(&join("j", 1000));
+        thread::sleep(Duration::from_micros(300 * round));
+        node.signal(Signal::Stop);
+        thread::sleep(Duration::from_millis(500));
+        node.signal(Signal::Continue);
+        assert_eq!(anna.expect("receipt")["status"], "joined");
+    }
+    anna.assert_quiet_and_alive();
+    assert_eq!(node.metric("ringpost_reads_put_off_total"), 0);
+}
+
+#[test]
+fn reading_open_messages_with_thousands_of_fields_is_as_cheap_as_copying_them() {
+    const ROOMS: usize = 50;
+    let cluster = Cluster::of(1, &[]);
+    let node = &cluster.nodes[0];
+    let (mut mallory, _) = Client::welcomed(&node.url("mallory"));
+    let mut cpu_time_of_reads = |part: &str, id: &str| {
+        for room in 0..ROOMS {
+            node.call_admin("PUT", &format!("/v1/rooms/r{room}/members/mallory"), "");
+            let head = format!(r#""from":"bot","to":{{"room":"r{room}"}}"#);
+            let open = format!(r#"{{{head},"id":"{id}","body":[{part}],"open":true}}"#);
+            let append =
+                format!(r#"{{{head},"type":"append","id":"+{id}","target":"{id}","text":"x"}}"#);
+            node.call_admin("POST", "/v1/send", &format!("[{open},{append}]"));
+        }
+        let before = node.cpu_time();
+        for room in (0..ROOMS).cycle().take(500) {
+            let list = mallory.request(&json!({"type": "rooms", "id": "q", "limit": 1}));
+            assert_eq!(list["rooms"][0]["last"]["body"][0]["text"], "x");
+            let stream = format!("room:r{room}");
+            mallory.send_json(&json!({"type": "history", "id": "h", "stream": stream, "limit": 1}));
+            assert!(
+                mallory
+                    .text(PATIENCE)
+                    .is_some_and(|page| page.len() > 50_000)
+            );
+        }
+        node.cpu_time().saturating_sub(before)
+    };
+    let plain = json!({"text": "", "blob": "x".repeat(60_000)}).to_string();
+    let plain = cpu_time_of_reads(&plain, "plain");
+    let hostile = cpu_time_of_reads(&many_fields(r#""text":"""#), "hostile");
+    let slack = Duration::from_millis(50);
+    assert!(hostile < 2 * plain + slack, "{hostile:?} against {plain:?}");
 }

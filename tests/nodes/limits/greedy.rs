@@ -6,10 +6,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
+use super::RATE;
 use crate::support::{Client, Cluster, Event, PATIENCE, wait_until};
-
-/// The defaults, which the nodes of other tests do not have.
-const RATE: [&str; 4] = ["--message-rate", "200", "--message-burst", "1000"];
 
 /// Stores 1,000 small messages in a room of this node. Returns a request for all of them.
 fn fill_room(cluster: &Cluster, index: usize) -> String {
@@ -41,44 +39,18 @@ fn sixteen_pages_that_are_requested_at_once_are_all_answered() {
 fn pages_count_for_the_user_across_sessions_and_reconnects() {
     let cluster = Cluster::of(1, &RATE);
     let (node, request) = (&cluster.nodes[0], fill_room(&cluster, 0));
-    let start = Instant::now();
-    thread::scope(|scope| {
-        for _ in 0..4 {
-            scope.spawn(|| {
-                for _ in 0..20 {
-                    let (mut busy, _) = Client::welcomed(&node.url("busy"));
-                    busy.send_text(&request);
-                    assert!(busy.text(PATIENCE).unwrap().contains("messages"));
-                    busy.close();
-                }
-            });
+    // Each session is far below the burst by itself.
+    wait_until(3 * PATIENCE, "the user is delayed", || {
+        for _ in 0..50 {
+            let (mut busy, _) = Client::welcomed(&node.url("busy"));
+            busy.send_texts(&vec![request.clone(); 8]);
+            for _ in 0..8 {
+                assert!(busy.text(PATIENCE).unwrap().contains("messages"));
+            }
+            busy.close();
         }
+        node.metric("ringpost_reads_put_off_total") > 0
     });
-    // About 15 pages at once, and then 20 a second.
-    assert!(
-        start.elapsed() > Duration::from_millis(2500),
-        "{:?}",
-        start.elapsed()
-    );
-}
-
-#[test]
-fn large_pings_count_as_work() {
-    let cluster = Cluster::of(1, &RATE);
-    let (mut busy, _) = Client::welcomed(&cluster.nodes[0].url("busy"));
-    let ping = json!({"type": "ping", "padding": "x".repeat(64_000)}).to_string();
-    let start = Instant::now();
-    for _ in 0..20 {
-        busy.send_text(&ping);
-        busy.expect("pong");
-    }
-    // About 5 at once, and then 10 a second.
-    assert!(
-        start.elapsed() > Duration::from_secs(1),
-        "{:?}",
-        start.elapsed()
-    );
-    assert!(cluster.nodes[0].metric("ringpost_reads_put_off_total") > 0);
 }
 
 #[test]

@@ -26,6 +26,9 @@ use crate::support::{Client, Node, PATIENCE};
 /// Applies the limits of addresses to loopback addresses, which are exempt by default.
 const BOUNDED: [&str; 2] = ["--exempt-networks", "192.0.2.0/24"];
 
+/// The default message rate and CPU budget, which the nodes of other tests do not have.
+const RATE: [&str; 4] = ["--message-rate", "200", "--message-burst", "1000"];
+
 /// A second client address. Other connections come from 127.0.0.1.
 const ELSEWHERE: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 9, 9, 9));
 

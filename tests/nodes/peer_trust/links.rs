@@ -50,12 +50,16 @@ fn a_link_is_an_ordinary_grpc_call() {
         .expect("the node answers")
         .expect("the call goes on");
     let replies = Replies::from_proto(replies.expect("a batch"));
+    let replies = replies.expect("a valid batch").items;
+    let cpu_us = replies[0].cpu_us;
+    assert!(cpu_us > 0, "the node reports what the question has cost");
     let expected = Reply {
+        cpu_us,
         seq: 7,
         outcome: Outcome::Done,
         answer: Answer::Online(vec![false; 20_000]),
     };
-    assert!(replies.expect("a valid batch").items == [expected]);
+    assert!(replies == [expected]);
 }
 
 /// The node forgets the state of the first link. The caller must notice the end, to send that state again.

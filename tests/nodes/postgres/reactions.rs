@@ -172,3 +172,28 @@ fn erasing_a_user_takes_its_reactions_out_of_a_partitioned_table() {
     );
     sql.wait_for(ALL, &[LEFT, r#"1|{"b":{"count":1,"users":["bob"]}}"#]);
 }
+
+#[test]
+fn messages_that_wait_behind_one_users_lookups_are_not_taken_for_overload() {
+    let Some((cluster, _database)) = small(1, &["--overload-delay", "100ms"]) else {
+        return;
+    };
+    let (mut mallory, mut alice) = (connect(&cluster, "mallory"), connect(&cluster, "alice"));
+    // Each reaction waits for a lookup and a retry, and the later messages wait behind it.
+    let to = json!({"room": "own"});
+    let mut rounds = (0..).map(|round| {
+        let react = json!({"type": "react", "id": "r", "to": to, "target": "none", "name": "x"});
+        let send = json!({"type": "send", "id": round.to_string(), "to": to, "body": 1});
+        [react.to_string(), send.to_string()]
+    });
+    mallory.send_texts(&rounds.by_ref().take(400).flatten().collect::<Vec<_>>());
+    // She keeps her backlog growing, while her own receipts are the only ones that the node sees.
+    for round in rounds.take(60) {
+        mallory.send_texts(&[round.clone(), round].concat());
+        let receipt = mallory.find(PATIENCE, |receipt| receipt["id"] != "r");
+        assert_eq!(outcome(&receipt.expect("a receipt")), "accepted");
+    }
+    let send = json!({"type": "send", "id": "m", "to": {"room": "team"}, "body": "hello"});
+    assert_eq!(outcome(&alice.request(&send)), "accepted");
+    assert_eq!(cluster.nodes[0].metric("ringpost_requests_shed_total"), 0);
+}

@@ -119,26 +119,23 @@ impl World {
             Kind::Update { room, user, change } => {
                 effect = change;
                 let update = update_for(user, change);
-                router.call_conversations(conversations::Call::UpdateMembers(
-                    room_name(room),
-                    update,
-                    caller(reply),
-                ));
+                router.call_conversations(
+                    conversations::Call::UpdateMembers(room_name(room), update, caller(reply)),
+                    None,
+                );
             }
             Kind::EraseRoom(room) => {
                 self.chat.rooms[room].erasures.push(fact);
-                router.call_conversations(conversations::Call::EraseRoom(
-                    room_name(room),
+                router.call_conversations(
+                    conversations::Call::EraseRoom(room_name(room), None, caller(reply)),
                     None,
-                    caller(reply),
-                ));
+                );
             }
             Kind::EraseUser(user) => {
-                router.call_conversations(conversations::Call::EraseMemberships(
-                    user_id(user),
+                router.call_conversations(
+                    conversations::Call::EraseMemberships(user_id(user), None, caller(reply)),
                     None,
-                    caller(reply),
-                ));
+                );
             }
         }
         for (room, user) in &pairs {
