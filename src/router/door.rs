@@ -1,9 +1,9 @@
 //! The place where a node refuses new messages that it could not finish in time. [`crate::limits::overload`] has the rule.
 //!
-//! A stored message counts in its owner's backlog while it is in flight to that owner. So the backlog
-//! grows whether the link, the owner or a replica is the bottleneck, and senders to other owners are
-//! unaffected. A transient message may have no receipt, and waits only for the network threads. It
-//! counts in their backlog, which a probe empties in each of their rounds.
+//! A stored message counts in its owner's backlog while it is in flight to that owner. So the
+//! backlog grows whether the link, the owner or a replica is the bottleneck, and senders to other
+//! owners are unaffected. A transient message may have no receipt, and waits only for the network
+//! threads. It counts in their backlog, which a probe empties in each of their rounds.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};

@@ -20,7 +20,7 @@ use super::meta::{ChangeKind, Mentions, MessageChange, MessageState, Meta, NO_ID
 use super::open_body::{Addition, Assembler, Growth};
 use super::operation::Operation;
 use super::preview::{Excerpt, PREFIX_BYTES, PREVIEW_BYTES, preview};
-use super::revision::{ChangeIndex, ChangeStep, Ending, Folded, ReactionLog, Revision};
+use super::revision::{ChangeIndex, ChangeStep, Ending, Folded, ParsedStep, ReactionLog, Revision};
 use super::stream::{Entry, Stream};
 use super::version::Version;
 use crate::error::Outcome;
@@ -309,8 +309,8 @@ impl Entry {
         (self.as_of(through)).with_reactions(&self.reactions_as_of(through), reader)
     }
 
-    /// Like [`Self::shown`], but a body over [`PREVIEW_BYTES`] is replaced by its preview. The cost
-    /// does not depend on the size of the body.
+    /// Like [`Self::shown`], but a body over [`PREVIEW_BYTES`] is replaced by its preview. Only
+    /// a bounded prefix of the body is read.
     pub(crate) fn preview(&self, through: Offset, reader: &UserId) -> Message {
         let steps = self.steps_through(through).len();
         if steps == 0 && self.message.body_len() <= PREVIEW_BYTES {
@@ -331,10 +331,8 @@ impl Entry {
         let excerpt = Excerpt::of(self.message.body(), is_open);
         let growth = is_open.then(|| Growth::of(self.message.body()));
         if is_open || excerpt.is_some() {
-            let revision = self.revision_mut();
-            revision.growth = growth.unwrap_or_default();
-            revision.excerpt_bytes = excerpt.as_deref().map_or(0, Excerpt::size);
-            revision.excerpt = excerpt;
+            self.revision_mut()
+                .set_base(growth.unwrap_or_default(), excerpt);
         }
     }
 
@@ -346,13 +344,8 @@ impl Entry {
         steps: impl IntoIterator<Item = ChangeStep>,
     ) {
         let revision = self.revision_mut();
-        *revision = Revision {
-            reactions: revision.reactions.take(),
-            folded,
-            ending,
-            ..Revision::default()
-        };
-        self.parse_body();
+        assert!(revision.steps.is_empty(), "the entry already has changes");
+        (revision.folded, revision.ending) = (folded, ending);
         steps.into_iter().for_each(|step| self.add_step(step));
     }
 
@@ -392,8 +385,20 @@ impl Entry {
             id: last.edit_or_delete_id().into(),
         };
         let later = self.steps()[done.len()..].to_vec();
+        let (last_index, ending) = (done.len() - 1, self.ending());
         self.message = self.as_of(through);
-        self.set_changes(folded, self.ending(), later);
+        let before = std::mem::take(self.revision_mut());
+        self.revision_mut().reactions = before.reactions;
+        if self.is_open() {
+            // An open message is folded many times, and no user pays for that. So it is not parsed.
+            let ParsedStep {
+                growth, excerpt, ..
+            } = before.parsed[last_index].clone();
+            self.revision_mut().set_base(growth, excerpt);
+        } else {
+            self.parse_body();
+        }
+        self.set_changes(folded, ending, later);
     }
 
     // ---- for readers ----------------------------------------------------------------------------

@@ -185,7 +185,8 @@ pub struct Summary {
     pub read: Position,
     /// The version at which the membership began.
     pub since: Version,
-    /// A preview of the last message that is not silent, with its position, unless the member may see none.
+    /// A preview of the last message that is not silent, with its position, unless the member may
+    /// see none.
     pub last: Option<(Position, Message)>,
     /// The position that `unread` is true for: that of the room's last message or change, or a
     /// later one if that is no longer stored.

@@ -149,9 +149,12 @@ impl Growth {
 
     /// Returns the result of an append, or `None` if that does not fit the form of the body.
     pub fn after(self, addition: Addition<'_>) -> Option<Self> {
+        let tail = self.tail?;
+        // No comma precedes the first part.
+        let is_first_part = !tail.has_parts && addition.some_parts().is_some();
         Some(Self {
-            size: self.size + addition.measured(decoded_len),
-            tail: Some(self.tail?.after(addition)?),
+            size: self.size + addition.measured(decoded_len) - usize::from(is_first_part),
+            tail: Some(tail.after(addition)?),
         })
     }
 }
@@ -201,7 +204,7 @@ pub(super) struct Assembler<'a> {
 }
 
 impl<'a> Assembler<'a> {
-    /// Starts with `body`. Bytes beyond `bytes_max` are skipped, which leaves the JSON unterminated.
+    /// Starts with `body`. Bytes beyond `bytes_max` are skipped, leaving the JSON unterminated.
     pub fn new(body: &'a str, bytes_max: usize) -> Self {
         Self {
             head: String::new(),
@@ -260,12 +263,7 @@ mod tests {
         }
         let json = whole.finish();
         assert_eq!(bounded.finish(), prefix(&json, 9));
-        let measured = Growth::of(&json);
-        assert_eq!(growth.tail, measured.tail);
-        assert!(
-            (0..=1).contains(&(growth.size - measured.size)),
-            "a comma before the first part"
-        );
+        assert_eq!(growth, Growth::of(&json));
         Some(json)
     }
 

@@ -34,12 +34,14 @@ pub(super) fn preview(body_prefix: &str, excerpt: Option<&Excerpt>) -> String {
     }
 }
 
-/// The start of a body's readable text: the same text that the client libraries extract.
+/// The start of a body's readable text, by the rules of `textOf` in the JavaScript client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Excerpt {
     opening: &'static str,
     /// A [`prefix`] of the text, still escaped. It may end inside an escape, beyond the cut.
     text: String,
+    /// The length of `text` at the last `start-step`, to which a `reset-step` returns.
+    step_start: usize,
     /// The next text starts a new paragraph.
     at_paragraph_start: bool,
     /// The last part is readable, so text that is appended to it belongs here.
@@ -59,35 +61,29 @@ impl Excerpt {
         let mut excerpt = Self {
             opening: IN_LIST,
             text: String::new(),
+            step_start: 0,
             at_paragraph_start: false,
             is_in_text: false,
         };
-        match Part::parse(body) {
-            Part {
-                text: Some(text), ..
-            } => {
-                if range_within(body, text).start < EARLY_TEXT_BYTES {
-                    return None;
-                }
-                excerpt.opening = IN_TEXT;
-                excerpt.push_text(&text[1..text.len() - 1]);
-            }
-            Part {
-                parts: Some(parts), ..
-            } => {
-                excerpt.opening = IN_PARTS;
-                excerpt.push_parts(parts);
-            }
-            Part { .. } => excerpt.push_parts(body),
+        let Part { text, parts, .. } = Part::parse(body);
+        if let Some(parts) = parts {
+            excerpt.opening = IN_PARTS;
+            excerpt.push_parts(parts);
+        } else {
+            excerpt.push_parts(body);
+        }
+        if excerpt.text.is_empty()
+            && let Some(text) = text
+            && range_within(body, text).start >= EARLY_TEXT_BYTES
+        {
+            excerpt.opening = IN_TEXT;
+            excerpt.push_text(&text[1..text.len() - 1]);
         }
         (is_growing_list || !excerpt.text.is_empty()).then(|| Arc::new(excerpt))
     }
 
     /// Returns the excerpt after an append, or `None` if the append does not change it.
     pub fn after(&self, addition: Addition<'_>) -> Option<Arc<Self>> {
-        if self.is_full() {
-            return None;
-        }
         let mut next = self.clone();
         if let Some(parts) = addition.some_parts() {
             next.push_parts(parts);
@@ -103,17 +99,15 @@ impl Excerpt {
         2 * size_of::<usize>() + size_of::<Self>() + self.text.len()
     }
 
-    fn is_full(&self) -> bool {
-        self.text.len() >= PREVIEW_BYTES
-    }
-
     /// Adds the text parts of a list. These are the AI SDK's types; a part without one counts, too.
     fn push_parts(&mut self, list: &str) {
         for part in parts_of(list).unwrap_or_default() {
-            if self.is_full() {
-                break;
-            }
             let Part { kind, text, .. } = Part::parse(part.get());
+            match kind {
+                Some(r#""start-step""#) => self.step_start = self.text.len(),
+                Some(r#""reset-step""#) => self.text.truncate(self.step_start),
+                _ => {}
+            }
             let starts_paragraph = matches!(kind, None | Some(r#""text""# | r#""text-start""#));
             self.at_paragraph_start |= starts_paragraph;
             self.is_in_text = starts_paragraph || kind == Some(r#""text-delta""#);
@@ -175,6 +169,15 @@ mod tests {
                 ]),
                 text("It is.\n\nBye"),
             ),
+            (
+                json!({"text": "", "parts": [
+                    {"type": "start-step"},
+                    {"type": "text", "text": filler},
+                    {"type": "reset-step"},
+                    {"type": "text", "text": "Again"},
+                ]}),
+                json!({"parts": text("Again")}),
+            ),
         ] {
             let preview: Value = serde_json::from_str(&preview_of(&body.to_string())).unwrap();
             assert_eq!(preview, wanted);
@@ -183,7 +186,10 @@ mod tests {
 
     fn appends() -> impl Strategy<Value = Vec<String>> {
         let text = || r"(a|é|😀|\\n|\\\\|\\ud83d|\\ude00|\\ud83d\\ude00){0,30}";
-        let part = ("text|text-start|text-delta|reasoning", text())
+        let part = (
+            "text|text-start|text-delta|reasoning|start-step|reset-step",
+            text(),
+        )
             .prop_map(|(kind, text)| format!(r#"{{"text":"{text}","type":"{kind}"}}"#));
         let append = (prop::collection::vec(part, 0..3), text()).prop_map(|(parts, text)| {
             format!(r#"{{"parts":[{}],"text":"{text}"}}"#, parts.join(","))
@@ -204,12 +210,12 @@ mod tests {
                 excerpt = excerpt.after(addition).unwrap_or(excerpt);
             }
             let body = body.finish();
+            // A replica that gets the body in a snapshot must derive the same state.
+            prop_assert_eq!(growth, Growth::of(&body));
+            prop_assert_eq!(&excerpt, &Excerpt::of(&body, true).unwrap());
             let streamed = preview(&body, Some(&excerpt));
             prop_assert!(streamed.len() <= PREVIEW_BYTES);
             prop_assert!(parts_of(&streamed).is_some(), "{streamed}");
-            if body.len() > PREVIEW_BYTES {
-                prop_assert_eq!(streamed, preview_of(&body));
-            }
         }
     }
 }

@@ -70,6 +70,8 @@ impl ChangeStep {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct ParsedStep {
     pub splice: Splice,
+    /// Describes the body after this step, if the message is still open.
+    pub growth: Growth,
     /// The excerpt of the body after this step. Shared with the previous step if it is the same.
     pub excerpt: Option<Arc<Excerpt>>,
 }
@@ -147,6 +149,13 @@ impl Revision {
         self.steps.iter().chain(reactions)
     }
 
+    /// Sets what is known about the body before all steps.
+    pub(super) fn set_base(&mut self, growth: Growth, excerpt: Option<Arc<Excerpt>>) {
+        self.growth = growth;
+        self.excerpt_bytes = excerpt.as_deref().map_or(0, Excerpt::size);
+        self.excerpt = excerpt;
+    }
+
     /// Parses a change of the text, and adds it.
     pub(super) fn push_step(&mut self, step: ChangeStep) {
         let (body, is_open) = (step.change.body(), step.state() == Some(MessageState::Open));
@@ -175,7 +184,11 @@ impl Revision {
         self.step_bytes += step.size();
         self.steps.push(step);
         let excerpt = new_excerpt.or(excerpt);
-        self.parsed.push(ParsedStep { splice, excerpt });
+        self.parsed.push(ParsedStep {
+            splice,
+            growth: self.growth,
+            excerpt,
+        });
     }
 
     /// Returns the excerpt of the body after the first `steps` steps.
