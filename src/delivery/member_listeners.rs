@@ -16,7 +16,7 @@ pub enum MemberLimit {
     Node,
     #[error("the sessions of this user have filled its share of --max-member-listeners")]
     Share,
-    #[error("the sessions of this user enter their rooms faster than its rate of work allows")]
+    #[error("the sessions of this user enter their rooms faster than its CPU budget allows")]
     Work,
 }
 

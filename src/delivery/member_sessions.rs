@@ -280,7 +280,7 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
         )));
     }
 
-    /// Lets a session enter the rooms of the index as soon as its user's rate of work allows that. It enters all in one turn:
+    /// Lets a session enter the rooms of the index as soon as its user's CPU budget allows that. It enters all in one turn:
     /// many sessions that each entered some at a time would all be too late for their welcome.
     fn await_turn(&mut self, ctx: &Context<'_>, read: IndexRead<S>) {
         // A session that needs subscriptions joins each room, too.

@@ -251,8 +251,9 @@ impl<T: Transport> ConnectionDriver<'_, T> {
             let (server, transport) = (self.io.server, &mut *self.io.transport);
             let receive = || transport.poll_receive(cx, &server.frames);
             let (received, cpu_time) = server.router.clock().measure(receive);
-            self.session.charge_read(cpu_time);
+            // The task also polls when it wakes for someone else's message. That is free.
             self.unread = ready!(received)?.into();
+            self.session.charge_read(cpu_time);
             self.io.alive();
         }
         Poll::Ready(Ok(()))

@@ -15,7 +15,7 @@ pub const MESSAGE_US: u32 = 20;
 const KIB_US: u32 = 5;
 /// Encoding and writing a small message of a page or a replay.
 const STORED_US: u32 = 3;
-/// Subscribing a session to one of its user's rooms, at both this node and the owner.
+/// Subscribing to a room or to presence. The sessions of a node share one registration at the owner.
 pub const ROOM_US: u32 = 10;
 /// Summarizing one room for a room list.
 const SUMMARY_US: u32 = 5;

@@ -70,6 +70,11 @@ impl Continuation {
         }
     }
 
+    /// Returns who pays.
+    pub fn payer(&self) -> Option<&CpuCounter> {
+        self.payer.as_ref()
+    }
+
     /// Sets who pays.
     pub(super) fn paid_by(self, payer: Option<CpuCounter>) -> Self {
         Self { payer, ..self }

@@ -1280,7 +1280,10 @@ impl Router {
                             .then(|| shard.subscribers.is_read(&inbox))
                     })
                 });
-                (online.collect::<Option<_>>().map(Answer::Online)).ok_or(Outcome::NotOwner)
+                let online = self
+                    .clock
+                    .charge(then.payer.as_ref(), || online.collect::<Option<_>>());
+                online.map(Answer::Online).ok_or(Outcome::NotOwner)
             }
             Request::Ask(Question::Owners) => {
                 Ok(Answer::Owners(Box::new(self.topology().owner_table())))
@@ -1950,7 +1953,7 @@ impl Router {
             Job::PageArrived(session) => {
                 // The estimate for the page is free again: for this session's other rooms, and for other sessions.
                 self.catch_up(&session);
-                self.catch_up_waiting(2);
+                self.clock.exempt(|| self.catch_up_waiting(2));
             }
             Job::Propagate(changes) => {
                 self.with_conversations(None, |conversations, ctx| {

@@ -26,7 +26,6 @@ use crate::feed::{InboxWatch, Payload};
 use crate::id::{NodeId, RoomName, StreamKey, UserId};
 use crate::limits::cpu::CpuCounter;
 use crate::limits::user_work::UserBudgets;
-use crate::limits::work;
 use crate::link::conversations::{IndexWrite, Step};
 use crate::link::{Answer, Append, Contents, Envelope, PeerId, Question, Request};
 use crate::map::EntryChange;
@@ -445,9 +444,6 @@ impl Shard {
                         pages::archive_answer(&page, Coverage::Whole)
                     }
                     Ok(ControlFlow::Continue((page, coverage))) => {
-                        if let Some(payer) = &then.payer {
-                            payer.add(Duration::from_micros(work::ARCHIVE_US.into()));
-                        }
                         return self.outputs.push(Output::Archive(ArchiveRequest::Page {
                             page,
                             coverage,

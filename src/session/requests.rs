@@ -18,6 +18,7 @@ use crate::conversations::requests as conversations;
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::limits::user_work::PAUSE_MIN;
+use crate::limits::work;
 use crate::presence::Query;
 use crate::protocol::check_qos;
 use crate::protocol::conversation::RoomSelection;
@@ -508,6 +509,7 @@ impl ClientSession<'_> {
         }
         self.recheck_if_changed(rules).await;
         while router.join_next(&mut joining) {
+            self.add_estimate(work::ROOM_US);
             self.yield_if_due().await;
         }
         Ok(())
@@ -594,6 +596,7 @@ impl ClientSession<'_> {
         if new.is_empty() {
             return Ok(());
         }
+        session.charge(work::of_rooms(new.len()));
         (router.watch(session, &new, true)).inspect_err(|_| _ = self.watch_members(room, &[]))?;
         for key in new {
             let lease = Lease::new(Basis::Membership, None);
@@ -661,6 +664,9 @@ impl ClientSession<'_> {
                 .cloned()
                 .partition(|key| all.is_watched_member(key))
         });
+        if subscribe.is_some() {
+            session.charge(work::of_rooms(others.len()));
+        }
         let watched = subscribe.map_or(Ok(()), |wanted| router.watch(session, &others, wanted));
         for (key, lease) in keys.into_iter().zip(leases) {
             let lease = match subscribe.filter(|_| watched.is_ok()) {
@@ -692,7 +698,7 @@ impl ClientSession<'_> {
         self.router().send(self.session, &send);
     }
 
-    /// Lists the user's conversations, when the user's rate of work allows that.
+    /// Lists the user's conversations, once the user's CPU budget allows that.
     async fn rooms(&mut self, id: &str, selection: RoomSelection) {
         let wait = conversations::book_rooms(&**self.session, &selection);
         if wait >= PAUSE_MIN {

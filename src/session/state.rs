@@ -110,6 +110,8 @@ pub(super) struct Usage {
     pub has_too_many_unanswered: bool,
     /// Nothing is read before this time, because the user is over the CPU budget or the node is overloaded.
     pub paused_until: Option<Instant>,
+    /// While the session waits for its user's debt: when it gets a turn at the latest.
+    pub turn_due_at: Option<Instant>,
     /// Until this time, rejections that a room's owner would have to confirm are retryable.
     pub skips_owners_until: Duration,
     /// A message of this read was refused because of overload.

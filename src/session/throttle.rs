@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::context::SessionContext;
 use super::state::ClientSession;
 use crate::error::{CloseCode, ErrorCode, Refusal};
+use crate::limits::rate::PAUSE_MAX;
 use crate::limits::user_work::PAUSE_MIN;
 use crate::limits::work;
 use crate::protocol::{Event, InvalidRequest, Request, SendKind};
@@ -106,21 +107,29 @@ impl ClientSession<'_> {
         self.session.charge(estimate_us)
     }
 
-    /// Pauses reading until the session's next turn if its user is in debt.
+    /// Pauses reading while the user is in debt. A session that has waited for [`PAUSE_MAX`] gets
+    /// a turn regardless, so that its pings, token renewals and Close frame are read.
     pub(super) fn pause_if_over_budget(&mut self) {
         let debt = self.charge_user();
-        if debt >= PAUSE_MIN && self.usage.paused_until.is_none() {
-            let router = self.router();
-            let wait = self
-                .session
-                .budget()
-                .queue_for_turn(debt, router.since_start());
+        if self.usage.paused_until.is_some() {
+            return;
+        }
+        let due = self.usage.turn_due_at.take();
+        if debt < PAUSE_MIN {
+            return;
+        }
+        let (router, now) = (self.router(), Instant::now());
+        let due = due.unwrap_or(now + PAUSE_MAX);
+        if now < due {
+            let budget = self.session.budget();
+            let wait = budget.queue_for_turn(debt, router.since_start());
             router.counters().reads_put_off.add();
-            self.usage.paused_until = Some(Instant::now() + wait);
+            self.usage.paused_until = Some(due.min(now + wait));
+            self.usage.turn_due_at = Some(due);
         }
     }
 
-    fn add_estimate(&mut self, estimate_us: u32) {
+    pub(super) fn add_estimate(&mut self, estimate_us: u32) {
         self.usage.uncharged_us = self.usage.uncharged_us.saturating_add(estimate_us);
     }
 

@@ -28,6 +28,7 @@ use super::schema::Database;
 use crate::delivery::pages::archive_answer;
 use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
+use crate::limits::work;
 use crate::router::{ArchiveRequest, Router};
 use crate::runtime::saved::Saved;
 use crate::store::{ArchivePage, Coverage, MessageName, MessageRecord, Offset};
@@ -175,7 +176,14 @@ impl Archive {
                 reply_to,
             } => {
                 let without_archive = archive_answer(&page, coverage);
-                let answer = match self.in_time(user.as_ref(), self.complete(&mut page)).await {
+                let payer = reply_to.payer().cloned().unwrap_or_default();
+                payer.add(Duration::from_micros(work::ARCHIVE_US.into()));
+                let read = {
+                    let read =
+                        std::pin::pin!(self.in_time(user.as_ref(), self.complete(&mut page)));
+                    self.router.clock().charge_polls(&payer, read).await
+                };
+                let answer = match read {
                     Ok(()) => archive_answer(&page, Coverage::Whole),
                     Err(ReadError::Database(_) | ReadError::TooMany | ReadError::BehindOwn) => {
                         without_archive
