@@ -11,7 +11,7 @@ from schemathesis.openapi.checks import RejectedPositiveData, UseAfterFree
 # state the rule.
 INEXPRESSIBLE = [
     # Limits count bytes, while `maxLength` counts characters.
-    r"longer than 256 bytes|1 to 64 bytes|may have at most \d+ bytes",
+    r"longer than 256 bytes|1 to 64 bytes|may have at most \d+ bytes|may have 8 KiB in all",
     # Rules that relate several query parameters.
     r"`before` excludes `since`|`around_from` and `around_id` |give either `user` or `room`",
     # Rules that compare two fields.
