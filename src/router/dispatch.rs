@@ -504,7 +504,10 @@ impl Router {
         if send.qos == Qos::AtLeastOnce {
             let message = self.stored_message(session.user(), send, meta);
             session.add_pending(message.content_len());
-            return batches.add_stored(to, message, send.meta.condition);
+            if batches.add_stored(to, message, send.meta.condition) {
+                self.flush(session, batches);
+            }
+            return;
         }
         let start = || BatchStart {
             now: self.since_start(),

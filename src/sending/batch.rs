@@ -11,13 +11,19 @@ use crate::store::{Message, Meta, SendCondition};
 /// Transient messages are sent when they have so many bytes for one recipient. An estimate: about what one write to a
 /// client takes.
 const FULL_BYTES: usize = 16 * 1024;
+/// All batches are sent once they hold this many messages. That bounds the work of sending them,
+/// during which the session cannot yield.
+const FULL_MESSAGES: usize = 32;
 
-/// Messages of one session that were read and are not sent yet. They are sent at the end of the session's turn.
+/// Messages of one session that were read and are not sent yet. They are sent when they are full,
+/// or at the end of the read.
 #[derive(Debug, Default)]
 pub struct Batches {
     transient: Vec<TransientBatch>,
     /// Empty while `transient` is not, because messages to one recipient stay in order.
     stored: Vec<StoredBatch>,
+    /// Number of messages in all batches.
+    messages: usize,
 }
 
 /// Messages with `qos` 1 to one recipient.
@@ -68,13 +74,14 @@ impl Batches {
         !self.stored.is_empty() || self.transient.iter().any(differs)
     }
 
-    /// Adds a stored message to those for the same recipient.
+    /// Adds a stored message to those for the same recipient. Returns whether the batches have to
+    /// be sent now.
     pub(crate) fn add_stored(
         &mut self,
         to: &StreamKey,
         message: Message,
         condition: SendCondition,
-    ) {
+    ) -> bool {
         match self.stored.iter_mut().find(|batch| batch.to == *to) {
             Some(batch) => batch.messages.push(message),
             None => self.stored.push(StoredBatch {
@@ -83,6 +90,8 @@ impl Batches {
                 condition,
             }),
         }
+        self.messages += 1;
+        self.messages >= FULL_MESSAGES
     }
 
     /// Adds a transient message to those for the same recipient. Returns whether the batches have to be sent now.
@@ -114,12 +123,15 @@ impl Batches {
             number.format(batch.first_id + batch.messages.count())
         };
         batch.messages.push_with(id, meta, &send.body);
-        batch.messages.size() >= FULL_BYTES
+        self.messages += 1;
+        self.messages >= FULL_MESSAGES || batch.messages.size() >= FULL_BYTES
     }
 
     /// Takes all batches. Only one of the two lists has any.
     pub(crate) fn take(&mut self) -> (Vec<StoredBatch>, Vec<TransientBatch>) {
-        let Self { transient, stored } = std::mem::take(self);
+        let Self {
+            transient, stored, ..
+        } = std::mem::take(self);
         (stored, transient)
     }
 }

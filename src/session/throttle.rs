@@ -79,7 +79,6 @@ impl ClientSession<'_> {
     /// Yields to other tasks if this session has used up its turn, and then checks the budget.
     pub async fn yield_if_due(&mut self) {
         if self.ends_turn() {
-            self.flush();
             self.yield_turn().await;
             self.pause_if_over_budget();
         }

@@ -45,7 +45,7 @@ fn the_preview_follows_a_response_through_reasoning_text_an_edit_and_a_delete() 
     assert_eq!(opened, (json!([]), false));
     let reasoning = json!([{"type": "reasoning", "text": ""}]);
     let (body, is_truncated) = preview_after(append("1", reasoning, &long));
-    assert!(is_truncated && body[0]["type"] == "reasoning", "{body}");
+    assert!(is_truncated && body[0]["text"] == long[..499], "{body}");
     assert_eq!(
         preview_after(append("2", text("It "), "is")),
         (text("It is"), true)

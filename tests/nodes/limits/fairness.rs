@@ -194,11 +194,8 @@ fn reading_open_messages_with_thousands_of_fields_is_as_cheap_as_copying_them() 
             assert_eq!(list["rooms"][0]["last"]["body"][0]["text"], "x");
             let stream = format!("room:r{room}");
             mallory.send_json(&json!({"type": "history", "id": "h", "stream": stream, "limit": 1}));
-            assert!(
-                mallory
-                    .text(PATIENCE)
-                    .is_some_and(|page| page.len() > 50_000)
-            );
+            let page = mallory.reply_to("h", PATIENCE);
+            assert_eq!(page["messages"][0]["body"][0]["text"], "x");
         }
         node.cpu_time().saturating_sub(before)
     };
