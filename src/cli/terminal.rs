@@ -44,7 +44,7 @@ mod unix {
                     tokio::time::sleep(CHECK_INTERVAL).await;
                 }
             }
-            std::future::pending().await
+            std::future::pending::<()>().await;
         }
     }
 

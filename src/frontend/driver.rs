@@ -172,9 +172,8 @@ impl<T: Transport> ConnectionDriver<'_, T> {
         loop {
             match poll_fn(|cx| self.poll_wakeup(cx)).await? {
                 Wakeup::Opened => {
-                    clock
-                        .charge_polls(payer, Box::pin(self.open()).as_mut())
-                        .await
+                    let mut open = Box::pin(self.open());
+                    clock.charge_polls(payer, open.as_mut()).await;
                 }
                 Wakeup::Read => clock.charge_polls(payer, pin!(self.take_unread())).await,
                 Wakeup::Deadline => self.on_deadline(Instant::now())?,

@@ -327,9 +327,9 @@ mod tests {
             let session = writer.session;
             CPU_PER_READING.set(Duration::from_millis(1));
             let mut cost = |batch: Vec<Outgoing>| {
-                batch
-                    .into_iter()
-                    .for_each(|outgoing| _ = session.push(outgoing));
+                for outgoing in batch {
+                    session.push(outgoing);
+                }
                 write(writer, &mut JsonProtocol, &mut Vec::new());
                 session.cpu().take_us()
             };

@@ -40,7 +40,7 @@ pub(super) enum Waiter {
 /// Who waits in a shard.
 #[derive(Debug)]
 pub(super) enum InShard {
-    Sending(sending::Awaited),
+    Sending(Box<sending::Awaited>),
     Subscribers(subscribers::Awaited),
     Inboxes(inboxes::Awaited),
     Rooms(rooms::Awaited<Session>),

@@ -1330,7 +1330,7 @@ impl Router {
             }
             Waiter::Query(awaited) => {
                 self.with_queries(payer, |queries, ctx| {
-                    queries.resume(ctx, awaited, response.answer)
+                    queries.resume(ctx, awaited, response.answer);
                 });
             }
             Waiter::MissedOrders(member) => self

@@ -192,7 +192,7 @@ impl Shard {
         then: Continuation,
     ) {
         self.charge(then.payer.clone(), |shard| {
-            shard.dispatch(ctx, from, request, then)
+            shard.dispatch(ctx, from, request, then);
         });
     }
 
@@ -696,7 +696,10 @@ impl Shard {
             } else {
                 // Last, so that all messages which have become ready meanwhile travel together.
                 let request = self.sending.next_request(ctx)?;
-                self.request(ctx, request.map(InShard::Sending));
+                self.request(
+                    ctx,
+                    request.map(|attempt| InShard::Sending(Box::new(attempt))),
+                );
             }
         }
     }

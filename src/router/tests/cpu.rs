@@ -48,7 +48,7 @@ fn a_stored_message_is_charged() {
 #[test]
 fn a_page_of_history_is_charged() {
     assert_is_charged(|node, user, room| {
-        node.history(user, "h", Some(room), Page::default(), None)
+        node.history(user, "h", Some(room), Page::default(), None);
     });
 }
 

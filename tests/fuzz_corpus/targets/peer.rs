@@ -257,9 +257,9 @@ impl Node {
             Asked::History { id, room, page } => {
                 self.router.history(session, &id, room, page, None);
             }
-            Asked::Rooms { id, query } => self
+            Asked::Rooms { id, selection } => self
                 .router
-                .call_conversations(requests::rooms(session, &id, query), None),
+                .call_conversations(requests::rooms(session, &id, selection), None),
             Asked::Members { id, room, query } => self
                 .router
                 .call_conversations(requests::members(session, &id, room, query), None),

@@ -140,6 +140,7 @@ impl Text {
 }
 
 /// Why the model does not allow a text.
+#[derive(Debug)]
 pub enum WrongText {
     /// No changes can have made it.
     Impossible,
