@@ -65,7 +65,8 @@ struct ClusterSettings {
 /// A request that no link has taken.
 #[derive(Debug)]
 pub(super) struct NotSent {
-    pub then: Option<Continuation>,
+    /// Boxed, so that this rare error does not enlarge the result of every request.
+    pub then: Option<Box<Continuation>>,
     pub outcome: Outcome,
 }
 
@@ -278,6 +279,10 @@ impl Cluster {
         } else {
             Outcome::Busy
         };
+        let not_sent = |then: Option<Continuation>| NotSent {
+            then: then.map(Box::new),
+            outcome,
+        };
         let mut link = topology
             .link(&to)
             .filter(|link| waits_for_connection || link.is_connected());
@@ -287,10 +292,10 @@ impl Cluster {
             envelope.hops = envelope.hops.saturating_add(1);
         }
         let Some(link) = link else {
-            return Err(NotSent { then, outcome });
+            return Err(not_sent(then));
         };
         let pushed = link.push(request, then, self.clock.instant_at(deadline));
-        pushed.map_err(|then| NotSent { then, outcome })
+        pushed.map_err(not_sent)
     }
 
     /// Queues a request that needs no reply and whose loss does no harm. Returns it if the link is down or half full.

@@ -723,7 +723,7 @@ impl Router {
             Err(NotSent {
                 then: Some(sender),
                 outcome,
-            }) => self.resume(sender, outcome.into()),
+            }) => self.resume(*sender, outcome.into()),
             Err(NotSent { then: None, .. }) => {
                 self.counters.unreachable.add_many(messages);
                 (self.counters.refusals(ErrorCode::Unreachable)).add_many(messages);
@@ -1141,7 +1141,7 @@ impl Router {
             outcome,
         }) = self.cluster.send(&self.topology(), request)
         {
-            self.resume(then, outcome.into());
+            self.resume(*then, outcome.into());
         }
     }
 
@@ -1852,7 +1852,7 @@ impl Router {
                         outcome,
                     }) = self.cluster.send(topology, request)
                     {
-                        shard.answer(ctx, then, outcome.into());
+                        shard.answer(ctx, *then, outcome.into());
                     }
                 }
                 Output::Announce(node, request) => {
