@@ -32,7 +32,7 @@ export interface SentMessage<Body = any> extends StoredMessage<Body> {
 export interface UnsentMessage<Body = any> {
   /** `pending`: it is on its way, or waits for a connection. `failed`: see `error`; it stays until `retry` or `discard`. */
   state: "pending" | "failed";
-  /** Empty before the first connection, unless there is a storage. */
+  /** Empty before the first connection, unless there is a storage or a provider with `user`. */
   from: string;
   id: string;
   to: { room: string };

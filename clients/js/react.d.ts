@@ -13,7 +13,8 @@ import type { Storage } from "./storage.js";
 export interface RingpostProviderProps extends Options {
   /**
    * Who is logged in. A change makes a new client and mounts the children again, so that nothing of the former user
-   * stays on the screen. With `token` or `tokenless` it is not sent to the node.
+   * stays on the screen. With `token` or `tokenless` it is not sent to the node, and must be the
+   * user that the node names.
    */
   user?: string;
   /**

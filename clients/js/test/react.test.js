@@ -169,6 +169,20 @@ describe("the hooks", { skip: withoutCluster }, () => {
     });
   }
 
+  test("pending messages outlive a new url that is followed by a remount", async (t) => {
+    const props = { user: "alice", token: await freshToken("alice") };
+    const { proxy, now, element, shows, writeOffline } = await chatBehindProxy(t, "moved", props);
+    const page = mount(t, element());
+    await writeOffline();
+    for (const key of [undefined, "again"]) {
+      const { client } = now;
+      page.render(element({ url: [proxy.url, proxy.url], key }));
+      await until("the client is replaced", () => client.state === "closed" && now.client);
+    }
+    proxy.online();
+    await shows(SENT);
+  });
+
   test("what is written before and after a token is rejected goes out with the next token", async (t) => {
     const { proxy, now, element, shows } = await chatBehindProxy(t, "expired", { user: "alice" });
     proxy.offline();
@@ -200,6 +214,40 @@ describe("the hooks", { skip: withoutCluster }, () => {
       assert.deepEqual(await stored(), ["mine"]);
     });
   }
+
+  test("if `user` changes before `token`, the new user's messages wait for that user's token", async (t) => {
+    const { proxy, now, element, shows, stored } = await chatBehindProxy(t, "early-user", { user: "bob" });
+    proxy.offline();
+    const page = mount(t, element({ token: await freshToken("alice") }));
+    await until("it is mounted", () => now.client);
+    now.chat.send("bob's");
+    proxy.online();
+    await until("alice is live", () => now.client.user === "alice" && now.chat.status === "live");
+    now.chat.send("alice's");
+    await shows("alice: alice's");
+    proxy.offline();
+    page.render(element({ token: await freshToken("bob") }));
+    // No node can reject the token now, and alice's content must go all the same.
+    await shows("pending");
+    proxy.online();
+    await shows("alice: alice's,bob: bob's");
+    assert.deepEqual(await stored(), ["alice's", "bob's"]);
+  });
+
+  test("if `token` changes before `user`, the former user never sees the new one's messages", async (t) => {
+    const { proxy, now, element, shows, writeOffline } = await chatBehindProxy(t, "early-token");
+    const page = mount(t, element({ user: "alice", token: await freshToken("bob") }));
+    await writeOffline();
+    const { client } = now;
+    page.render(element({ user: "alice", token: await freshToken("alice"), key: "again" }));
+    await until("the client is replaced", () => now.client && now.client !== client);
+    now.chat.send("mine");
+    await shows("pending");
+    page.render(element({ user: "bob", token: await freshToken("bob") }));
+    await shows("pending,pending");
+    proxy.online();
+    await shows("bob: one,bob: two");
+  });
 
   test("a hook without a provider says what is missing", () => {
     assert.throws(() => renderToString(h(application().View)), /RingpostProvider/);

@@ -9,8 +9,8 @@ import { createModel } from "./model.js";
 export { keyOf } from "./entries.js";
 
 /**
- * `outboxKey` is for `ringpost/react`, which knows the user before a node has confirmed it.
- * @typedef {import("../../live.d.ts").ConversationsOptions & {outboxKey?: string}} Options
+ * `user` is for `ringpost/react`, which expects a user before a node has confirmed one.
+ * @typedef {import("../../live.d.ts").ConversationsOptions & {user?: string}} Options
  */
 
 const now = () => performance.now();
@@ -23,7 +23,9 @@ export const readersOf = ({ members }, { from, offset = Infinity }) =>
  * @param {import("../../index.d.ts").Client} client @param {Options} [options]
  * @returns {import("../../live.d.ts").Conversations}
  */
-export function conversations(client, { storage, outboxKey } = {}) {
+export function conversations(client, { storage, user } = {}) {
+  /** Whose saved data the lists have loaded, until a node names somebody else. */
+  let expectedUser = storage?.user ?? user;
   /** Each calls one subscriber if its snapshot has changed. @type {Set<() => void>} */
   const subscribers = new Set();
   /** @type {ReturnType<typeof setTimeout> | undefined} */
@@ -38,7 +40,7 @@ export function conversations(client, { storage, outboxKey } = {}) {
     storage,
     date: Date.now,
     random: Math.random,
-    user: () => client.user ?? storage?.user ?? "",
+    user: () => client.user ?? expectedUser ?? "",
     request({ type, room, stream, ...fields }, done) {
       const { epoch, offset, to, target, name, body, options } = fields;
       const reply =
@@ -123,12 +125,12 @@ export function conversations(client, { storage, outboxKey } = {}) {
   /** @param {import("../../index.d.ts").State} now */
   function follow({ state, error }) {
     // Somebody else has logged in. The saved messages must not go out in that user's name.
-    if (host.storage && host.storage.user !== host.user()) {
-      host.storage = undefined;
+    if (expectedUser && expectedUser !== host.user()) {
+      expectedUser = host.storage = undefined;
       model.forget();
       mirror(undefined);
     }
-    if (!outboxStorage && client.user) mirror(memoryStorage(JSON.stringify([client.url, client.user])));
+    if (!outboxStorage && host.user()) mirror(memoryStorage(client.url, host.user()));
     if (state === "closed") {
       unmirror();
       run(() => model.end(error ?? new RingpostError("closed", "the program has closed it")));
@@ -144,7 +146,7 @@ export function conversations(client, { storage, outboxKey } = {}) {
     client.on("presence_change", (change) => run(() => model.hear({ ...change, type: "presence_change" }))),
     client.on("state", follow),
   ];
-  if (storage || outboxKey) mirror(storage ?? memoryStorage(/** @type {string} */ (outboxKey)));
+  if (storage) mirror(storage);
   follow(client);
   if (client.state !== "connected") loadOutbox();
 

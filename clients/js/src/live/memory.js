@@ -1,6 +1,7 @@
 // Keeps outboxes in memory if there is no storage, so that they outlive their clients.
 
 /** @import { Outcome, SavedOperation, Storage } from "../../storage.d.ts" */
+/** @typedef {import("../../index.d.ts").Options["url"]} Url */
 /**
  * @typedef {Pick<Storage, "loadOutbox" | "saveUnsent" | "dropUnsent" | "onSaved" | "onDropped">
  * } OutboxStorage
@@ -32,8 +33,24 @@ function withEntry(key, use) {
   return result;
 }
 
-/** @param {string} key names the cluster and the user @returns {OutboxStorage} */
-export function memoryStorage(key) {
+/** @param {Url} url @param {string} user */
+const keyOf = (url, user) => JSON.stringify([url, user]);
+
+/**
+ * Hands a user's outbox to the clients of another URL of the same cluster.
+ * @param {string} user @param {Url} from @param {Url} to
+ */
+export function moveOutbox(user, from, to) {
+  if (keyOf(from, user) === keyOf(to, user)) return;
+  for (const operation of entries.get(keyOf(from, user))?.operations.values() ?? []) {
+    memoryStorage(from, user).dropUnsent(operation.id);
+    memoryStorage(to, user).saveUnsent(operation);
+  }
+}
+
+/** @param {Url} url @param {string} user @returns {OutboxStorage} */
+export function memoryStorage(url, user) {
+  const key = keyOf(url, user);
   /** @param {"onSaved" | "onDropped"} event */
   const subscriber = (event) => (/** @type {any} */ listener) => {
     withEntry(key, (entry) => entry[event].add(listener));

@@ -74,8 +74,6 @@ export class Outbox {
   #removed = new Set();
   /** Why this tab sends nothing any more. @type {Failure | undefined} */
   #end;
-  /** The user that a node has confirmed. */
-  #user = "";
   #pausedUntil = 0;
   /** @type {Writer | undefined} */
   #storage;
@@ -182,7 +180,8 @@ export class Outbox {
   /** Mirrors an operation that another tab has saved. @param {SavedOperation} operation */
   savedElsewhere(operation, waitMs = TAKEOVER_MS) {
     const known = this.#items.get(operation.id);
-    if (known?.operation === operation || known?.isAccepted || this.#isOfOther(operation)) return;
+    if (known?.operation === operation || known?.isAccepted) return;
+    if (operation.from !== this.#host.user()) return;
     // The other tab saved the message before it learned of the discard.
     if (this.#discardOf(operation)) return this.#storage?.dropUnsent(operation.id);
     const item = this.#put(operation);
@@ -211,7 +210,7 @@ export class Outbox {
 
   /** Deletes a discarded message that arrives late. @param {import("./view.js").Frame} frame */
   hear({ type, from, id, to }) {
-    const isOwn = type === "message" && from === this.#user && to;
+    const isOwn = type === "message" && from === this.#host.user() && to;
     const discard = isOwn && this.#discardOf({ id, to });
     if (discard) discard.dueAt = 0;
   }
@@ -239,17 +238,13 @@ export class Outbox {
 
   /** Makes all operations due on a new connection, in the name of its user. */
   online() {
-    const isFirst = !this.#user;
-    this.#user = this.#host.user();
+    const from = this.#host.user();
     for (const item of this.#inOrder()) {
       const { operation, isAccepted } = item;
       item.dueAt = isAccepted ? this.#host.now() + ACCEPTED_MS : 0;
       item.backoff.reset();
-      // After the first connection, only an anonymous client can change its user.
-      if (isFirst && this.#isOfOther(operation)) this.#remove(item);
-      else if (operation.from !== this.#user && !isAccepted) {
-        this.#save({ ...operation, from: this.#user });
-      }
+      // No user was expected before the first connection, or the client was anonymous.
+      if (operation.from !== from && !isAccepted) this.#save({ ...operation, from });
     }
   }
 
@@ -406,11 +401,6 @@ export class Outbox {
         other.type === "react" && other.to.room === to.room && other.name === name &&
         other.target.id === target.id && other.target.from === target.from,
     );
-  }
-
-  /** @param {SavedOperation} operation */
-  #isOfOther({ from }) {
-    return !!from && !!this.#user && from !== this.#user;
   }
 
   /** The next client may still send a reaction. @param {Failure} error */

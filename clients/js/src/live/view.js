@@ -16,7 +16,7 @@ import { createBackoff } from "../backoff.js";
 /**
  * What the views need of their surroundings.
  * - `now`, `date`: the monotonic clock, and the wall clock
- * - `user`: returns the user; before the first connection, that of the storage or an empty string
+ * - `user`: returns the user; before the first connection, the expected one or an empty string
  * - `request`: sends a request, and calls `done` later with its error or its reply
  * @typedef {{
  *   now: () => number, date: () => number, random: () => number, user: () => string,

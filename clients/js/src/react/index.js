@@ -2,8 +2,9 @@
 
 "use client";
 
-import { createElement, useEffect, useMemo, useReducer, useState } from "react";
+import { createElement, useEffect, useMemo, useReducer, useRef } from "react";
 
+import { moveOutbox } from "../live/memory.js";
 import { SessionContext, useLatest, useMarkRead, useOpenRoom, useRoom, useSession, useStore } from "./hooks.js";
 import { createSession } from "./session.js";
 
@@ -19,15 +20,18 @@ export function RingpostProvider(props) {
 function ProviderOfUser({ children, ...options }) {
   const latest = useLatest(options);
   const { url, user, token, tokenless } = options;
-  // The outbox stays with this provider if its `url` changes.
-  const [outboxKey] = useState(() => user && JSON.stringify([url, user]));
   const [generation, replaceClient] = useReducer((count) => count + 1, 0);
   // Without `user`, a new token may belong to somebody else.
   const login = user || typeof token === "function" ? [typeof token, !token] : token;
   const identity = JSON.stringify([url, login, tokenless, generation]);
-  const session = useMemo(() => createSession(() => settingsOf(latest), outboxKey), [identity]);
+  const session = useMemo(() => createSession(() => settingsOf(latest), user), [identity]);
   // The client stays while no hook is mounted, as between two routes.
   useEffect(() => session.state.subscribe(() => {}), [session]);
+  const outboxUrl = useRef(url);
+  useEffect(() => {
+    if (user) moveOutbox(user, outboxUrl.current, url);
+    outboxUrl.current = url;
+  }, [session]);
   useEffect(() => {
     if (typeof token === "string") return session.renew(token, replaceClient);
   }, [session, token]);

@@ -83,9 +83,9 @@ function stateOf(client) {
 
 /**
  * @param {() => Options & {storage?: () => Storage}} settings
- * @param {string} [outboxKey] names the user's outbox if there is no storage
+ * @param {string} [user] who the page says is logged in
  */
-export function createSession(settings, outboxKey) {
+export function createSession(settings, user) {
   /**
    * Made once. A late call of a chat's function opens the session again, and a new storage would
    * recreate the database that a logout has deleted.
@@ -97,7 +97,7 @@ export function createSession(settings, outboxKey) {
       const { storage: createStorage, ...options } = settings();
       const client = connect(options);
       storage ??= createStorage?.();
-      const list = conversations(client, { storage, outboxKey });
+      const list = conversations(client, { storage, user });
       return { client, token: options.token, state: stateOf(client), list };
     },
     ({ client, list }) => {
@@ -114,11 +114,13 @@ export function createSession(settings, outboxKey) {
     /**
      * Gives the client a new token. Returns a function that cancels the callback.
      * @param {string} token
-     * @param {() => void} onUnusable called if the client has ended, or its node rejects the token
+     * @param {() => void} onUnusable called if the client has ended or is another user's, or if its
+     *   node rejects the token
      */
     renew(token, onUnusable) {
       const open = shared.value;
       if (!open || open.token === token) return;
+      if (open.client.user && open.client.user !== user) return onUnusable();
       let isLatest = true;
       open.token = token;
       open.client.auth(token).catch(({ retry }) => {
