@@ -254,6 +254,16 @@ export interface ChangeOptions {
   retry?: boolean;
 }
 
+export interface ReactOptions extends ChangeOptions {
+  author?: string;
+  on?: boolean;
+  /**
+   * For a program that retries by itself: `Date.now()` of the first attempt with this `id`. Once
+   * nodes no longer recognize the duplicate, the request fails with `unknown` and is not sent.
+   */
+  firstSentAt?: number;
+}
+
 /** The outcome of a message. */
 export interface Receipt {
   id: string;
@@ -412,7 +422,7 @@ export interface Client<Body = any> extends AsyncIterable<Message<Body>> {
    * Adds a reaction to a message of `author`, by default the user's own, or with `on: false` removes it. A name has 1 to 64 bytes.
    * Fails with `too_large` if the message would have more than 20 names, or 5 of this user.
    */
-  react(to: { room: string }, target: string, name: string, options?: ChangeOptions & { author?: string; on?: boolean }): Promise<Receipt>;
+  react(to: { room: string }, target: string, name: string, options?: ReactOptions): Promise<Receipt>;
   /** Changes the user's settings for a conversation. Each key of `data` replaces the old one, and `null` removes it; 1 KiB in all. */
   prefs(room: string, change: Partial<Prefs>, options?: ChangeOptions): Promise<Receipt>;
   /** Returns a page of the rooms of which the user is a member, or `only` up to 100 named ones. */

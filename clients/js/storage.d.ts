@@ -7,7 +7,14 @@ export type SavedChat = Pick<ChatSnapshot, "hasOlder" | "members" | "memberCount
 export type SavedError = { code: string; message: string; definite: boolean };
 export type SavedMessage = Omit<UnsentMessage, "error"> & { type?: undefined; error?: SavedError };
 type SavedChange = Pick<UnsentMessage, "from" | "id" | "to" | "ts">;
-export type SavedReaction = SavedChange & { type: "react"; target: MessageRef; name: string; on: boolean };
+export type SavedReaction = SavedChange & {
+  type: "react";
+  target: MessageRef;
+  name: string;
+  on: boolean;
+  /** The time of the first attempt that a node may have accepted. */
+  firstSentAt?: number;
+};
 /** Deletes the discarded message with the id `target`, in case a node has received it. */
 export type SavedDiscard = SavedChange & { type: "delete"; target: string };
 /** A record of the outbox. It is JSON, and a storage keeps it unchanged under its `id`. */

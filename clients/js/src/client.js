@@ -127,8 +127,9 @@ class Client {
   }
 
   /** @type {Api["react"]} */
-  async react(to, target, name, { id, retry, author, on } = {}) {
-    return this.#request({ type: "react", to, author, target, name, on }, id, retry);
+  async react(to, target, name, { id, retry, author, on, firstSentAt } = {}) {
+    const request = { type: "react", to, author, target, name, on };
+    return this.#do((machine) => machine.request(request, { id, retry, firstSentAt }));
   }
 
   /** @type {Api["prefs"]} */

@@ -29,6 +29,7 @@ import { byteLength, newId, roomOf, take, textOf, untyped } from "./wire.js";
  * - `blockedBy`: the error of an earlier append to that message
  * - `written`: the last connection on which it was sent, unless that was its only attempt and was refused for overload
  * - `writtenAt`: the `date` of the first attempt that may have been accepted
+ * - `firstSentAt`: the same for the attempts of a program that retries by itself
  * - `repeated`: it was sent before, and the outcome of that attempt is unknown
  * - `sequence`: its number among the written requests
  * - `refused`: the refusal for overload after which it waits for its repeat
@@ -36,7 +37,7 @@ import { byteLength, newId, roomOf, take, textOf, untyped } from "./wire.js";
  *   id: string, text: string, bytes: number, repeatable: boolean, number: number, written?: Link, repeated?: boolean,
  *   kind: string, room?: string, rewinds?: boolean, keys?: string[], subscribe?: boolean, unechoedIn?: string,
  *   appendsTo?: string, blockedBy?: RingpostError, sequence?: number, writtenAt?: number, refused?: RingpostError,
- *   resolve: (reply?: any) => void, reject: (error: RingpostError) => void,
+ *   firstSentAt?: number, resolve: (reply?: any) => void, reject: (error: RingpostError) => void,
  * }} Request
  */
 /** @typedef {import("../index.d.ts").Position} Position */
@@ -391,15 +392,16 @@ export function createMachine(settings, host) {
   function write(request) {
     const link = current();
     if (!link) return;
-    const { id, kind, text, bytes, written, writtenAt = 0, blockedBy } = request;
+    const { id, kind, text, bytes, written, blockedBy } = request;
     if (blockedBy || bytes > link.bytesMax) {
       const failure = refusal(blockedBy ?? { code: "too_large", message: `${bytes} bytes exceed ${link.bytesMax}` });
       failure.definite = !written;
       return fail(request, failure);
     }
     if (!written) request.writtenAt = host.date();
+    const ageMs = host.date() - (request.firstSentAt ?? request.writtenAt ?? 0);
     // Nodes recognise a message as long as they have it, but would carry out an old change again.
-    else if (kind !== "send" && STORED.includes(kind) && host.date() - writtenAt >= link.dedupeMs) {
+    if (kind !== "send" && STORED.includes(kind) && ageMs >= link.dedupeMs) {
       return fail(request, refusal({ message: "perhaps carried out, and too old to repeat" }));
     }
     if (request.unechoedIn) unechoed.add(request.unechoedIn, user, id);

@@ -275,6 +275,10 @@ export class Outbox {
       if (Math.max(item.dueAt, this.#pausedUntil) > this.#host.now()) continue;
       item.isInFlight = true;
       item.dueAt = Infinity;
+      // Saved before the attempt, because the page may not live to see its outcome.
+      if (item.operation.type === "react" && item.operation.firstSentAt === undefined) {
+        this.#save({ ...item.operation, firstSentAt: this.#host.date() });
+      }
       this.#host.request(requestOf(item.operation), (error, receipt) => {
         item.isInFlight = false;
         if (this.#items.get(item.operation.id) !== item || item.isAccepted) return;
@@ -309,6 +313,9 @@ export class Outbox {
     const now = this.#host.now();
     item.mayBeAccepted ||= !error.definite;
     if (this.#end) return;
+    if (item.operation.type === "react" && !item.mayBeAccepted) {
+      this.#save({ ...item.operation, firstSentAt: undefined });
+    }
     // These two come from the client: it is closing, or has another attempt with this id.
     if (error.retry || error.code === "closed" || error.code === "id_in_use") {
       item.dueAt = now + (error.retryAfterMs ?? 0) + item.backoff.next(this.#host.random());
@@ -457,12 +464,13 @@ export class Outbox {
 function requestOf(operation) {
   const { id, to } = operation;
   if (operation.type === "delete") {
+    // A delete is permanent, so a retry after the dedupe window cannot undo a later change.
     return { type: "delete", to, target: operation.target, options: { id } };
   }
   if (operation.type === "react") {
-    const { target, name, on } = operation;
+    const { target, name, on, firstSentAt } = operation;
     // An unsent message has no sender before the first connection. The default is the user.
-    const options = { id, author: target.from || undefined, on };
+    const options = { id, author: target.from || undefined, on, firstSentAt };
     return { type: "react", to, target: target.id, name, options };
   }
   const { body, mentions, silent } = operation;
