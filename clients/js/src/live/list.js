@@ -5,7 +5,7 @@
 
 import { createBackoff } from "../backoff.js";
 import { isReached, positionOf } from "../position.js";
-import { roomOf } from "../wire.js";
+import { byteLength, roomOf } from "../wire.js";
 import { changed, isEntry, isLoss, keyOf, shownTo, targetOf } from "./entries.js";
 import { previewOf } from "./preview.js";
 import { View } from "./view.js";
@@ -32,6 +32,8 @@ const PAGE_ROOMS_MIN = 25;
 const PAGE_ROOMS_MAX = 1000;
 /** Target duration of a page, because other replies wait behind it. */
 const PAGE_MS = 1_000;
+/** Pages grow to this size in any case: latency and throttling delay a small page just as much. */
+const PAGE_BYTES = 64 * 1024;
 /** The most rooms that a request may name. */
 const NAMED_MAX = 100;
 /** Backoff for rooms that are unavailable. */
@@ -160,14 +162,16 @@ export class List extends View {
   }
 
   /**
-   * Requests a page, and sizes the next one by how long that took.
+   * Requests a page, and sizes the next one by its duration and size.
    * @param {{limit: number, after?: string}} request
    * @returns {Generator<Frame, RoomList & {limit: number}, RoomList>}
    */
   *#fetchPage(request) {
     const askedAt = this.host.now();
     const page = yield { type: "rooms", ...request };
-    const limit = request.limit * Math.min(PAGE_MS / (this.host.now() - askedAt), 4);
+    const byTime = PAGE_MS / (this.host.now() - askedAt);
+    const bySize = PAGE_BYTES / byteLength(JSON.stringify(page));
+    const limit = request.limit * Math.min(Math.max(byTime, bySize), 4);
     return { ...page, limit: Math.round(Math.min(Math.max(limit, PAGE_ROOMS_MIN), PAGE_ROOMS_MAX)) };
   }
 
