@@ -14,7 +14,7 @@ import { answer, Room } from "./support/model_node.js";
 function scripted() {
   let ticks = 0;
   const pending = [];
-  const script = { now: 0, replyMs: 10, rooms: [], isDown: () => false };
+  const script = { now: 0, replyMs: 10, padding: "", rooms: [], isDown: () => false };
   const request = (fields, done) => pending.push({ fields, done });
   const model = createModel({ now: () => script.now, date: () => script.now, random: () => 1, user: () => "alice", request });
   Object.assign(script, {
@@ -33,8 +33,9 @@ function scripted() {
       if (!pending.length) script.now = Math.max(script.now, model.deadline());
       model.tick();
       const { fields, done } = pending.shift();
+      const reply = answer(script.rooms, fields, { pageMax: 1000, isDown: script.isDown });
       script.now += script.replyMs;
-      done(error && refusal(error), answer(script.rooms, fields, { pageMax: 1000, isDown: script.isDown }));
+      done(error && refusal(error), { ...reply, padding: script.padding.repeat(reply.rooms.length) });
       return fields.only?.join() ?? fields.limit;
     },
     /** Answers requests until there are none, and returns them. */
@@ -69,7 +70,7 @@ describe("the room list", () => {
   });
 
   it("keeps its pages small on a slow link, and follows live frames meanwhile", () => {
-    const script = Object.assign(scripted(), { replyMs: 2_000 });
+    const script = Object.assign(scripted(), { replyMs: 2_000, padding: "x".repeat(3_000) });
     script.step();
     script.rooms[198].send("bob");
     script.rooms[0].send("bob");
@@ -77,6 +78,16 @@ describe("the room list", () => {
     assert.deepEqual(script.names().slice(0, 2), ["r0", "r198"]);
     script.settle();
     assert.deepEqual(summaryOf(script), ["live", 200, 202]);
+  });
+
+  it("grows small pages although their replies are late, and shrinks large ones", () => {
+    const late = Object.assign(scripted(), { replyMs: 2_000 });
+    const limits = late.settle();
+    assert.deepEqual([limits.slice(0, 2), limits.length], [[25, 100], 3]);
+    const large = Object.assign(scripted(), { padding: "x".repeat(3_000) });
+    large.step();
+    large.replyMs = 2_000;
+    assert.deepEqual([large.step(), large.step()], [100, 50]);
   });
 
   it("fetches only the rooms that have changed", () => {
@@ -178,4 +189,20 @@ it("a preview has at most 512 bytes, the shape of its body, and the start of its
   }
   const short = { body: "x".repeat(510) };
   assert.equal(previewOf(short), short);
+});
+
+it("a preview skips the steps that were reset, and prefers `parts` to `text`", () => {
+  const filler = "x".repeat(2000);
+  const text = (text) => ({ type: "text", text });
+  const [start, reset] = [{ type: "start-step" }, { type: "reset-step" }];
+  for (const [body, expected] of [
+    [[text("Kept"), start, text(filler), reset, text("Again")], [text("Kept\n\nAgain")]],
+    [[text("A"), start, { type: "text-delta", text: filler }, reset], [text("A")]],
+    [{ text: "", parts: [start, text(filler), reset, text("Again")] }, { parts: [text("Again")] }],
+    [{ file: filler, text: "Hi", parts: [text("Part")] }, { parts: [text("Part")] }],
+    [{ file: filler, text: "Hi", parts: [start] }, { text: "Hi" }],
+    [{ file: filler, text: "" }, { file: filler.slice(0, 501) }],
+  ]) {
+    assert.deepEqual(previewOf({ body }).body, expected);
+  }
 });

@@ -47,19 +47,28 @@ function cut(value, bytes) {
 
 /** Reduces a body to its text, if that may come too late for a preview. @param {any} body */
 function excerptOf(body) {
-  if (typeof body.text === "string") {
-    const start = JSON.stringify(body).indexOf(`"text":${JSON.stringify(body.text)}`);
-    return start < EARLY_TEXT_BYTES ? body : { text: body.text };
-  }
   const parts = body.parts ?? body;
-  const paragraphs = [""];
-  for (const part of Array.isArray(parts) ? parts : []) {
+  const text = Array.isArray(parts) && textOfParts(parts);
+  if (text) return parts === body ? [{ type: "text", text }] : { parts: [{ type: "text", text }] };
+  if (!body.text || typeof body.text !== "string") return body;
+  const start = JSON.stringify(body).indexOf(`"text":${JSON.stringify(body.text)}`);
+  return start < EARLY_TEXT_BYTES ? body : { text: body.text };
+}
+
+/** Joins the text parts, without the steps that were reset. @param {any[]} parts */
+function textOfParts(parts) {
+  let text = "";
+  let stepStart = 0;
+  let separator = "";
+  for (const part of parts) {
     const type = part?.type ?? "text";
-    if (type === "text" || type === "text-start") paragraphs.push("");
+    if (type === "start-step") stepStart = text.length;
+    if (type === "reset-step") text = text.slice(0, stepStart);
+    if (type === "text" || type === "text-start") separator = "\n\n";
     else if (type !== "text-delta") continue;
-    if (typeof part?.text === "string") paragraphs[paragraphs.length - 1] += part.text;
+    if (!part?.text || typeof part.text !== "string") continue;
+    text += (text && separator) + part.text;
+    separator = "";
   }
-  const text = paragraphs.filter(Boolean).join("\n\n");
-  if (!text) return body;
-  return parts === body ? [{ type: "text", text }] : { parts: [{ type: "text", text }] };
+  return text;
 }
