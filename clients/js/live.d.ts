@@ -118,7 +118,8 @@ export interface Chat<Body = any> extends Store<ChatSnapshot<Body>> {
   retry: (id: string) => void;
   /**
    * Removes an unsent message in all tabs. It is never sent again, and if a node has already
-   * received it, it is deleted from the room.
+   * received it, it is deleted from the room. If the node rejects that, the snapshot has the `error`
+   * until the user's next message. Do not reuse the id.
    * @throws {RingpostError} `queue_full` if 1,024 discards are unconfirmed; the message then stays
    */
   discard: (id: string) => void;

@@ -220,11 +220,31 @@ describe("a discarded message", () => {
     }
   });
 
-  it("does not take a new message with its id along", () => {
+  it("keeps its id until it is deleted, unless a node has rejected it", () => {
     const { chat, model, answer, take } = scripted([message(1)]);
+    chat.send("rejected", { id: "m" });
+    answer("send", { code: "too_large" });
+    model.outbox.discard("m");
     model.outbox.discard(chat.send("draft", { id: "m" }));
-    chat.send("final", { id: "m" });
-    assert.deepEqual([answer("send", {}).body, take("delete")], ["final", []]);
+    assert.throws(() => chat.send("final", { id: "m" }), { code: "id_in_use" });
+    assert.deepEqual([answer("delete", {}).target, take("send")], ["m", []]);
+  });
+
+  it("sets the chat's error in all tabs if it cannot be deleted, until the next message", () => {
+    const [{ chat, model, answer, saved }, other] = [scripted([message(1)]), scripted([message(1)])];
+    const errors = () => [chat, other.chat].map(({ snapshot }) => snapshot().error?.code);
+    model.outbox.discard(chat.send("never arrives"));
+    for (const ms of [0, 120_000]) answer("delete", NOT_FOUND, ms);
+    assert.deepEqual(errors(), [undefined, undefined]);
+    model.outbox.discard(chat.send("published"));
+    const [discard] = saved.values();
+    other.model.outbox.savedElsewhere(discard);
+    answer("delete", { code: "not_allowed" });
+    other.model.outbox.droppedElsewhere(discard.id, { error: { code: "not_allowed" } });
+    assert.deepEqual(errors(), ["not_allowed", "not_allowed"]);
+    assert.equal(model.open("b").snapshot().error, undefined);
+    chat.send("next");
+    assert.equal(chat.snapshot().error, undefined);
   });
 
   it("makes room for another, and stays if too many discards are unconfirmed", () => {
@@ -284,6 +304,16 @@ describe("a reaction of the user", () => {
     assert.deepEqual(reaction(), OFF);
     hear(reacted(2, true), reacted(3, false));
     assert.deepEqual(reaction(), OFF);
+  });
+
+  it("saves the time of the first attempt that a node may have accepted", () => {
+    const { chat, answer, saved } = withMessage();
+    const firstSentAt = () => [...saved.values()][0].firstSentAt;
+    chat.react(target, "x");
+    answer("react", { code: "rate_limited", retry: true });
+    assert.equal(firstSentAt(), undefined);
+    for (const code of ["unknown", "rate_limited"]) answer("react", { code, retry: true }, 5_000);
+    assert.deepEqual([firstSentAt(), answer("react", {}, 5_000).options.firstSentAt], [5_000, 5_000]);
   });
 
   it("costs one request for any number of taps without a connection", async () => {

@@ -49,9 +49,10 @@ export class Chat {
     );
     const online = cached(() => [presence.version], () => presence.all());
     const typists = cached(() => [typing.version], () => typing.all());
+    const writeError = () => outbox.discardErrorIn(room) ?? marker.error;
     /** @type {() => import("../../live.d.ts").ChatSnapshot} */
     this.snapshot = cached(
-      () => [messages(), online(), typists(), readers.version, marker.error, list.get(room), this.isMember, shared.outage, shared.hasEnded],
+      () => [messages(), online(), typists(), readers.version, writeError(), list.get(room), this.isMember, shared.outage, shared.hasEnded],
       () => {
         const status = this.isMember || shared.hasEnded ? timeline.status(shared.hasEnded) : "absent";
         return {
@@ -66,7 +67,7 @@ export class Chat {
           memberCount: readers.count,
           online: online(),
           typing: typists(),
-          error: shared.outage ?? timeline.error ?? readers.error ?? marker.error,
+          error: shared.outage ?? timeline.error ?? readers.error ?? writeError(),
         };
       },
     );

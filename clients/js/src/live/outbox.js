@@ -72,6 +72,8 @@ export class Outbox {
   #items = new Map();
   /** A load that began before an operation was removed must not bring it back. */
   #removed = new Set();
+  /** The last failed discard of each room, until its next message. @type {Map<string, Failure>} */
+  #discardErrors = new Map();
   /** Why this tab sends nothing any more. @type {Failure | undefined} */
   #end;
   #pausedUntil = 0;
@@ -97,6 +99,11 @@ export class Outbox {
     );
   }
 
+  /** Returns why a discarded message may still be in a room. @param {string} room */
+  discardErrorIn(room) {
+    return this.#discardErrors.get(room);
+  }
+
   /**
    * Adds a message, and returns its id.
    * @param {string} room @param {unknown} body @param {ChatSendOptions} [options]
@@ -105,12 +112,12 @@ export class Outbox {
     // The copy is what the room will have, and the program cannot change it.
     const fields = JSON.parse(textOf({ body, mentions, silent }));
     if (fields.body === undefined) throw new RingpostError("bad_request", "no body");
-    if (this.#items.has(id)) throw new RingpostError("id_in_use", "an unsent message has this id");
-    const message = { ...this.#create("send", room), ...fields, id, state: "pending" };
-    // The program reuses the id of a discarded message. That discard would delete the new one.
-    const discard = this.#discardOf(message);
-    if (discard) this.#drop(discard);
-    this.#save(message);
+    // A node that has the discarded message would take the new one for a duplicate.
+    if (this.#items.has(id) || this.#discardOf({ id, to: { room } })) {
+      throw new RingpostError("id_in_use", "an unsent or discarded message has this id");
+    }
+    this.#save({ ...this.#create("send", room), ...fields, id, state: "pending" });
+    this.#discardErrors.delete(room);
     return id;
   }
 
@@ -206,6 +213,7 @@ export class Outbox {
   /** Forgets all operations, and leaves the storage as it is. */
   forget() {
     for (const item of this.#items.values()) this.#remove(item);
+    this.#discardErrors.clear();
   }
 
   /** Deletes a discarded message that arrives late. @param {import("./view.js").Frame} frame */
@@ -360,11 +368,11 @@ export class Outbox {
 
   /** Fails a message, and drops anything else. @param {Item} item @param {Failure} error */
   #reject(item, error) {
-    const { operation, caller, mayBeAccepted } = item;
+    const { operation, mayBeAccepted } = item;
     error.definite &&= !mayBeAccepted;
-    caller?.reject(error);
-    if (operation.type) this.#drop(item, { error: savedError(error) });
-    else this.#save({ ...operation, state: "failed", error: savedError(error) });
+    if (!operation.type) return void this.#save({ ...operation, state: "failed", error: savedError(error) });
+    this.#remove(item, error);
+    this.#storage?.dropUnsent(operation.id, { error: savedError(error) });
   }
 
   /** Returns the common fields. @param {keyof typeof OPERATIONS_MAX} type @param {string} room */
@@ -444,6 +452,10 @@ export class Outbox {
   #remove({ operation, caller }, error) {
     this.#items.delete(operation.id);
     this.#remember(operation.id);
+    if (operation.type === "delete" && error && error.code !== "not_found") {
+      const message = `cannot delete the discarded message ${operation.target}: ${error.message}`;
+      this.#discardErrors.set(operation.to.room, restoredError({ ...error, message }));
+    }
     caller?.reject(error ?? refusal({ message: "removed from the outbox without an outcome" }));
   }
 
