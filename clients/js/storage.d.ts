@@ -58,7 +58,8 @@ export interface IndexedStorageOptions {
 export interface IndexedStorage extends Storage {
   /**
    * Deletes the user's database. All tabs drop their unsent messages and stop saving. Call it at
-   * logout, on any storage with the same `user` and `name`.
+   * logout, on any storage with the same `user` and `name`. It also empties the outboxes that this
+   * page keeps in memory for the user's lists without a storage, and needs no IndexedDB for that.
    */
   clear(): Promise<void>;
 }

@@ -3,6 +3,8 @@
 // All tabs of a user share one database. Each operation of the outbox is a separate record, so tabs
 // do not overwrite each other's, and each write is broadcast. Of the lists, the last write wins.
 
+import { clearOutboxes } from "./live/memory.js";
+
 /** The lists are only a cache: they are dropped if the disk is full. The messages in the outbox exist nowhere else. */
 const [OUTBOX, LISTS] = ["outbox", "lists"];
 /** The version of the records. A tab with an older one stops saving when another tab upgrades the database. */
@@ -196,6 +198,7 @@ export function indexedStorage({ user, name = "ringpost", onError }) {
     onDropped: (listener) => listen(({ saved, dropped, outcome }) => saved || listener(dropped, outcome)),
 
     async clear() {
+      clearOutboxes(user);
       broadcast({ isCleared: true });
       if (!globalThis.indexedDB) return;
       const request = indexedDB.deleteDatabase(title);

@@ -7,6 +7,7 @@ import { isDeepStrictEqual } from "node:util";
 import { createBackend } from "../src/backend/index.js";
 import { connect } from "../src/index.js";
 import { conversations } from "../src/live/index.js";
+import { indexedStorage } from "../src/storage.js";
 import { Cluster } from "./support/cluster.js";
 import { WebSocket, withoutCluster } from "./support/platform.js";
 import { until } from "./support/wait.js";
@@ -31,7 +32,7 @@ describe("the outbox", { skip: withoutCluster }, () => {
   /** Opens a live chat. `network.intercept` can take a request before it is written. */
   async function open(test, room, { user = room, url = cluster.nodes[0].url } = {}) {
     await backend.addMember(room, user);
-    const network = { intercept: () => false, sent: [] };
+    const network = { intercept: () => false, sent: [], reactions: [] };
     class Socket extends WebSocket {
       constructor(...args) {
         network.socket = super(...args);
@@ -39,6 +40,7 @@ describe("the outbox", { skip: withoutCluster }, () => {
       send(text) {
         const request = JSON.parse(text);
         if (request.type === "send") network.sent.push(request.body);
+        if (request.type === "react") network.reactions.push(request.name);
         if (!network.intercept(request, () => super.send(text))) super.send(text);
       }
     }
@@ -130,6 +132,38 @@ describe("the outbox", { skip: withoutCluster }, () => {
     first.chat.send("last words");
     await closed;
     await becomes((await open(test, "closing")).shown, ["last words"]);
+  });
+
+  it("rolls back a reaction that nodes no longer recognize, also in the next client", async (test) => {
+    const first = await open(test, "window");
+    const message = { from: "window", id: first.chat.send("hi") };
+    await becomes(first.shown, ["hi"]);
+    const names = async () =>
+      Object.keys((await backend.getRoomMessages("window")).messages[0].reactions ?? {});
+    // The receipt is lost, and the second reaction waits for it.
+    first.network.socket.onmessage = () => {};
+    for (const name of ["sent", "unsent"]) first.chat.react(message, name);
+    await becomes(names, ["sent"]);
+    first.list.close();
+    const now = Date.now;
+    test.mock.method(Date, "now", () => now() + 600_000);
+    const next = await open(test, "window");
+    await becomes(async () => (await names()).sort(), ["sent", "unsent"]);
+    assert.deepEqual(next.network.reactions, ["unsent"]);
+  });
+
+  it("is emptied by the logout, also without IndexedDB", async (test) => {
+    const pages = [await open(test, "logout"), await open(test, "logout", { user: "stays" })];
+    for (const { client, list, chat, network } of pages) {
+      network.intercept = dropSends;
+      chat.send(`from ${client.user}`);
+      list.close();
+    }
+    await indexedStorage({ user: "logout" }).clear();
+    (await open(test, "logout")).chat.send("back");
+    await becomes(() => stored("logout"), ["back"]);
+    await open(test, "logout", { user: "stays" });
+    await becomes(() => stored("logout"), ["back", "from stays"]);
   });
 
   it("`retry: false` makes one attempt, and never waits for a connection", async (test) => {

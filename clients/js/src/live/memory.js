@@ -10,7 +10,7 @@
  * @typedef {{
  *   operations: Map<string, SavedOperation>,
  *   onSaved: Set<(operation: SavedOperation) => void>,
- *   onDropped: Set<(id: string, outcome?: Outcome) => void>,
+ *   onDropped: Set<(id?: string, outcome?: Outcome) => void>,
  * }} Entry
  */
 
@@ -45,6 +45,16 @@ export function moveOutbox(user, from, to) {
   for (const operation of entries.get(keyOf(from, user))?.operations.values() ?? []) {
     memoryStorage(from, user).dropUnsent(operation.id);
     memoryStorage(to, user).saveUnsent(operation);
+  }
+}
+
+/** Empties a user's outboxes for all URLs, at logout. @param {string} user */
+export function clearOutboxes(user) {
+  for (const [key, { operations, onDropped }] of entries) {
+    if (JSON.parse(key)[1] !== user) continue;
+    operations.clear();
+    for (const listener of onDropped) listener();
+    if (!onDropped.size) entries.delete(key);
   }
 }
 
