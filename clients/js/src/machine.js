@@ -68,7 +68,7 @@ import { byteLength, newId, roomOf, take, textOf, untyped } from "./wire.js";
 /**
  * - `retry`: `false` if the caller retries. The request is then written immediately or never.
  * @typedef {Partial<Pick<Request, "id" | "repeatable" | "room" | "rewinds" | "keys" | "subscribe" | "unechoedIn">>
- *   & {retry?: boolean}} RequestOptions
+ *   & {retry?: boolean, firstSentAt?: number}} RequestOptions
  */
 /** @typedef {ReturnType<typeof createMachine>} Machine */
 

@@ -119,7 +119,8 @@ export class Chat {
     return this.timeline.all().map((message) => {
       if (!targets.size || !targets.has(keyOf(message))) return message;
       const reactions = () => this.#reactionsTo(message);
-      const get = this.#reacted.get(message) ?? cached(reactions, () => reactions().reduce(withReaction, message));
+      const ids = () => reactions().map(({ id }) => id);
+      const get = this.#reacted.get(message) ?? cached(ids, () => reactions().reduce(withReaction, message));
       this.#reacted.set(message, get);
       return get();
     });
