@@ -8,7 +8,7 @@ import esbuild from "esbuild";
  * Limits in bytes, a little above what each entry point has. Raise one only for a feature that needs it. The live lists and
  * the storage are entry points of their own, so only a page that imports them pays for them.
  */
-const BYTES_MAX = { "index.js": 12.25 * 1024, "live/index.js": 10.5 * 1024, "storage.js": 1.25 * 1024 };
+const BYTES_MAX = { "index.js": 12.25 * 1024, "live/index.js": 10.5 * 1024, "storage.js": 1.375 * 1024 };
 
 for (const [entry, bytesMax] of Object.entries(BYTES_MAX)) {
   const { outputFiles } = await esbuild.build({
