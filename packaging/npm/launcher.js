@@ -56,11 +56,23 @@ function isUnderNohup() {
   return !redirected.some((fd) => isatty(fd) || fstatSync(fd).isSocket());
 }
 
-/** Whether npx or a package script runs us, and waits for us. */
+/** Returns the word that names the program of a simple shell command. */
+function commandWord(command) {
+  const prefix = /^(\w+=.*|exec|env|nohup|node|then|else|do|\{)$/;
+  const words = command.match(/(?:"[^"]*"|'[^']*'|\S)+/g) ?? [];
+  return words.find((word) => !prefix.test(word))?.replace(/["']/g, "") ?? "";
+}
+
+/**
+ * Whether npx or a package script runs us, and waits for us. All descendants of a script inherit
+ * its text, including those that another program has detached, so the script must name us itself.
+ */
 function isAwaitedByNpm() {
   const script = process.env.npm_lifecycle_script ?? "";
+  const commands = script.split(/[;&|()\n]/).map(commandWord);
+  const namesUs = commands.some((word) => /(^|\.bin\/)ringpost-server$/.test(word));
   const background = /\bsetsid\b|(?<![&>|])&(?![&>])/;
-  return script.includes("ringpost") && !background.test(script);
+  return namesUs && !background.test(script);
 }
 
 /** Returns the IDs of our parent and, if that is a shell, of its parent. They change when one exits. */

@@ -186,6 +186,8 @@ test("under nohup the program outlives the terminal and npm", deadline, async ()
 for (const [name, env] of Object.entries({
   npx: { npm_lifecycle_event: "npx", npm_lifecycle_script: "ringpost-server" },
   "npm run": NPM_RUN,
+  "npx with quotes": { npm_lifecycle_script: '"ringpost-server"' },
+  "a longer script": { npm_lifecycle_script: "tsc && A='b c' exec ./node_modules/.bin/ringpost-server serve" },
 })) {
   test(`the program gets SIGTERM when the shell of ${name} ends`, deadline, async () => {
     const { child, nextLine } = await start("/bin/sh", ["-c", '"$0"; true', launcher], env);
@@ -207,6 +209,17 @@ test("the program outlives a script that starts it in the background", deadline,
   terminal.close();
   await terminal.assertStops(0);
 });
+
+for (const script of ["./start-ringpost.sh", "./ringpost-server.sh", "sh up.sh ringpost-server"]) {
+  test(`the program outlives \`${script}\`, which may have detached it`, deadline, async () => {
+    const env = { npm_lifecycle_script: script };
+    const { child, report, nextLine } = await start("/bin/sh", ["-c", '"$0"; true', launcher], env);
+    child.kill("SIGKILL");
+    await sleep(QUIET_MS);
+    process.kill(report.pid, "SIGUSR2");
+    assert.equal(await nextLine(), "SIGUSR2");
+  });
+}
 
 test("on another platform the error says what to do", deadline, async () => {
   const windows = 'data:text/javascript,Object.defineProperty(process, "platform", { value: "win32" })';
