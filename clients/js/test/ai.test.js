@@ -247,15 +247,15 @@ describe("an assistant", { skip: withoutCluster }, () => {
     call.end();
   });
 
-  test("the text for a push is whole, although the truncated body has only reasoning", async (t) => {
+  test("the text after long reasoning is in the preview, and is loaded for a push that lacks it", async (t) => {
     const app = await assistant(t, cluster);
     const call = await (await app.open()).ask("Hi");
     call.write({ type: "reasoning-start", id: "r" }, { type: "reasoning-delta", id: "r", delta: "hm ".repeat(30_000) });
     call.write({ type: "reasoning-end", id: "r" }).say("Yes.").end();
     await app.ended();
     const [{ last }] = (await app.backend.getUserRooms("sam")).rooms;
-    assert.deepEqual([last.truncated, textOf(last.body), await loadText(app.backend, last)], [true, "", "Yes."]);
-    assert.equal(await loadText(app.backend, { ...last, id: "of-an-event", message_id: last.id }), "Yes.");
+    assert.deepEqual([last.truncated, textOf(last.body), await loadText(app.backend, last)], [true, "Yes.", "Yes."]);
+    assert.equal(await loadText(app.backend, { ...last, body: [], id: "of-an-event", message_id: last.id }), "Yes.");
     assert.deepEqual((await loadMessages(app.backend, app.room)).map(textOf), ["Hi", "Yes."]);
   });
 
