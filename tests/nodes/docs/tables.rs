@@ -33,7 +33,8 @@ const COMMANDS: [&str; 19] = [
 ];
 
 /// Flags of other programs in the documents.
-const FOREIGN: [&str; 26] = [
+const FOREIGN: [&str; 27] = [
+    "--preload",
     "--find-links",
     "--ignore-missing",
     "--no-index",
