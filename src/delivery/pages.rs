@@ -15,6 +15,9 @@ use crate::store::{
 };
 use crate::subject::{Caller, Context, OpenRequest, Response, SessionHandle};
 
+/// The size that a request for a page books. A page has at least one message, which may have grown
+/// to the default of `--max-open-message-bytes`.
+const LARGE_PAGE_BYTES: usize = 512 * 1024;
 /// Maximum number of rooms in a page of a user's index.
 const INDEX_PAGE_ROOMS: usize = 500;
 
@@ -34,7 +37,11 @@ pub fn request_of<S: SessionHandle>(
 ) -> Caller<Response> {
     // After a position the owner sends a whole page, whatever the limit is.
     let messages = page.latest().unwrap_or(PAGE_MESSAGES_MAX);
-    let request = OpenRequest::begin(session, id, work::of_stored(messages as usize, PAGE_BYTES));
+    let request = OpenRequest::begin(
+        session,
+        id,
+        work::of_stored(messages as usize, LARGE_PAGE_BYTES),
+    );
     Caller::new(move |Response { outcome, answer }| {
         let Some(page) = answer.page(&page) else {
             return match (answer, key) {
@@ -48,7 +55,10 @@ pub fn request_of<S: SessionHandle>(
             };
         };
         let (id, stream) = (request.id.clone(), key);
-        request.answer(Reply::History { id, stream, page });
+        let reply = Reply::History { id, stream, page };
+        // A link carries the pages of all users together, so its work cannot be measured per user.
+        request.session.charge(work::of_stored(0, reply.size()));
+        request.answer(reply);
     })
 }
 
