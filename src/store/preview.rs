@@ -18,6 +18,9 @@ pub(super) const PREVIEW_BYTES: usize = 512;
 pub(super) const PREFIX_BYTES: usize = PREVIEW_BYTES + 12;
 /// An object whose `text` starts within this many bytes needs no excerpt.
 const EARLY_TEXT_BYTES: usize = PREVIEW_BYTES / 4;
+/// Text is looked for in only this many parts. Every replica does that under a lock, and a body can
+/// have tens of thousands.
+const PARTS_MAX: usize = 1024;
 
 /// The JSON that precedes an excerpt's text, for each shape of body. A preview keeps the shape.
 const IN_LIST: &str = r#"[{"type":"text","text":""#;
@@ -40,6 +43,8 @@ pub(super) struct Excerpt {
     opening: &'static str,
     /// A [`prefix`] of the text, still escaped. It may end inside an escape, beyond the cut.
     text: String,
+    /// Number of parts that were scanned, up to [`PARTS_MAX`].
+    parts: usize,
     /// The length of `text` at the last `start-step`, to which a `reset-step` returns.
     step_start: usize,
     /// The next text starts a new paragraph.
@@ -61,6 +66,7 @@ impl Excerpt {
         let mut excerpt = Self {
             opening: IN_LIST,
             text: String::new(),
+            parts: 0,
             step_start: 0,
             at_paragraph_start: false,
             is_in_text: false,
@@ -102,6 +108,11 @@ impl Excerpt {
     /// Adds the text parts of a list. These are the AI SDK's types; a part without one counts, too.
     fn push_parts(&mut self, list: &str) {
         for part in parts_of(list).unwrap_or_default() {
+            if self.parts == PARTS_MAX {
+                self.is_in_text = false;
+                break;
+            }
+            self.parts += 1;
             let Part { kind, text, .. } = Part::parse(part.get());
             match kind {
                 Some(r#""start-step""#) => self.step_start = self.text.len(),
@@ -182,6 +193,13 @@ mod tests {
             let preview: Value = serde_json::from_str(&preview_of(&body.to_string())).unwrap();
             assert_eq!(preview, wanted);
         }
+    }
+
+    #[test]
+    fn text_is_looked_for_in_a_bounded_number_of_parts() {
+        let after = |parts| format!(r#"[{}{{"text":"Hi"}}]"#, "{},".repeat(parts));
+        assert!(preview_of(&after(PARTS_MAX - 1)).contains("Hi"));
+        assert_eq!(Excerpt::of(&after(PARTS_MAX), false), None);
     }
 
     fn appends() -> impl Strategy<Value = Vec<String>> {
