@@ -41,8 +41,8 @@ pub(super) struct Writer<'a> {
     stalled_at: Option<Instant>,
     /// A write has shown that the client is alive.
     has_sign_of_life: bool,
-    /// Most of the current batch consists of replies, so the user pays for writing it. Users do not
-    /// pay for messages from others, or a flood could silence its recipient.
+    /// The user has caused most of the current batch, and so pays for writing it. Users do not pay
+    /// for messages from others, or a flood could silence its recipient.
     is_requested: bool,
 }
 
@@ -137,7 +137,7 @@ impl<'a> Writer<'a> {
             } else if self.is_ending {
                 return Pin::new(output).poll_flush(cx);
             } else if may_take && let Poll::Ready(taken) = self.session.outbox().poll_take(cx) {
-                self.is_requested = taken.is_mostly_replies();
+                self.is_requested = taken.is_mostly_caused_by(self.session.user());
                 has_compressed = self.charge(|writer| writer.encode(taken, protocol));
                 if !self.buffers.is_empty() {
                     continue;
@@ -261,8 +261,12 @@ mod tests {
     use super::*;
     use crate::id::UserId;
     use crate::protocol::json::{self, JsonProtocol};
-    use crate::protocol::{Abort, Decoded, Outgoing, RawMessage, Reply, RequestLimits};
+    use crate::protocol::{
+        Abort, Decoded, Outgoing, RawMessage, Recipient, Reply, RequestLimits, Shared,
+        TransientMessages,
+    };
     use crate::router::tests::{CPU_PER_READING, doubtful, session};
+    use crate::store::Meta;
     use crate::websocket::handshake::agree_compression;
 
     /// A protocol that can hold its bytes back.
@@ -322,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn the_user_pays_for_writing_replies_but_not_for_what_others_send() {
+    fn the_user_pays_for_writing_replies_and_own_messages_but_not_for_what_others_send() {
         with_writer(None, |writer| {
             let session = writer.session;
             CPU_PER_READING.set(Duration::from_millis(1));
@@ -333,7 +337,14 @@ mod tests {
                 write(writer, &mut JsonProtocol, &mut Vec::new());
                 session.cpu().take_us()
             };
-            let flood = || Outgoing::Raw(RawMessage::Text("x".repeat(5000).into()));
+            let message_of = |sender| {
+                let from = UserId::new(sender).unwrap();
+                let mut batch = TransientMessages::new(from, Recipient::Everyone, 0);
+                batch.push_with("m", Meta::default(), &"1".repeat(5000));
+                Outgoing::Transient(Shared::new(batch))
+            };
+            let flood = || message_of("mallory");
+            assert!(cost(vec![message_of("alice")]) > 0);
             assert!(cost(vec![reply(10).into()]) > 0);
             assert_eq!(cost(vec![flood()]), 0);
             assert_eq!(cost(vec![flood(), reply(10).into()]), 0);

@@ -11,6 +11,8 @@ use crate::store::StreamHistory;
 
 /// Replicating and delivering a small message. `just compare` measures about this at full load.
 pub const MESSAGE_US: u32 = 20;
+/// Replicating and delivering 1 KiB of a message, beyond what is measured.
+const MESSAGE_KIB_US: u32 = 3;
 /// Copying 1 KiB between sockets.
 const KIB_US: u32 = 5;
 /// Encoding and writing a small message of a page or a replay.
@@ -30,7 +32,7 @@ pub const ARCHIVE_US: u32 = 1000;
 
 /// Estimates the work that a message of this size causes downstream of its sender's connection.
 pub fn of_message(bytes: usize) -> u32 {
-    times(bytes / 1024, KIB_US).saturating_add(MESSAGE_US)
+    times(bytes / 1024, MESSAGE_KIB_US).saturating_add(MESSAGE_US)
 }
 
 /// Estimates reading this many stored messages of this total size.

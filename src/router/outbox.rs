@@ -9,7 +9,9 @@ use bytes::Bytes;
 use super::backlog::{Backlog, Kind};
 use crate::delivery::PACED_BYTES;
 use crate::error::CloseCode;
+use crate::id::UserId;
 use crate::protocol::{Close, Event, Outgoing};
+use crate::store::Message;
 use crate::subject::Queued;
 use crate::util::lock::locked;
 
@@ -85,12 +87,17 @@ pub struct Taken {
 }
 
 impl Taken {
-    /// Returns whether most of the bytes are replies to the client's own requests.
-    pub fn is_mostly_replies(&self) -> bool {
-        let is_reply =
-            |entry: &&Entry| matches!(entry.outgoing, Outgoing::Reply(_) | Outgoing::Pong(_));
-        let replies = self.entries.iter().filter(is_reply);
-        2 * replies.map(|entry| entry.bytes).sum::<usize>() > self.bytes
+    /// Returns whether `user` has caused most of the bytes: replies, and the user's own messages.
+    pub fn is_mostly_caused_by(&self, user: &UserId) -> bool {
+        let is_own =
+            |message: &Message| message.from() == user.as_str() && !message.is_of_backend();
+        let caused = self.entries.iter().filter(|entry| match &entry.outgoing {
+            Outgoing::Reply(_) | Outgoing::Pong(_) => true,
+            Outgoing::Stored(batch) => batch.messages.iter().all(|stored| is_own(&stored.message)),
+            Outgoing::Transient(batch) => batch.from == *user,
+            Outgoing::Event(_) | Outgoing::Raw(_) | Outgoing::Ping | Outgoing::Close(_) => false,
+        });
+        2 * caused.map(|entry| entry.bytes).sum::<usize>() > self.bytes
     }
 
     /// Returns the entries in their order.
@@ -406,7 +413,6 @@ impl Inner {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::id::UserId;
     use crate::protocol::{RawMessage, Recipient, Shared, TransientMessages, json};
 
     fn text(text: &str) -> Outgoing {
