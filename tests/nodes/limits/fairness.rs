@@ -178,8 +178,7 @@ fn reading_open_messages_with_thousands_of_fields_is_as_cheap_as_copying_them() 
     const ROOMS: usize = 50;
     let cluster = Cluster::of(1, &[]);
     let node = &cluster.nodes[0];
-    let (mut mallory, _) = Client::welcomed(&node.url("mallory"));
-    let mut cpu_time_of_reads = |part: &str, id: &str| {
+    let cpu_time_of_reads = |part: &str, id: &str| {
         for room in 0..ROOMS {
             node.call_admin("PUT", &format!("/v1/rooms/r{room}/members/mallory"), "");
             let head = format!(r#""from":"bot","to":{{"room":"r{room}"}}"#);
@@ -188,18 +187,21 @@ fn reading_open_messages_with_thousands_of_fields_is_as_cheap_as_copying_them() 
                 format!(r#"{{{head},"type":"append","id":"+{id}","target":"{id}","text":"x"}}"#);
             node.call_admin("POST", "/v1/send", &format!("[{open},{append}]"));
         }
+        // A new session gets only its replies. Parsing the pages here would take so long that the
+        // node's idle time would dominate the measurement.
+        let (mut mallory, _) = Client::welcomed(&node.url("mallory"));
         let before = node.cpu_time();
         for room in (0..ROOMS).cycle().take(500) {
             let list = mallory.request(&json!({"type": "rooms", "id": "q", "limit": 1}));
             assert_eq!(list["rooms"][0]["last"]["body"][0]["text"], "x");
             let stream = format!("room:r{room}");
             mallory.send_json(&json!({"type": "history", "id": "h", "stream": stream, "limit": 1}));
-            let page = mallory.reply_to("h", PATIENCE);
-            assert_eq!(page["messages"][0]["body"][0]["text"], "x");
+            let page = mallory.text(PATIENCE).expect("a page");
+            assert!(page.len() > 50_000 && page.contains(r#"{"text":"x","#));
         }
         node.cpu_time().saturating_sub(before)
     };
-    let plain = json!({"text": "", "blob": "x".repeat(60_000)}).to_string();
+    let plain = format!(r#"{{"text":"","blob":"{}"}}"#, "x".repeat(60_000));
     let plain = cpu_time_of_reads(&plain, "plain");
     let hostile = cpu_time_of_reads(&many_fields(r#""text":"""#), "hostile");
     let slack = Duration::from_millis(50);
