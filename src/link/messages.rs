@@ -607,8 +607,8 @@ pub struct Reply {
     pub seq: u64,
     pub outcome: Outcome,
     pub answer: Answer,
-    /// The CPU time that the request took at the peer, in microseconds, if it
-    /// [is metered](Request::is_metered).
+    /// The CPU time that the request took at the peer, in microseconds. Zero unless it was an
+    /// append, a question or steps.
     pub cpu_us: u32,
 }
 
