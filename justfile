@@ -115,7 +115,7 @@ soak minutes="60" rate="2000" fault_seconds="120":
     RINGPOST_SOAK_MINUTES={{minutes}} RINGPOST_SOAK_RATE={{rate}} RINGPOST_SOAK_FAULT_SECONDS={{fault_seconds}} \
         cargo test --locked --profile checked --test soak -- --nocapture
 
-# Checks the rules of docs/replication.md with a model checker.
+# Checks the rules of docs/concepts/replication.md with a model checker.
 models:
     .ci/run models
 
@@ -135,11 +135,11 @@ operations *scenarios:
 peerbench:
     .ci/run optimised peerbench
 
-# Measures Ringpost and the installed peers, and writes the tables and the chart of docs/comparison.md.
+# Measures Ringpost and the installed peers, and writes the tables and the chart of docs/concepts/comparison.md.
 compare *options:
     benches/peerbench/run compare {{options}}
 
-# Measures how cost grows with nodes and connections, and writes the tables into docs/comparison.md.
+# Measures how cost grows with nodes and connections, and writes the tables into docs/concepts/comparison.md.
 scaling *options:
     benches/peerbench/run scaling {{options}}
 

@@ -173,5 +173,5 @@ pub use router::ProgramControls;
 
 /// Compiles the Rust code in the document.
 #[cfg(all(doctest, feature = "client", feature = "server"))]
-#[doc = include_str!("../docs/library.md")]
+#[doc = include_str!("../docs/guides/rust-library.md")]
 struct LibraryDocument;

@@ -234,7 +234,7 @@ pub fn is_ready(node: &Node) -> bool {
     http::get(node.admin, "/readyz").is_ok_and(|answer| answer.status == 200)
 }
 
-/// Waits as "Rolling restarts" in docs/runbooks/upgrade.md says: until the node is ready, and sees no member that lacks copies.
+/// Waits as "Rolling restarts" in docs/operations/upgrade.md says: until the node is ready, and sees no member that lacks copies.
 pub fn wait_for_copies(node: &Node) {
     let has_copies = || {
         let view = node.view()?;

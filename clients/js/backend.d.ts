@@ -1,5 +1,5 @@
 // The library for backends: the HTTP API, answers that grow, tokens, and webhooks.
-// docs/backend-libraries.md in the repository describes its behaviour.
+// docs/reference/backend-libraries.md in the repository describes its behaviour.
 
 import type { components, operations } from "./src/backend/generated/openapi.js";
 import type { components as posted } from "./src/backend/generated/webhooks.js";

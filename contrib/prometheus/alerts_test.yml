@@ -23,7 +23,7 @@ tests:
             exp_annotations:
               summary: The nodes of ringpost do not agree about which nodes are alive
               description: The network is split, or some nodes reach each other in one direction only.
-              runbook_url: docs/alerts.md#alert-ringpostviewsdiffer
+              runbook_url: docs/reference/alerts.md#alert-ringpostviewsdiffer
 
   - name: One node that sees less than the others is seen, and a suspect member is no split.
     interval: 15s
@@ -44,7 +44,7 @@ tests:
             exp_annotations:
               summary: The nodes of a do not agree about which nodes are alive
               description: The network is split, or some nodes reach each other in one direction only.
-              runbook_url: docs/alerts.md#alert-ringpostviewsdiffer
+              runbook_url: docs/reference/alerts.md#alert-ringpostviewsdiffer
 
   - name: Members that are suspected for seconds, again and again, are seen; one that dies is not.
     interval: 15s
@@ -59,7 +59,7 @@ tests:
             exp_annotations:
               summary: Some nodes keep missing their health probes
               description: A node is overloaded or paused, or the network loses packets.
-              runbook_url: docs/alerts.md#alert-ringpostmemberssuspect
+              runbook_url: docs/reference/alerts.md#alert-ringpostmemberssuspect
       - { eval_time: 4m, alertname: RingpostMembersSuspect }
 
   - name: Keys that cannot be read again are told of for as long as that is so.
@@ -75,7 +75,7 @@ tests:
             exp_annotations:
               summary: n1 cannot use changed keys or certificates
               description: The node still uses the old ones, which may expire soon.
-              runbook_url: docs/alerts.md#alert-ringpostkeyreloadfailed
+              runbook_url: docs/reference/alerts.md#alert-ringpostkeyreloadfailed
       - { eval_time: 55m, alertname: RingpostKeyReloadFailed }
 
   - name: A provider that is away is a warning after a while, and critical at once for a node without its keys.
@@ -93,7 +93,7 @@ tests:
             exp_annotations:
               summary: n1 has no keys of an identity provider
               description: No user of that provider can connect to this node.
-              runbook_url: docs/alerts.md#alert-ringpostnokeys
+              runbook_url: docs/reference/alerts.md#alert-ringpostnokeys
       - eval_time: 8m
         alertname: RingpostKeyFetchFailing
         exp_alerts:
@@ -101,7 +101,7 @@ tests:
             exp_annotations:
               summary: n1 cannot fetch the keys of an identity provider
               description: The node still uses the last keys that it got, and refuses tokens that are signed with a newer key.
-              runbook_url: docs/alerts.md#alert-ringpostkeyfetchfailing
+              runbook_url: docs/reference/alerts.md#alert-ringpostkeyfetchfailing
       - { eval_time: 11m, alertname: RingpostKeyFetchFailing }
       - { eval_time: 11m, alertname: RingpostNoKeys }
 
@@ -119,7 +119,7 @@ tests:
             exp_annotations:
               summary: "The webhook accepts no events from n1: its queue has 5"
               description: Events are dropped when they have waited too long, or when too many wait.
-              runbook_url: docs/alerts.md#alert-ringpostwebhooksstuck
+              runbook_url: docs/reference/alerts.md#alert-ringpostwebhooksstuck
 
   - name: A single error of the disk is seen at once.
     interval: 15s
@@ -134,7 +134,7 @@ tests:
             exp_annotations:
               summary: n1 cannot use its data directory
               description: The disk is full, has failed or is damaged. Messages may not survive a restart of all nodes.
-              runbook_url: docs/alerts.md#alert-ringpostdiskerrors
+              runbook_url: docs/reference/alerts.md#alert-ringpostdiskerrors
       - { eval_time: 20m, alertname: RingpostDiskErrors }
 
   - name: A receiver or a database that falls behind or fails is told of, and a short lag is not.
@@ -175,7 +175,7 @@ tests:
             exp_annotations:
               summary: "Messages between nodes are slow: 1 in 100 takes over 1s"
               description: Nodes or the network between them are overloaded, or a replica is slow.
-              runbook_url: docs/alerts.md#alert-ringpostdeliveryslow
+              runbook_url: docs/reference/alerts.md#alert-ringpostdeliveryslow
 
   - name: An accepted loss fires immediately, and other incidents only if they persist.
     interval: 15s

@@ -61,7 +61,7 @@ existingSecret: ""
 # ringpost-admin.NAMESPACE.svc. The chart's jobs and the ServiceMonitor need its key `ca.crt`, too. Empty: plain HTTP.
 adminTlsSecret: ""
 
-# Your PostgreSQL, for years of history and for the outbox: docs/postgres.md. The chart installs no database.
+# Your PostgreSQL, for years of history and for the outbox: docs/guides/postgres.md. The chart installs no database.
 postgres:
   # The name of a Secret that you have made. Empty: no database.
   secret: ""
@@ -72,11 +72,11 @@ postgres:
   archive: true
   outbox: false
 
-# Rules for what clients may do: docs/configuration.md, "Access". Set them with --set-file access=access.toml
+# Rules for what clients may do: docs/reference/configuration.md, "Access". Set them with --set-file access=access.toml
 # Nodes use a change within about a minute, without a restart.
 access: ""
 
-# All other settings of `ringpost serve`, by their names in docs/configuration.md. For example
+# All other settings of `ringpost serve`, by their names in docs/reference/configuration.md. For example
 #   allowed_origins: ["https://www.example.com"]    needed if your web pages have another host name than `ingress.host`
 #   webhook_url: http://my-backend/ringpost         signed with the key `webhook-secret` of the Secret
 settings:
@@ -103,7 +103,7 @@ storage:
   # The StorageClass. Empty: the default one of your cluster. Fast local disks are best.
   className: ""
 
-# The copies of a message go to different zones: docs/guarantees.md, "Zones". `nodes` should be a multiple of their number.
+# The copies of a message go to different zones: docs/concepts/guarantees.md, "Zones". `nodes` should be a multiple of their number.
 zones:
   # How a node learns the label topology.kubernetes.io/zone of its machine. `ringpost status` shows the result.
   # label: from its pod, to which Kubernetes 1.35 and later copy it. On older ones the nodes have no zone.
@@ -114,7 +114,7 @@ zones:
   # For lookup: an image with sh, curl, grep, head and cut.
   lookupImage: docker.io/curlimages/curl:8.11.1
 
-# Backups of all stored messages, to a volume: docs/runbooks/backup.md. They are not encrypted.
+# Backups of all stored messages, to a volume: docs/operations/backup.md. They are not encrypted.
 backup:
   enabled: false
   # A CronJob for each entry, which replaces the file NAME.backup. For older backups add more, such as

@@ -1,4 +1,4 @@
-//! The requests that a client writes to its node, as `docs/protocol.md` describes them.
+//! The requests that a client writes to its node, as `docs/reference/client-protocol.md` describes them.
 
 use std::ops::RangeInclusive;
 

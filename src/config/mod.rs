@@ -468,7 +468,7 @@ pub struct PeerTrust {
     pub networks: std::vec::Vec<IpNet>,
 }
 
-/// Access control. The rules themselves are in a file, which docs/configuration.md describes.
+/// Access control. The rules themselves are in a file, which docs/reference/configuration.md describes.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub struct AccessConfig {
     /// A file with rules for what clients may do, TOML. Default: none, users' tokens decide

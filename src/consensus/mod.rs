@@ -1,4 +1,4 @@
-//! Keeps the partition map among the nodes, by Raft (openraft). `docs/replication.md` has the
+//! Keeps the partition map among the nodes, by Raft (openraft). `docs/concepts/replication.md` has the
 //! rules, and `map` the decisions.
 //!
 //! The rest of a node knows only a [`MapHandle`]: it submits records, and watches its [`Standing`].

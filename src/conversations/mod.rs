@@ -1,5 +1,5 @@
 //! Conversations: the members of rooms, their read positions, and the index of a user's rooms. The rules are in
-//! `docs/stored-data.md`, section "Members".
+//! `docs/concepts/data-model.md`, section "Members".
 //!
 //! The node that is asked turns a [`Call`] into *steps* for the owners of rooms and users. The steps that go out together are
 //! a *round*, and the results of one round decide the next. An owner that has changed members begins a round, too, which brings

@@ -1,4 +1,4 @@
-//! One thing that has happened to a message or a session. docs/inspecting-reference.md describes its JSON.
+//! One thing that has happened to a message or a session. docs/reference/inspection.md describes its JSON.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

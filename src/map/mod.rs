@@ -1,4 +1,4 @@
-//! The partition map: what a majority of the nodes has agreed on. `docs/replication.md` has the
+//! The partition map: what a majority of the nodes has agreed on. `docs/concepts/replication.md` has the
 //! rules.
 //!
 //! The map changes only by [`Record`]s, which all nodes apply in the same order. A node *submits* a

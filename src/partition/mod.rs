@@ -1,7 +1,7 @@
 //! Replication: how the partitions are copied, taken over and handed over.
 //!
 //! The ring is cut into equal arcs. All inboxes and rooms on one arc are a *partition*: they have
-//! one owner, one order of operations and one set of copies. `docs/replication.md` describes the
+//! one owner, one order of operations and one set of copies. `docs/concepts/replication.md` describes the
 //! protocol, its invariants, and the reasons. The data of a copy is in [`crate::store`].
 //!
 //! | | |

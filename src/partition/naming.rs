@@ -1,4 +1,4 @@
-//! Decides which copies an owner's entry should name: rule 2 of `docs/replication.md`, as a pure
+//! Decides which copies an owner's entry should name: rule 2 of `docs/concepts/replication.md`, as a pure
 //! function.
 
 use super::follower::Follower;

@@ -1,5 +1,5 @@
 //! The work of an owner that is not in sync: it finds out what is left of the partition, by rules 9
-//! and 10 of `docs/replication.md`.
+//! and 10 of `docs/concepts/replication.md`.
 //!
 //! The epoch of the rebuilding owner fences all copies that report to it. From the reports it
 //! decides on one of three actions:

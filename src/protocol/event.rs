@@ -65,7 +65,7 @@ pub struct Subscribed {
     pub is_conversation: bool,
 }
 
-/// A change that clients are told of. docs/protocol.md describes the fields.
+/// A change that clients are told of. docs/reference/client-protocol.md describes the fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// The session is accepted.

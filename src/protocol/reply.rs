@@ -87,7 +87,7 @@ pub struct JoinedRoom {
     pub outcome: Result<Start, Refusal>,
 }
 
-/// The answer to the request `id`. docs/protocol.md describes the fields.
+/// The answer to the request `id`. docs/reference/client-protocol.md describes the fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
     /// The same outcome for one or more messages.

@@ -27,7 +27,7 @@ pub const JOIN_DATA_BYTES_MAX: usize = 2048;
 /// Maximum length of the name of a method, in bytes.
 const METHOD_BYTES_MAX: usize = 64;
 
-/// A valid request. docs/protocol.md describes the fields.
+/// A valid request. docs/reference/client-protocol.md describes the fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request<'a> {
     /// Sends a message, or changes one.

@@ -1,5 +1,5 @@
 //! Messages that change: edits, deletes, appends and cancels; see "Messages that change" in
-//! docs/stored-data.md.
+//! docs/concepts/data-model.md.
 //!
 //! A change is stored as a [`ChangeStep`] in the entry of its *target*, the message that it changes. So
 //! it is copied and dropped with that message, and does not count against limits on the number of

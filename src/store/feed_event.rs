@@ -1,4 +1,4 @@
-//! The events of the feed, and who consumes them; see "The feed" in docs/stored-data.md.
+//! The events of the feed, and who consumes them; see "The feed" in docs/concepts/data-model.md.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! The members of rooms, their read positions, and the index of a user's rooms. All of them are
 //! keyed entries.
 //!
-//! The rules are in `docs/stored-data.md`, section "Members".
+//! The rules are in `docs/concepts/data-model.md`, section "Members".
 
 use std::sync::Arc;
 

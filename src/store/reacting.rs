@@ -1,4 +1,4 @@
-//! How the reactions to a message change; see "Reactions" in docs/stored-data.md.
+//! How the reactions to a message change; see "Reactions" in docs/concepts/data-model.md.
 //!
 //! A reaction is a change, like an edit: it is stored as a step of its target, and folded later. Its
 //! steps are kept apart from those of the text, because neither depends on the other. So a reaction

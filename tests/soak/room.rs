@@ -440,7 +440,7 @@ impl Room {
         }
     }
 
-    /// Applies an event `message` or `changed` by the rules of `docs/webhooks.md`.
+    /// Applies an event `message` or `changed` by the rules of `docs/reference/webhooks.md`.
     pub fn take_event(&mut self, event_id: String, version: u64, shown: Shown) {
         let is_deleted = |shown: &Shown| shown.state == Some(MessageState::Deleted);
         let counts = (self.at_webhook.get(&shown.id)).is_none_or(|(known_version, known)| {

@@ -22,7 +22,7 @@ struct Request {
     events: Vec<Event>,
 }
 
-/// An event of the feed, as `docs/webhooks.md` describes it.
+/// An event of the feed, as `docs/reference/webhooks.md` describes it.
 #[derive(Debug, Deserialize)]
 pub struct Event {
     #[serde(rename = "type")]

@@ -44,7 +44,7 @@ pub enum Excuse {
     /// A member has missed a message: the room has dropped it, and the client was told of the gap.
     MissedDropped,
     /// A patch has won over a later one of its client: its user may have been no member at first, and its connection ended before
-    /// the refusal came. The repeat then follows the later patch, as docs/protocol.md says.
+    /// the refusal came. The repeat then follows the later patch, as docs/reference/client-protocol.md says.
     RefusalUnheard,
     /// A client counts a reaction of an erased user: its message is only in the archive, and readers get no event for those.
     ErasedInArchive,

@@ -20,7 +20,7 @@ use crate::support::{Client, Event, Handshake, PATIENCE, http, wait_until};
 const ROOMS: usize = 12;
 /// Average time between two changes of a room.
 const PACE: Duration = Duration::from_millis(150);
-/// A backend leaves a call at a node that stands still after this time. `docs/api.md` asks for more than 2 s.
+/// A backend leaves a call at a node that stands still after this time. `docs/reference/http-api.md` asks for more than 2 s.
 const ABANDON: Duration = Duration::from_secs(3);
 /// Longest time in which a change may fail. It outlasts every fault of the tests.
 const OUTAGE_MAX: Duration = Duration::from_secs(120);

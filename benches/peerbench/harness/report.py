@@ -51,5 +51,5 @@ def replace_section(document, name, text):
 def publish(options, name, paragraphs):
     text = "\n\n".join(paragraphs)
     print(text, flush=True)
-    path = options.docs / "comparison.md"
+    path = options.docs / "concepts" / "comparison.md"
     path.write_text(replace_section(path.read_text("utf-8"), name, text), "utf-8")

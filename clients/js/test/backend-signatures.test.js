@@ -103,7 +103,7 @@ it("without its optional packages the library loads, bundles, and says what to i
 it("the examples of the reference work", { skip: withoutCluster }, async (test) => {
   const cluster = await Cluster.start(1);
   test.after(() => cluster.stop());
-  const page = readFileSync(new URL("../../../docs/backend-libraries.md", import.meta.url), "utf8")
+  const page = readFileSync(new URL("../../../docs/reference/backend-libraries.md", import.meta.url), "utf8")
     .replaceAll(/127\.0\.0\.1:720\d/g, cluster.nodes[0].adminAddress)
     .replaceAll("ringpost/backend", import.meta.resolve("ringpost/backend"));
   const blocks = [...page.matchAll(/```js file=(\S+)\n(.*?)```/gs)];

@@ -1,4 +1,4 @@
-// Type-checks and runs the code of docs/assistant.md and docs/react.md. The test plays the part of Next.js.
+// Type-checks and runs the code of docs/guides/assistant.md and docs/guides/react.md. The test plays the part of Next.js.
 
 import assert from "node:assert/strict";
 import { spawnSync } from "node:child_process";
@@ -63,7 +63,7 @@ describe("the guides", { skip: withoutCluster }, () => {
     node = await startTokenNode();
     // Inside the package, `ringpost` and the devDependencies resolve.
     folder = await mkdtemp(join(PACKAGE, ".guides-"));
-    const files = { ...GIVEN, ...(await guide("assistant.md")).files, ...(await guide("react.md")).files };
+    const files = { ...GIVEN, ...(await guide("guides/assistant.md")).files, ...(await guide("guides/react.md")).files };
     for (const [name, code] of Object.entries(files)) {
       await mkdir(dirname(join(folder, name)), { recursive: true });
       const withPorts = code.replace("localhost:7001", node.url).replace("localhost:7201", node.adminAddress);
@@ -84,7 +84,7 @@ describe("the guides", { skip: withoutCluster }, () => {
   });
 
   test("the assistant takes as many lines as its guide says", async () => {
-    const { text, added } = await guide("assistant.md");
+    const { text, added } = await guide("guides/assistant.md");
     assert.equal(added.length, Number(text.match(/\*\*(\d+) lines\*\*/)[1]));
   });
 

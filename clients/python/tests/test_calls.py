@@ -142,7 +142,7 @@ def test_calls_beyond_32_wait_and_those_that_give_up_keep_no_slot(node: Node) ->
 
 
 def test_the_examples_of_the_reference_run(node: Node, other: Backend, tmp_path: Path) -> None:
-    page = (ROOT / "docs/backend-libraries.md").read_text("utf-8")
+    page = (ROOT / "docs/reference/backend-libraries.md").read_text("utf-8")
     for name, code in re.findall(r"^```python file=(\S+)\n(.*?)^```", page, re.M | re.S):
         (tmp_path / name).write_text(re.sub(r'\["http.*"\]', f"{node.admin!r}, api_key={SECRET!r}", code))
     event = json.dumps({"events": [{"type": "unread", "user": "ann", "count": 2}]})

@@ -1,4 +1,4 @@
-//! The calls with which an operator looks into all nodes at once. docs/inspecting.md describes them.
+//! The calls with which an operator looks into all nodes at once. docs/operations/inspecting.md describes them.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -1,4 +1,4 @@
-//! The operator's PostgreSQL database; see docs/postgres.md. No message of a client waits for it.
+//! The operator's PostgreSQL database; see docs/guides/postgres.md. No message of a client waits for it.
 //!
 //! *Invariant:* nothing outlives a transaction in a session of the server: no setting, lock, listener or named statement. A
 //! pooler gives that session to the operator's application next.

@@ -1,7 +1,7 @@
 //! How a node gets a map: it takes that of another node, or founds one by a single decision of
 //! Paxos.
 //!
-//! `docs/replication.md` has the rules, and `tests/models` checks them. [`Founding`] is one node's
+//! `docs/concepts/replication.md` has the rules, and `tests/models` checks them. [`Founding`] is one node's
 //! part in them. After each call of it, its driver does this, in this order:
 //!
 //! 1. It stops Raft if the [`Pledge`] has changed. Before a question that

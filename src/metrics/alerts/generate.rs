@@ -8,7 +8,7 @@ use serde_json::json;
 use super::rules::{Condition, PATHS, RULES, Rule};
 
 /// The page that has a section "Alert: NAME" for each alert.
-const RUNBOOK: &str = "docs/alerts.md";
+const RUNBOOK: &str = "docs/reference/alerts.md";
 
 const PROMETHEUS_HEAD: &str = r#"# Alerts for a Ringpost cluster. Prometheus needs one job named "ringpost", with the admin address of every node as a
 # target. For several clusters, give each a label and add that label to the `by` clauses. The page in `runbook_url`

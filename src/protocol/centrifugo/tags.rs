@@ -6,7 +6,7 @@ use crate::protocol::Message;
 use crate::protocol::tags::RESERVED_PREFIX;
 use crate::store::ChangeKind;
 
-/// Returns the tags of a message or a change. docs/centrifugo-protocol.md lists them.
+/// Returns the tags of a message or a change. docs/reference/centrifugo-protocol.md lists them.
 ///
 /// A user's message gets the tag `id`. A publication from Centrifugo's API has only
 /// the tags that were given, unless it is changed.

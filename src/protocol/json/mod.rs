@@ -1,4 +1,4 @@
-//! Ringpost's own protocol, `ringpost.v1.json`: one JSON object in each text message. docs/protocol.md describes it.
+//! Ringpost's own protocol, `ringpost.v1.json`: one JSON object in each text message. docs/reference/client-protocol.md describes it.
 
 pub(crate) mod conversations;
 mod encode;

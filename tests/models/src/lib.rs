@@ -1,4 +1,4 @@
-//! Models of the rules in `docs/replication.md`. A model checker visits every state that a small cluster can reach under
+//! Models of the rules in `docs/concepts/replication.md`. A model checker visits every state that a small cluster can reach under
 //! these rules, with any order of events, and checks the promises in each state.
 //!
 //! The models have no clocks: whatever a timeout may cause can happen at any moment. So what holds here holds for any pause

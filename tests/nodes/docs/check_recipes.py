@@ -1,4 +1,4 @@
-"""Runs the code of docs/recipes.md against a node, PostgreSQL, Garage, and a push service that decrypts what it gets.
+"""Runs the code of docs/guides/recipes.md against a node, PostgreSQL, Garage, and a push service that decrypts what it gets.
 
     DATABASE_URL=postgres://… RINGPOST_WS=…/node_modules/ws check_recipes.py RINGPOST IP [TEST…]
 
@@ -124,7 +124,7 @@ def setUpModule():
     directory = tempfile.TemporaryDirectory(prefix="ringpost-recipes-")
     unittest.addModuleCleanup(directory.cleanup)
     os.chdir(directory.name)
-    for name, text in re.findall(r"^```\w+ file=(\S+)\n(.*?)^```$", (ROOT / "docs/recipes.md").read_text(), re.M | re.S):
+    for name, text in re.findall(r"^```\w+ file=(\S+)\n(.*?)^```$", (ROOT / "docs/guides/recipes.md").read_text(), re.M | re.S):
         Path(name).write_text(text)
 
     receiver = ThreadingHTTPServer((IP, 0), Receiver)

@@ -211,9 +211,9 @@ fn run_from_nothing(name: &str) {
     run(&[name], Cluster::reserve(4));
 }
 
-/// Runs a runbook at the cluster that `docs/operations.md` starts for practice.
+/// Runs a runbook at the cluster that `docs/operations/overview.md` starts for practice.
 fn practise(runbook: &str) {
-    run(&["docs/operations.md", runbook], Cluster::reserve(4));
+    run(&["docs/operations/overview.md", runbook], Cluster::reserve(4));
 }
 
 /// Runs a document that expects three running nodes. Users must have the same owner in debug and release builds.
@@ -228,53 +228,53 @@ fn the_commands_of_the_readme_work() {
 
 #[test]
 fn the_commands_of_the_start_guide_work() {
-    run_from_nothing("docs/start.md");
+    run_from_nothing("docs/getting-started/quickstart.md");
 }
 
 #[test]
 fn the_commands_of_the_protocol_reference_work() {
-    run_at_three_nodes("docs/protocol.md");
+    run_at_three_nodes("docs/reference/client-protocol.md");
 }
 
 #[test]
 fn the_commands_of_the_client_guide_work() {
-    run_at_three_nodes("docs/clients.md");
+    run_at_three_nodes("docs/guides/clients.md");
 }
 
 #[test]
 fn the_runbooks_for_deploying_and_for_changing_a_key_work() {
-    let runbooks = ["docs/runbooks/deploy.md", "docs/runbooks/secrets.md"];
+    let runbooks = ["docs/operations/deploy.md", "docs/operations/secret-rotation.md"];
     run(&runbooks, Cluster::reserve(3));
 }
 
 #[test]
 fn the_runbook_for_sizing_works() {
-    practise("docs/runbooks/size.md");
+    practise("docs/operations/sizing.md");
 }
 
 #[test]
 fn the_runbook_for_a_rolling_restart_works() {
-    practise("docs/runbooks/upgrade.md");
+    practise("docs/operations/upgrade.md");
 }
 
 #[test]
 fn the_runbook_for_growing_and_shrinking_works() {
-    practise("docs/runbooks/grow-and-shrink.md");
+    practise("docs/operations/scaling.md");
 }
 
 #[test]
 fn the_runbook_for_a_node_that_is_gone_works() {
-    practise("docs/runbooks/node-is-gone.md");
+    practise("docs/operations/node-failure.md");
 }
 
 #[test]
 fn the_runbook_for_backups_works() {
-    practise("docs/runbooks/backup.md");
+    practise("docs/operations/backup.md");
 }
 
 #[test]
 fn the_runbook_for_an_alert_works() {
-    practise("docs/runbooks/alert.md");
+    practise("docs/operations/alert-response.md");
 }
 
 #[test]
@@ -283,35 +283,35 @@ fn the_commands_of_the_backend_guide_work() {
     // The guide needs two more sets of addresses: for a node of its own, and for its backend.
     cluster.add();
     cluster.add();
-    run(&["docs/backends.md"], cluster);
+    run(&["docs/guides/backends.md"], cluster);
 }
 
 #[test]
 fn the_commands_of_the_api_references_work() {
-    let references = ["docs/api.md", "docs/centrifugo-api.md"];
+    let references = ["docs/reference/http-api.md", "docs/reference/centrifugo-api.md"];
     run(&references, Cluster::of(3, &[]));
 }
 
 #[test]
 fn the_commands_of_the_guide_to_conversations_work() {
-    run_at_three_nodes("docs/conversations.md");
+    run_at_three_nodes("docs/guides/conversations.md");
 }
 
 #[test]
 fn the_commands_of_the_guide_to_conversations_in_centrifugos_clients_work() {
-    run_at_three_nodes("docs/centrifugo.md");
+    run_at_three_nodes("docs/guides/centrifugo-clients.md");
 }
 
 #[test]
 fn the_commands_of_the_other_documents_work() {
     for name in [
-        "docs/migrating.md",
-        "docs/configuration.md",
-        "docs/library.md",
-        "docs/load.md",
-        "docs/login.md",
-        "docs/commands.md",
-        "docs/inspecting.md",
+        "docs/guides/migrating.md",
+        "docs/reference/configuration.md",
+        "docs/guides/rust-library.md",
+        "docs/operations/benchmarks.md",
+        "docs/guides/authentication.md",
+        "docs/reference/cli.md",
+        "docs/operations/inspecting.md",
     ] {
         run_at_three_nodes(name);
     }
@@ -319,5 +319,5 @@ fn the_commands_of_the_other_documents_work() {
 
 #[test]
 fn the_snippets_print_the_documented_output() {
-    run_at_three_nodes("docs/snippets.md");
+    run_at_three_nodes("docs/guides/other-languages.md");
 }

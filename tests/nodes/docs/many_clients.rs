@@ -17,9 +17,9 @@ use crate::support::{http, skipped};
 /// A client library, and the program that uses it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// The client for Python's `websockets` in `docs/snippets.md`.
+    /// The client for Python's `websockets` in `docs/guides/other-languages.md`.
     Websockets,
-    /// The client for Node's `ws` in `docs/snippets.md`.
+    /// The client for Node's `ws` in `docs/guides/other-languages.md`.
     Ws,
     /// The JavaScript client in Node.
     Node,
@@ -125,7 +125,7 @@ impl ManyClients {
             let text = fs::read_to_string(root().join("tests/nodes/docs/many_clients").join(name));
             sandbox.write(name, &text.expect("a program"));
         }
-        for block in read("docs/snippets.md").blocks {
+        for block in read("docs/guides/other-languages.md").blocks {
             if let Some(file) = block.value("file").filter(|file| file.starts_with("with_")) {
                 sandbox.write(file, &block.text);
             }

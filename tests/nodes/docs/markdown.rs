@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 /// A document of the repository.
 pub struct Document {
-    /// Path from the root of the repository, such as `docs/start.md`.
+    /// Path from the root of the repository, such as `docs/getting-started/quickstart.md`.
     pub name: String,
     pub text: String,
     pub blocks: Vec<Block>,
@@ -52,10 +52,18 @@ pub fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// Reads `README.md` and all documents in `docs/` and `docs/runbooks/`.
+/// Reads `README.md` and all pages under `docs/`.
 pub fn documents() -> Vec<Document> {
     let mut names = vec![PathBuf::from("README.md")];
-    for folder in ["docs", "docs/runbooks"].map(Path::new) {
+    let folders = [
+        "docs",
+        "docs/getting-started",
+        "docs/guides",
+        "docs/concepts",
+        "docs/operations",
+        "docs/reference",
+    ];
+    for folder in folders.map(Path::new) {
         let entries = fs::read_dir(root().join(folder)).expect("the folder exists");
         let files = entries.map(|entry| folder.join(entry.expect("a directory entry").file_name()));
         names.extend(files.filter(|name| name.extension().is_some_and(|end| end == "md")));

@@ -1,4 +1,4 @@
-//! The configurations of `docs/proxies.md` in real proxies. The tests change only the addresses, the ports and the
+//! The configurations of `docs/operations/proxies.md` in real proxies. The tests change only the addresses, the ports and the
 //! directories in them.
 
 use std::net::{SocketAddr, TcpStream};
@@ -170,7 +170,7 @@ impl Scene {
         }
         sandbox.cluster.start_in_order(&[0, 1, 2]);
         sandbox.cluster.wait_settled(3 * PATIENCE);
-        for block in read("docs/proxies.md").blocks {
+        for block in read("docs/operations/proxies.md").blocks {
             if let Some(name) = block.value("file") {
                 sandbox.write(name, &localised(&block.text, &sandbox, at));
             }
@@ -319,7 +319,7 @@ fn the_documented_command_for_a_node_behind_a_proxy_is_valid() {
     for name in ["cluster-secret", "jwt-secret"] {
         sandbox.write(name, &"0123456789abcdef".repeat(4));
     }
-    let blocks = read("docs/proxies.md").blocks;
+    let blocks = read("docs/operations/proxies.md").blocks;
     let command = blocks.iter().find(|block| block.language == "sh");
     let command = command.expect("a command").text.trim_end();
     let mut running = sandbox.start(&format!("{command} --check"));

@@ -1,4 +1,4 @@
-//! The code of `docs/recipes.md` works with a real node, database and object store. The checks are in
+//! The code of `docs/guides/recipes.md` works with a real node, database and object store. The checks are in
 //! `check_recipes.py`, which also starts the node and the object store.
 
 use std::process::Command;

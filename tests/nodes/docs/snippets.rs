@@ -1,4 +1,4 @@
-//! The clients of `docs/snippets.md` follow the protocol, with and without tokens. They follow redirects, get receipts
+//! The clients of `docs/guides/other-languages.md` follow the protocol, with and without tokens. They follow redirects, get receipts
 //! and send acks. After a crash of the owner, they resume from their position, and later return to the restarted owner.
 
 use std::fs;
@@ -92,7 +92,7 @@ impl Scene {
 
     fn of(cluster: Cluster, user: String, friend: String, tokens: bool) -> Self {
         let sandbox = Sandbox::new(cluster);
-        for block in read("docs/snippets.md").blocks {
+        for block in read("docs/guides/other-languages.md").blocks {
             if let Some(file) = block.value("file") {
                 sandbox.write(file, &block.text);
             }
@@ -318,7 +318,7 @@ fn the_browser_client_asks_for_a_new_url_after_an_expired_ticket() {
 
 #[test]
 fn the_document_has_all_snippets() {
-    let document = read("docs/snippets.md");
+    let document = read("docs/guides/other-languages.md");
     let files: Vec<_> = document
         .blocks
         .iter()

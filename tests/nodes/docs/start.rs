@@ -1,4 +1,4 @@
-//! The web page of `docs/start.md` in a browser.
+//! The web page of `docs/getting-started/quickstart.md` in a browser.
 
 use std::fs;
 
@@ -16,7 +16,7 @@ fn the_page_of_the_start_guide_connects_and_gets_messages() {
         return skipped("Chromium is not installed (RINGPOST_CHROMIUM)");
     };
     let sandbox = Sandbox::new(Cluster::of(1, &[]));
-    let blocks = read("docs/start.md").blocks;
+    let blocks = read("docs/getting-started/quickstart.md").blocks;
     let page = blocks
         .iter()
         .find(|block| block.value("file") == Some("chat.html"));
@@ -59,7 +59,7 @@ fn the_page_of_the_start_guide_connects_and_gets_messages() {
 
 #[test]
 fn no_guide_serves_the_folder_that_has_its_secrets() {
-    for guide in ["docs/start.md", "docs/snippets.md"] {
+    for guide in ["docs/getting-started/quickstart.md", "docs/guides/other-languages.md"] {
         let text = fs::read_to_string(root().join(guide)).expect("a document");
         for line in text.lines().filter(|line| line.contains("http.server")) {
             assert!(line.contains("(cd www && "), "{guide}: {line}");

@@ -153,7 +153,7 @@ fn every_flag_in_the_documents_exists() {
 fn every_setting_is_documented_with_its_default() {
     let defaults = defaults();
     assert!(defaults.len() > 70, "{defaults:?}");
-    let rows = [rows("docs/configuration.md"), rows("docs/limits.md")].concat();
+    let rows = [rows("docs/reference/configuration.md"), rows("docs/reference/limits.md")].concat();
     for (flag, default) in &defaults {
         // If two flags share a row, the row has both defaults.
         let row = rows
@@ -181,7 +181,7 @@ fn every_setting_is_documented_with_its_default() {
 fn the_protocol_reference_has_the_error_codes_of_the_program() {
     let retry =
         |row: &Vec<String>| Some((row[0].trim_matches('`').to_owned(), row.last()?.clone()));
-    let documented: BTreeMap<_, _> = rows("docs/protocol.md").iter().filter_map(retry).collect();
+    let documented: BTreeMap<_, _> = rows("docs/reference/client-protocol.md").iter().filter_map(retry).collect();
     for code in ErrorCode::value_variants() {
         let shown = documented.get(code.as_str());
         assert_eq!(shown, Some(&code.retry().to_string()), "{code}");
@@ -204,7 +204,7 @@ fn the_protocol_reference_has_the_error_codes_of_the_program() {
 
 #[test]
 fn the_protocol_reference_has_the_close_codes_of_the_program() {
-    let rows = rows("docs/protocol.md");
+    let rows = rows("docs/reference/client-protocol.md");
     let number = |row: &Vec<String>| {
         row[0]
             .split(' ')

@@ -14,7 +14,7 @@ use crate::support::{Cluster, skipped};
 const DASHBOARD: &str = "contrib/grafana/ringpost.json";
 const ALERTS: &str = "contrib/prometheus/alerts.yml";
 const ALERTS_TEST: &str = "contrib/prometheus/alerts_test.yml";
-const ALERTS_PAGE: &str = "docs/alerts.md";
+const ALERTS_PAGE: &str = "docs/reference/alerts.md";
 
 fn read(path: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);

@@ -113,12 +113,12 @@ fn a_full_inbox_holds_up_only_its_own_messages_and_they_keep_their_order() {
     carol.assert_quiet_and_alive();
 }
 
-/// Runs a file of docs/postgres.md between two texts, and checks that bob gets its message.
+/// Runs a file of docs/guides/postgres.md between two texts, and checks that bob gets its message.
 fn assert_example_sends(mut program: Command, file: &str, [before, after]: [&str; 2]) {
     let Some((cluster, database)) = with_outbox(1, &[]) else {
         return;
     };
-    let text = documented("docs/postgres.md", file);
+    let text = documented("docs/guides/postgres.md", file);
     database
         .session()
         .run("CREATE TABLE orders (id integer, state text)");
@@ -177,7 +177,7 @@ fn the_trigger_in_the_guide_passes_on_the_rows_of_centrifugos_outbox() {
     let (mut sql, mut bob) = (database.session(), connect(&cluster, "bob"));
     bob.request(&json!({"type": "join", "id": "j", "room": "chat:1"}));
     sql.run("CREATE TABLE centrifugo_outbox (id bigserial PRIMARY KEY, method text NOT NULL, payload jsonb NOT NULL)");
-    sql.run(&documented("docs/migrating.md", "centrifugo-outbox.sql"));
+    sql.run(&documented("docs/guides/migrating.md", "centrifugo-outbox.sql"));
     let once = json!({"channel": "chat:1", "data": {"n": 1}, "idempotency_key": "k".repeat(100)});
     for (method, payload) in [
         ("publish", once.clone()),

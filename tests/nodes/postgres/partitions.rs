@@ -9,7 +9,7 @@ use crate::support::{Cluster, PATIENCE, wait_until};
 const COUNTS: &str = "SELECT sender, count(*) FROM ringpost_messages GROUP BY 1 ORDER BY 1";
 
 fn run_documented(sql: &mut Psql, name: &str) {
-    sql.run(&documented("docs/postgres.md", name));
+    sql.run(&documented("docs/guides/postgres.md", name));
 }
 
 /// Sends ten messages to a room.

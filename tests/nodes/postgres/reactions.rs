@@ -125,7 +125,7 @@ fn erasing_a_user_takes_its_reactions_out_of_a_partitioned_table() {
     post(&cluster, 0..9);
     wait_archived(&cluster);
     let mut sql = database.session();
-    sql.run(&documented("docs/postgres.md", "partition.sql"));
+    sql.run(&documented("docs/guides/postgres.md", "partition.sql"));
     for (user, target, name) in [
         ("dan", 0, "z"),
         ("bob", 0, "z"),

@@ -1,6 +1,6 @@
 //! What programs have of their conversations, and the checks of each entry on its way there.
 //!
-//! A program applies the entries that its library gives it, by the three rules of docs/protocol.md. It is the library's work to
+//! A program applies the entries that its library gives it, by the three rules of docs/reference/client-protocol.md. It is the library's work to
 //! fetch what it has missed during a break.
 
 use std::collections::{BTreeMap, BTreeSet};

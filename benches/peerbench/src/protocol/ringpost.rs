@@ -1,4 +1,4 @@
-//! Ringpost's own protocol; see docs/protocol.md.
+//! Ringpost's own protocol; see docs/reference/client-protocol.md.
 
 use super::{Delivery, Event, Frames, Protocol, between, has_error};
 use crate::error::Error;

@@ -1,4 +1,4 @@
-// The backend's half of an assistant. docs/assistant-reference.md describes it.
+// The backend's half of an assistant. docs/reference/ai-sdk.md describes it.
 //
 // The id of an answer is its lock. It follows from the request, or from the answer that goes on, and the room takes an
 // id once. So of all requests for one turn, at any number of backends, one opens the message and calls the model.

@@ -1,5 +1,5 @@
 // Stores the AI SDK's chunks as the parts of a message, and reads them back.
-// docs/assistant-reference.md has the format.
+// docs/reference/ai-sdk.md has the format.
 
 /** @import { UIMessageChunk } from "ai" */
 /** @import { Part } from "../../index.d.ts" */

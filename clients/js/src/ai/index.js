@@ -1,4 +1,4 @@
-// The page's half of an assistant: hooks for the AI SDK's `useChat`. docs/assistant-reference.md describes them.
+// The page's half of an assistant: hooks for the AI SDK's `useChat`. docs/reference/ai-sdk.md describes them.
 
 "use client";
 

@@ -1,4 +1,4 @@
-// Cuts a live message down to a preview, in the forms that nodes use for `last` (docs/protocol.md).
+// Cuts a live message down to a preview, in the forms that nodes use for `last` (docs/reference/client-protocol.md).
 
 import { byteLength } from "../wire.js";
 

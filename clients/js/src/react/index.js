@@ -1,4 +1,4 @@
-// The live lists as React hooks. docs/react.md describes them.
+// The live lists as React hooks. docs/guides/react.md describes them.
 
 "use client";
 

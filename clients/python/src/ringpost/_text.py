@@ -1,4 +1,4 @@
-"""The text of a stored body. docs/assistant-reference.md describes the forms, under "What the room stores"."""
+"""The text of a stored body. docs/reference/ai-sdk.md describes the forms, under "What the room stores"."""
 
 
 def text_of(body: object) -> str:

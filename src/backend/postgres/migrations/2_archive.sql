@@ -1,4 +1,4 @@
--- One row for each message. docs/postgres-reference.md describes the columns.
+-- One row for each message. docs/reference/postgres.md describes the columns.
 CREATE TABLE ringpost_messages (
     stream text COLLATE "C" NOT NULL,
     sender text COLLATE "C" NOT NULL,

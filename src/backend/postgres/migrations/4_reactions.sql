@@ -5,7 +5,7 @@ ALTER TABLE ringpost_messages
     ADD COLUMN IF NOT EXISTS reactors jsonb;
 
 -- To build an index reads the whole table. For a large one that takes longer than a migration may, so there it is left to
--- the operator; see docs/postgres-reference.md.
+-- the operator; see docs/reference/postgres.md.
 DO $$
 BEGIN
     IF coalesce((SELECT sum(pg_relation_size(relid)) FROM pg_partition_tree('ringpost_messages')),

@@ -1,4 +1,4 @@
-// Runs the `ws` client of docs/snippets.md for many users. Each user keeps writing to another one.
+// Runs the `ws` client of docs/guides/other-languages.md for many users. Each user keeps writing to another one.
 //
 // The arguments and the output are those of snippet.py.
 

@@ -1,4 +1,4 @@
-"""Runs the `websockets` client of docs/snippets.md for many users. Each user keeps writing to another one.
+"""Runs the `websockets` client of docs/guides/other-languages.md for many users. Each user keeps writing to another one.
 
 Arguments: file of the client, URL, file with the users.
 
