@@ -33,7 +33,7 @@ fn main() {
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     tonic_prost_build::configure()
-        .codec_path("crate::wire::BoundedCodec")
+        .codec_path("crate::protocol::wire::BoundedCodec")
         .bytes(".ringpost")
         // Most messages have none, and should not grow by its size.
         .boxed(".ringpost.store.v1.Message.meta")

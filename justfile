@@ -44,7 +44,7 @@ features:
 doc:
     .ci/run doc
 
-# Writes api/openapi.json from the handlers in src/admin/http/.
+# Writes api/openapi.json from the handlers in src/server/admin/http/.
 openapi:
     RINGPOST_WRITE_OPENAPI=1 cargo test --locked --test nodes api::openapi::the_checked_in_description
     clients/js/scripts/generate
@@ -54,7 +54,7 @@ openapi:
 book:
     .ci/run book
 
-# Writes the alerts for Prometheus and for the dashboard from their declaration, src/metrics/alerts/rules.rs.
+# Writes the alerts for Prometheus and for the dashboard from their declaration, src/base/metrics/alerts/rules.rs.
 alerts:
     RINGPOST_TEST_WRITE=1 cargo test --lib metrics::alerts::generate
 

@@ -11,19 +11,19 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use ringpost::auth::login::Principal;
-use ringpost::config::Config;
-use ringpost::id::{Generation, NodeId, UserId};
-use ringpost::map::{
+use ringpost::chat::Resume;
+use ringpost::cluster::map::{
     Applicant, Coordinator, EntryChangeKind, EntryChanges, ExclusiveResources, PartitionMap,
     ProposedCopy, Record, Standing, Token,
 };
-use ringpost::protocol::{Qos, Recipient, SendMeta, SendRequest};
-use ringpost::ring::view::{Member, MemberState, View};
-use ringpost::ring::{Partitions, Seed};
-use ringpost::router::{Recovery, Router, RouterConfig, SessionConfig, TICK};
-use ringpost::runtime::clock::Clock;
-use ringpost::store::Resume;
+use ringpost::cluster::ring::view::{Member, MemberState, View};
+use ringpost::cluster::ring::{Partitions, Seed};
+use ringpost::config::Config;
+use ringpost::id::{Generation, NodeId, UserId};
+use ringpost::messaging::auth::login::Principal;
+use ringpost::protocol::client::{Qos, Recipient, SendMeta, SendRequest};
+use ringpost::server::router::{Recovery, Router, RouterConfig, SessionConfig, TICK};
+use ringpost::server::runtime::clock::Clock;
 
 const NODES: usize = 100;
 const USERS: usize = 10_000_000;

@@ -26,96 +26,23 @@
 // The client uses only a part of the few modules that it shares with the node.
 #![cfg_attr(not(feature = "server"), allow(dead_code))]
 
-// These modules own sockets, clocks, locks and tasks.
-
+#[doc(hidden)]
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+pub mod base;
 #[cfg(feature = "server")]
-mod admin;
-#[cfg(feature = "server")]
-pub mod api;
-#[cfg(feature = "server")]
-mod backend;
+#[doc(hidden)]
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+pub mod chat;
 #[cfg(feature = "client")]
 pub mod client;
 #[cfg(feature = "server")]
-mod consensus;
-#[cfg(feature = "server")]
-mod credentials;
-#[cfg(feature = "server")]
-mod frontend;
-#[cfg(feature = "server")]
-pub mod handler;
-mod net;
-#[cfg(feature = "server")]
-mod node;
-#[cfg(feature = "server")]
-mod peer;
-#[cfg(feature = "server")]
 #[doc(hidden)]
-pub mod router;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod runtime;
-#[cfg(feature = "server")]
-mod service;
-#[cfg(feature = "server")]
-mod session;
-#[cfg(feature = "server")]
-mod storage;
-
-// These modules are pure: time and random seeds are arguments, and effects are return values. See clippy.toml.
-
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+pub mod cluster;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod auth;
-#[cfg(feature = "server")]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod config;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod conversations;
-#[cfg(feature = "server")]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-mod delivery;
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod error;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod feed;
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod id;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod inspect;
-#[cfg(feature = "server")]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-mod limits;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod link;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod map;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod membership;
-#[cfg(feature = "server")]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-mod metrics;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod partition;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod presence;
+pub mod messaging;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
@@ -123,40 +50,19 @@ pub mod protocol;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod ring;
-#[cfg(feature = "server")]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-mod sending;
+pub mod replication;
 #[cfg(feature = "server")]
 #[doc(hidden)]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod store;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod subject;
-#[doc(hidden)]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod util;
-#[doc(hidden)]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod websocket;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod wire;
+pub mod server;
 
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub use admin::openapi_json;
 #[cfg(feature = "server")]
 pub use async_trait::async_trait;
 #[cfg(feature = "server")]
+pub use base::config;
+pub use base::{error, id};
+#[cfg(feature = "server")]
 pub use config::Config;
 pub use error::RunError;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub use frontend::client_paths;
 #[cfg(feature = "server")]
 pub use handler::{
     Body, Handle, Handler, Incoming, Message, RawHandler, RawSession, Recipient, Refusal, SendKind,
@@ -164,12 +70,20 @@ pub use handler::{
 };
 #[cfg(feature = "server")]
 #[doc(hidden)]
-pub use node::ClientSide;
-#[cfg(feature = "server")]
-pub use node::{Node, Ready, StartError};
+pub use server::admin::openapi_json;
 #[cfg(feature = "server")]
 #[doc(hidden)]
-pub use router::ProgramControls;
+pub use server::frontend::client_paths;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub use server::node::ClientSide;
+#[cfg(feature = "server")]
+pub use server::node::{Node, Ready, StartError};
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub use server::router::ProgramControls;
+#[cfg(feature = "server")]
+pub use server::{api, handler};
 
 /// Compiles the Rust code in the document.
 #[cfg(all(doctest, feature = "client", feature = "server"))]

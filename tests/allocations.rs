@@ -7,11 +7,11 @@ use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use ringpost::chat::{Budget, EpochId, Grant, Operation, PartitionLog, Process, Version};
+use ringpost::cluster::map::{Entry, Holder, NamedCopy, Owner};
+use ringpost::cluster::ring::PartitionId;
 use ringpost::id::{NodeId, RoomName, StreamKey, UserId};
-use ringpost::map::{Entry, Holder, NamedCopy, Owner};
-use ringpost::partition::{HolderStatus, Members, Partition, Step};
-use ringpost::ring::PartitionId;
-use ringpost::store::{Budget, EpochId, Grant, Operation, PartitionLog, Process, Version};
+use ringpost::replication::{HolderStatus, Members, Partition, Step};
 use ringpost::{Config, Node};
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 
@@ -166,7 +166,7 @@ fn owned_by(member: &HolderStatus) -> Arc<Entry> {
         owner: Some(Owner { holder, process }),
         named: vec![NamedCopy {
             node,
-            directory: ringpost::map::DirectoryId(1),
+            directory: ringpost::cluster::map::DirectoryId(1),
             holder,
             first: 0,
         }],
@@ -188,7 +188,7 @@ fn a_membership_and_its_index_entry_take_at_most_250_bytes_and_about_what_the_bu
         holder: Holder(1),
         process: live[0],
         is_live: true,
-        intent: ringpost::ring::view::Intent::Stay,
+        intent: ringpost::cluster::ring::view::Intent::Stay,
         has_disk: false,
         had_copies: false,
     }];

@@ -112,7 +112,11 @@ fn the_router_has_one_impl() {
 fn the_files_that_the_maps_name_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut missing = Vec::new();
-    for document in ["ARCHITECTURE.md", "CONTRIBUTING.md", "docs/concepts/design-decisions.md"] {
+    for document in [
+        "ARCHITECTURE.md",
+        "CONTRIBUTING.md",
+        "docs/concepts/design-decisions.md",
+    ] {
         let text = std::fs::read_to_string(root.join(document)).unwrap();
         // Text between two backticks is code. `target/` is made by the build, and `x/` stands for any folder.
         let spans = text.split('`').skip(1).step_by(2);

@@ -2,7 +2,7 @@
 # target. For several clusters, give each a label and add that label to the `by` clauses. The page in `runbook_url`
 # describes how to react to each alert. Tests: `promtool test rules alerts_test.yml`.
 #
-# Generated from src/metrics/alerts/rules.rs by `just alerts`. Change your own copy as you like.
+# Generated from src/base/metrics/alerts/rules.rs by `just alerts`. Change your own copy as you like.
 groups:
   - name: ringpost-cluster
     rules:

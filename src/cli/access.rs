@@ -4,10 +4,10 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use super::outcome::Failure;
-use ringpost::auth::access::{Access, AccessVerdict, Action, Rules, Subject};
-use ringpost::auth::login::{SessionClaims, user_of};
+use ringpost::base::util::json::parse_object;
 use ringpost::id::{ANONYMOUS_PREFIX, UserId};
-use ringpost::util::json::parse_object;
+use ringpost::messaging::auth::access::{Access, AccessVerdict, Action, Rules, Subject};
+use ringpost::messaging::auth::login::{SessionClaims, user_of};
 
 use super::args::{AccessAction, AccessArgs};
 use super::outcome::{CommandResult, refused};

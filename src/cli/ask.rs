@@ -7,10 +7,10 @@ use std::time::Duration;
 use super::outcome::Failure;
 use bytes::Bytes;
 use hyper::header::HeaderValue;
+use ringpost::base::util::json::parse_value;
 use ringpost::client::{
     Client, Error, Options, Recipient, SendError, SendOptions, Target, Token, encoded, http,
 };
-use ringpost::util::json::parse_value;
 use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
 use tokio::time::timeout;

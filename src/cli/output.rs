@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use super::outcome::Failure;
 use clap::ValueEnum;
-use ringpost::runtime::log_queue::LogQueue;
-use ringpost::util::span;
+use ringpost::base::util::span;
+use ringpost::server::runtime::log_queue::LogQueue;
 use tracing_subscriber::filter::{LevelFilter, ParseError, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;

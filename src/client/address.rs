@@ -8,7 +8,7 @@ use hyper::Uri;
 use hyper::http::uri::Authority;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
-use crate::net::tls::RootCertificates;
+use crate::base::tls::RootCertificates;
 
 /// A node's address: `host:port`, `ws://host:port` or `http://host:port`; with TLS `wss://host` or `https://host`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -19,8 +19,8 @@ use super::http;
 use super::machine::{Attempt, ConnectionId, Input, Machine};
 use super::options::Options;
 use super::websocket::{self, Reader, Received};
-use crate::error::CloseCode;
-use crate::util::lock::locked_ignoring_poison;
+use crate::base::error::CloseCode;
+use crate::base::util::lock::locked_ignoring_poison;
 
 /// Close codes of RFC 6455, 7.4.1. `NO_STATUS` reports a Close frame that had no code; it is never sent.
 const NORMAL_CLOSURE: u16 = 1000;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use super::address::Target;
-use crate::error::close_means_reconnect;
+use crate::base::error::close_means_reconnect;
 
 /// Why a connection failed. A client that ends with such an error does not reconnect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -23,9 +23,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::address::Target;
 use super::error::Error;
-use crate::net::tls::{self, Advice, RootCertificates, Socket};
-use crate::util::json::parse_value;
-use crate::websocket::upgrade::{CLOSE_CODE_HEADER, SUBPROTOCOL_JSON, accept};
+use crate::base::tls::{self, Advice, RootCertificates, Socket};
+use crate::base::upgrade::{CLOSE_CODE_HEADER, SUBPROTOCOL_JSON, accept};
+use crate::base::util::json::parse_value;
 
 /// Maximum size of an answer's body, in bytes. The cluster view of 1,000 members has about 200 KiB.
 const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;

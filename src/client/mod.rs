@@ -46,7 +46,7 @@ mod requests;
 mod text;
 mod websocket;
 
-pub use crate::net::tls::{InvalidCertificates, RootCertificates};
+pub use crate::base::tls::{InvalidCertificates, RootCertificates};
 #[doc(hidden)]
 pub use address::encoded;
 pub use address::{InvalidTarget, Target};

@@ -6,8 +6,8 @@ use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
 
 use super::error::Error;
 use super::messages::Position;
-use crate::net::tls::RootCertificates;
-use crate::util::hidden::Hidden;
+use crate::base::tls::RootCertificates;
+use crate::base::util::hidden::Hidden;
 
 /// Identity, addresses and limits of a client. Begin with [`Options::for_user`] or the default, and change the fields.
 #[derive(Debug, Clone)]

@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, BufWriter};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::watch;
 
-use crate::error::{CloseCode, close_code_is_valid};
+use crate::base::error::{CloseCode, close_code_is_valid};
 
 /// Maximum number of frames in a message.
 const FRAGMENTS_MAX: usize = 4096;

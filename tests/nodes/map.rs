@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{fs, thread};
 
+use ringpost::cluster::map::{Holder, Record, Standing};
 use ringpost::config::DiskSync;
 use ringpost::id::NodeId;
-use ringpost::map::{Holder, Record, Standing};
-use ringpost::wire::Wire;
+use ringpost::protocol::wire::Wire;
 use ringpost::{Config, Node};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;

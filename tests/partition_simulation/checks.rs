@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use ringpost::map::{Entry, PartitionMap};
-use ringpost::ring::PartitionId;
-use ringpost::store::{History, PartitionLog, Process};
+use ringpost::chat::{History, PartitionLog, Process};
+use ringpost::cluster::map::{Entry, PartitionMap};
+use ringpost::cluster::ring::PartitionId;
 
 use super::difference::difference;
 use super::ledger::Data;

@@ -1,13 +1,13 @@
 //! The requests of senders, readers and backends, how a node handles them, and what their outcomes must be.
 
-use ringpost::error::Outcome;
-use ringpost::id::UserId;
-use ringpost::partition::Partition;
-use ringpost::ring::PartitionId;
-use ringpost::store::{
+use ringpost::chat::{
     Count, Key, Message, MessageKey, Millis, Offset, Operation, Position, Resume, Retention,
     RetentionPolicy, StreamLimits, Value, WhenFull,
 };
+use ringpost::cluster::ring::PartitionId;
+use ringpost::error::Outcome;
+use ringpost::id::UserId;
+use ringpost::replication::Partition;
 
 use super::ledger::{Effect, STREAMS, id_of, register, stream};
 use super::node::{Input, PARTITIONS};
@@ -298,7 +298,7 @@ impl World {
         );
         let version = copy.next_version(node.members(self.cluster.now, partition).clock);
         let operation = Operation::Append {
-            reactions: ringpost::store::Reactions::default(),
+            reactions: ringpost::chat::Reactions::default(),
             stream,
             key,
             message,

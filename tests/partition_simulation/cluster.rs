@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use ringpost::chat::{Millis, Process};
+use ringpost::cluster::ring::view::View;
 use ringpost::id::NodeId;
-use ringpost::ring::view::View;
-use ringpost::store::{Millis, Process};
 
 use super::agreed::Surroundings;
 use super::node::{Node, Rumour, machine_of, view_of};

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use ringpost::map::DirectoryToken;
-use ringpost::partition::ReplicaMessage;
-use ringpost::ring::PartitionId;
-use ringpost::store::{Journal, JournalRecord, Millis, Position, Process, Replay};
+use ringpost::chat::{Journal, JournalRecord, Millis, Position, Process, Replay};
+use ringpost::cluster::map::DirectoryToken;
+use ringpost::cluster::ring::PartitionId;
+use ringpost::replication::ReplicaMessage;
 
 use super::node::{Input, Node, PARTITIONS};
 use super::world::{Event, World};

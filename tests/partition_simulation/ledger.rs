@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use ringpost::id::{StreamKey, UserId};
-use ringpost::map::Stamp;
-use ringpost::store::{
+use ringpost::chat::{
     Entry, EpochId, History, Key, MessageKey, Offset, Operation, PartitionLog, Position, Process,
     Value, Versioned,
 };
+use ringpost::cluster::map::Stamp;
+use ringpost::id::{StreamKey, UserId};
 
 pub const STREAMS: usize = 2;
 

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
+use ringpost::chat::{Budget, Journal, Millis, Offset, Process, Retention, Version};
+use ringpost::cluster::map::{DirectoryId, Holder, Standing};
+use ringpost::cluster::ring::view::{Intent, LazyRing, Member, MemberState, View};
+use ringpost::cluster::ring::{PartitionId, Partitions, Seed};
 use ringpost::id::{Generation, NodeId};
-use ringpost::map::{DirectoryId, Holder, Standing};
-use ringpost::partition::{
+use ringpost::replication::{
     ChunkPriority, HolderStatus, Members, Partition, ReplicaMessage, Transfers,
 };
-use ringpost::ring::view::{Intent, LazyRing, Member, MemberState, View};
-use ringpost::ring::{PartitionId, Partitions, Seed};
-use ringpost::store::{Budget, Journal, Millis, Offset, Process, Retention, Version};
 
 use super::clients::{Asker, Request, Ticket};
 use super::disks::Waiting;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use rand::RngExt as _;
-use ringpost::map::DirectoryToken;
-use ringpost::router::{JournalHandle, Router};
-use ringpost::store::{Journal, JournalRecord};
+use ringpost::chat::{Journal, JournalRecord};
+use ringpost::cluster::map::DirectoryToken;
+use ringpost::server::router::{JournalHandle, Router};
 
 use super::scenario::{DiskFate, MS, SECOND};
 use super::world::{Event, Pid, World};

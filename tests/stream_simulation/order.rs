@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use ringpost::store::{Offset, Position};
+use ringpost::chat::{Offset, Position};
 use serde_json::Value;
 
 use super::excuses::Excuse;

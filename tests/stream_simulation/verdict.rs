@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use ringpost::store::PartitionLog;
+use ringpost::chat::PartitionLog;
 
 use super::excuses::Excuse;
 use super::gossip::node_id;

@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
-use ringpost::router::PeerLink;
-use ringpost::runtime::random;
-use ringpost::store::Offset;
+use ringpost::chat::Offset;
+use ringpost::server::router::PeerLink;
+use ringpost::server::runtime::random;
 
 use super::agreement::Agreement;
 use super::client::Client;

@@ -9,7 +9,7 @@ use ringpost::client::{Error, Target, http};
 use ringpost::protocol::api::backup::{
     BLOCK_BYTES_MAX, BackupPage, MEDIA_TYPE, RestoreReply, RestoreRequest,
 };
-use ringpost::wire::{Wire as _, WireError};
+use ringpost::protocol::wire::{Wire as _, WireError};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::cli::address::explain;

@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io::Seek as _;
 use std::process::ExitCode;
 
+use ringpost::chat::{Key, SavedStream, Skipped};
 use ringpost::protocol::api::backup::{Block, RestoreRequest, RestoreStep};
-use ringpost::store::{Key, SavedStream, Skipped};
 
 use super::file::{FileError, Reader, Totals};
 use super::node::{CallError, Node};

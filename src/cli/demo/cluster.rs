@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use ringpost::id::NodeId;
-use ringpost::websocket::handshake::origin::Origin;
+use ringpost::protocol::websocket::handshake::origin::Origin;
 use ringpost::{Config, Node, StartError};
 use serde::Serialize;
 use tokio::sync::watch;

@@ -14,9 +14,9 @@ use hyper::{Method, Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use percent_encoding::percent_decode_str;
 use ringpost::client::{Target, http};
+use ringpost::cluster::ring::{Partitions, Ring, RingNode, Seed};
 use ringpost::id::{NodeId, ZoneName};
-use ringpost::ring::{Partitions, Ring, RingNode, Seed};
-use ringpost::websocket::handshake::origin::Origin;
+use ringpost::protocol::websocket::handshake::origin::Origin;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
@@ -211,8 +211,8 @@ const FILES: &[(&str, &str)] = files! {
     "/" from "page/":
         "bubble.js" "chat.css" "cluster.js" "demo.js" "desk.js" "dom.js" "index.html" "ledger.js" "list.js" "network.js"
         "nodes.js" "pane.js" "ring.js" "style.css" "thread.js" "traffic.js" "way.js";
-    "/" from "../../admin/page/": "base.css" "favicon.svg";
-    "/admin/page/" from "../../admin/page/": "dom.js";
+    "/" from "../../server/admin/page/": "base.css" "favicon.svg";
+    "/server/admin/page/" from "../../server/admin/page/": "dom.js";
     "/ringpost/" from "../../../clients/js/src/":
         "backoff.js" "catchup.js" "client.js" "connections.js" "errors.js" "events.js" "heartbeat.js" "inbox.js" "index.js"
         "link.js" "machine.js" "options.js" "pace.js" "position.js" "rooms.js" "route.js" "seen.js" "shell.js" "standing.js"

@@ -20,10 +20,10 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use super::progress::Stream;
+use crate::base::util::backoff::Backoff;
 use crate::client::conversations::{Conversation, Conversations};
 use crate::client::messages::{Entry, Position, room_of};
 use crate::client::requests::{Request, id_from};
-use crate::util::backoff::Backoff;
 
 /// At most this many requests for history in [`PACE`]. A node allows 200 requests a second, and most are left to the program.
 const REQUESTS_MAX: usize = 8;

@@ -9,8 +9,8 @@ pub mod user;
 
 use std::time::Duration;
 
-use crate::error::{ErrorCode, Refusal};
-use crate::id::{RoomName, UserId};
+use crate::base::error::{ErrorCode, Refusal};
+use crate::base::id::{RoomName, UserId};
 
 /// Maximum number of messages in one request of a backend.
 pub const BATCH_MESSAGES_MAX: usize = 1000;

@@ -3,11 +3,11 @@
 use serde_json::value::RawValue;
 
 use super::{BATCH_MESSAGES_MAX, Fault, bad, user_id};
-use crate::error::ErrorCode;
-use crate::id::UserId;
-use crate::protocol::json::{BackendMessage, parse_of_backend};
-use crate::protocol::message::Recipient;
-use crate::protocol::request::SendRequest;
+use crate::base::error::ErrorCode;
+use crate::base::id::UserId;
+use crate::protocol::client::json::{BackendMessage, parse_of_backend};
+use crate::protocol::client::message::Recipient;
+use crate::protocol::client::request::SendRequest;
 
 /// Maximum size of the copies that [`split`] makes. A message of the default size to 1,000 users fits.
 pub const COPIES_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -182,8 +182,8 @@ pub fn too_large(message_bytes_max: usize) -> Fault {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::id::StreamKey;
-    use crate::protocol::Qos;
+    use crate::base::id::StreamKey;
+    use crate::protocol::client::Qos;
 
     fn one(text: &str) -> Result<Item<'_>, Refused> {
         match parse(text.as_bytes(), 1000) {

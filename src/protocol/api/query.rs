@@ -6,8 +6,8 @@ use serde::{Deserialize, Deserializer};
 use utoipa::IntoParams;
 
 use super::{Fault, bad, user_id};
-use crate::id::{Quoted, UserId};
-use crate::protocol::json::schemas::Name;
+use crate::base::id::{Quoted, UserId};
+use crate::protocol::client::json::schemas::Name;
 
 /// Maximum number of users in one response.
 pub const ROOM_USERS_MAX: u32 = 1000;

@@ -5,8 +5,8 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::Fault;
-use crate::protocol::json::objects::{self, ReceiptObject};
-use crate::protocol::reply::Receipt;
+use crate::protocol::client::json::objects::{self, ReceiptObject};
+use crate::protocol::client::reply::Receipt;
 
 /// Returns the HTTP status for the receipt of a single message.
 pub(crate) fn status(receipt: &Receipt) -> u16 {
@@ -55,10 +55,10 @@ pub fn error(fault: &Fault) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::{ErrorCode, Refusal};
-    use crate::id::{RoomName, UserId};
-    use crate::protocol::json::objects::Roster;
-    use crate::protocol::room::RosterPage;
+    use crate::base::error::{ErrorCode, Refusal};
+    use crate::base::id::{RoomName, UserId};
+    use crate::protocol::client::json::objects::Roster;
+    use crate::protocol::client::room::RosterPage;
 
     fn bob() -> UserId {
         UserId::new("b\"ob").unwrap()

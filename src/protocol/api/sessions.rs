@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use crate::id::{RoomName, SessionId, UserId};
-use crate::protocol::presence::JoinPresence;
-use crate::store::Resume;
+use crate::base::id::{RoomName, SessionId, UserId};
+use crate::chat::Resume;
+use crate::protocol::client::presence::JoinPresence;
 
 /// Maximum number of sessions that a [`Selection`] spares.
 pub const SPARED_MAX: usize = 1024;

@@ -1,8 +1,8 @@
 //! What backends learn about a user, and what they ask to remove. The owner of the user answers.
 
 use super::{Fault, bad};
-use crate::id::{NodeId, SessionId, StreamKey, UserId};
-use crate::store::{MessageKey, Position};
+use crate::base::id::{NodeId, SessionId, StreamKey, UserId};
+use crate::chat::{MessageKey, Position};
 
 /// An open session of a user.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,9 +1,9 @@
 //! Tickets and tokens of clients.
 
-use ringpost::auth::login::{BadTicket, Keyring, SpentTickets, TicketKey};
 use ringpost::config::UserTrust;
 use ringpost::id::{NodeId, UserId};
-use ringpost::protocol::query::Query;
+use ringpost::messaging::auth::login::{BadTicket, Keyring, SpentTickets, TicketKey};
+use ringpost::protocol::client::query::Query;
 
 /// Surrounds a secret, so that the secret cannot be mistaken for a word of an error message.
 const MARK: &str = "qx7";

@@ -6,9 +6,11 @@ use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Request, Uri, Version};
 use ringpost::config::RedirectLocation;
-use ringpost::protocol::query::Query;
-use ringpost::protocol::redirect;
-use ringpost::websocket::handshake::{SUBPROTOCOL_JSON, check_upgrade, forwarded, host, origin};
+use ringpost::protocol::client::query::Query;
+use ringpost::protocol::client::redirect;
+use ringpost::protocol::websocket::handshake::{
+    SUBPROTOCOL_JSON, check_upgrade, forwarded, host, origin,
+};
 
 const ADVERTISED: &str = "wss://n2.example:7002/base";
 

@@ -6,24 +6,26 @@ use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use ringpost::auth::login::Principal;
+use ringpost::chat::{Eviction, Resume, StreamLimits};
+use ringpost::cluster::map::{
+    Applicant, Coordinator, ExclusiveResources, PartitionMap, Standing, Token,
+};
+use ringpost::cluster::ring::view::{Member, MemberState, View};
+use ringpost::cluster::ring::{Partitions, Seed};
 use ringpost::config::{Config, MinCopies, Shares};
-use ringpost::conversations::requests;
 use ringpost::id::{Generation, NodeId, StreamKey, UserId};
-use ringpost::link::{PeerId, Request};
-use ringpost::map::{Applicant, Coordinator, ExclusiveResources, PartitionMap, Standing, Token};
-use ringpost::partition::PartitionConfig;
-use ringpost::presence::Query;
-use ringpost::protocol::json::{encode, parse};
-use ringpost::protocol::{Request as Asked, RequestLimits};
-use ringpost::ring::view::{Member, MemberState, View};
-use ringpost::ring::{Partitions, Seed};
-use ringpost::router::{
+use ringpost::messaging::auth::login::Principal;
+use ringpost::messaging::conversations::requests;
+use ringpost::messaging::presence::Query;
+use ringpost::protocol::client::json::{encode, parse};
+use ringpost::protocol::client::{Request as Asked, RequestLimits};
+use ringpost::protocol::link::{PeerId, Request};
+use ringpost::protocol::wire::{Replies, Requests, Wire as _};
+use ringpost::replication::PartitionConfig;
+use ringpost::server::router::{
     PeerLink, Recovery, ReplyQueue, Router, RouterConfig, Session, SessionConfig,
 };
-use ringpost::runtime::clock::Clock;
-use ringpost::store::{Eviction, Resume, StreamLimits};
-use ringpost::wire::{Replies, Requests, Wire as _};
+use ringpost::server::runtime::clock::Clock;
 
 const OUTBOUND_BYTES_MAX: usize = 64 * 1024;
 /// Fewer than a node has, so that each input is quick.
@@ -39,7 +41,7 @@ const LIMITS: StreamLimits = StreamLimits {
     read_bytes_max: 4096,
     age_max_ms: 60_000,
     ids_max: 8,
-    when_full: ringpost::store::WhenFull::Refuse,
+    when_full: ringpost::chat::WhenFull::Refuse,
 };
 
 /// Views with all three nodes, and without the last one. They are built once, because rings take the most time.
@@ -153,7 +155,7 @@ impl Node {
                 for (_, request) in &mut batch {
                     // The decoder checks partitions against the number that a node has.
                     if let Request::Replica(partition, _)
-                    | Request::TrimFeed(ringpost::store::FeedTrim { partition, .. })
+                    | Request::TrimFeed(ringpost::chat::FeedTrim { partition, .. })
                     | Request::Evict(Eviction { partition, .. }) = request
                     {
                         partition.0 %= PARTITIONS.count();
@@ -354,7 +356,7 @@ fn config() -> RouterConfig {
     settings.limits.outbound_bytes_max = OUTBOUND_BYTES_MAX;
     let mut config = RouterConfig::new(&settings, Arc::default());
     config.streams = PartitionConfig {
-        feed: ringpost::partition::FeedConfig::default(),
+        feed: ringpost::replication::FeedConfig::default(),
         min_copies: MinCopies::Fixed(1),
         repair_after_ms: Some(0),
         inboxes: LIMITS,

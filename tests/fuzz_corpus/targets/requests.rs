@@ -1,11 +1,11 @@
 //! Requests of clients.
 
-use ringpost::protocol::json::{encode, parse};
-use ringpost::protocol::{
+use ringpost::protocol::client::json::{encode, parse};
+use ringpost::protocol::client::{
     Event, InvalidRequest, Outgoing, PAGE_MESSAGES_MAX, Qos, REQUEST_ID_BYTES_MAX, Recipient,
     Reply, Request, RequestLimits, SendRequest, check_body,
 };
-use ringpost::websocket::frame;
+use ringpost::protocol::websocket::frame;
 
 const LIMITS: RequestLimits = RequestLimits {
     presence_users_max: 5,

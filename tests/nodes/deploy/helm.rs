@@ -116,7 +116,10 @@ fn the_chart_has_the_version_of_the_package() {
 
 #[test]
 fn the_values_ask_for_as_much_disk_as_the_manual() {
-    for file in ["deploy/helm/values.yaml", "docs/operations/data-directory.md"] {
+    for file in [
+        "deploy/helm/values.yaml",
+        "docs/operations/data-directory.md",
+    ] {
         let text = read(file).to_lowercase().replace("\n  #", "");
         assert!(text.contains("plan for three times"), "{file}");
         assert!(text.contains("four times if nearly all messages"), "{file}");

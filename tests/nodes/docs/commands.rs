@@ -213,7 +213,10 @@ fn run_from_nothing(name: &str) {
 
 /// Runs a runbook at the cluster that `docs/operations/overview.md` starts for practice.
 fn practise(runbook: &str) {
-    run(&["docs/operations/overview.md", runbook], Cluster::reserve(4));
+    run(
+        &["docs/operations/overview.md", runbook],
+        Cluster::reserve(4),
+    );
 }
 
 /// Runs a document that expects three running nodes. Users must have the same owner in debug and release builds.
@@ -243,7 +246,10 @@ fn the_commands_of_the_client_guide_work() {
 
 #[test]
 fn the_runbooks_for_deploying_and_for_changing_a_key_work() {
-    let runbooks = ["docs/operations/deploy.md", "docs/operations/secret-rotation.md"];
+    let runbooks = [
+        "docs/operations/deploy.md",
+        "docs/operations/secret-rotation.md",
+    ];
     run(&runbooks, Cluster::reserve(3));
 }
 
@@ -288,7 +294,10 @@ fn the_commands_of_the_backend_guide_work() {
 
 #[test]
 fn the_commands_of_the_api_references_work() {
-    let references = ["docs/reference/http-api.md", "docs/reference/centrifugo-api.md"];
+    let references = [
+        "docs/reference/http-api.md",
+        "docs/reference/centrifugo-api.md",
+    ];
     run(&references, Cluster::of(3, &[]));
 }
 

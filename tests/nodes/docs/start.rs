@@ -59,7 +59,10 @@ fn the_page_of_the_start_guide_connects_and_gets_messages() {
 
 #[test]
 fn no_guide_serves_the_folder_that_has_its_secrets() {
-    for guide in ["docs/getting-started/quickstart.md", "docs/guides/other-languages.md"] {
+    for guide in [
+        "docs/getting-started/quickstart.md",
+        "docs/guides/other-languages.md",
+    ] {
         let text = fs::read_to_string(root().join(guide)).expect("a document");
         for line in text.lines().filter(|line| line.contains("http.server")) {
             assert!(line.contains("(cd www && "), "{guide}: {line}");

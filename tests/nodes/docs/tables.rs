@@ -153,7 +153,11 @@ fn every_flag_in_the_documents_exists() {
 fn every_setting_is_documented_with_its_default() {
     let defaults = defaults();
     assert!(defaults.len() > 70, "{defaults:?}");
-    let rows = [rows("docs/reference/configuration.md"), rows("docs/reference/limits.md")].concat();
+    let rows = [
+        rows("docs/reference/configuration.md"),
+        rows("docs/reference/limits.md"),
+    ]
+    .concat();
     for (flag, default) in &defaults {
         // If two flags share a row, the row has both defaults.
         let row = rows
@@ -181,7 +185,10 @@ fn every_setting_is_documented_with_its_default() {
 fn the_protocol_reference_has_the_error_codes_of_the_program() {
     let retry =
         |row: &Vec<String>| Some((row[0].trim_matches('`').to_owned(), row.last()?.clone()));
-    let documented: BTreeMap<_, _> = rows("docs/reference/client-protocol.md").iter().filter_map(retry).collect();
+    let documented: BTreeMap<_, _> = rows("docs/reference/client-protocol.md")
+        .iter()
+        .filter_map(retry)
+        .collect();
     for code in ErrorCode::value_variants() {
         let shown = documented.get(code.as_str());
         assert_eq!(shown, Some(&code.retry().to_string()), "{code}");
@@ -232,11 +239,11 @@ fn every_metric_and_table_in_the_documents_exists() {
     let metrics = cluster.nodes[0].get_admin("/metrics").text();
     // The tables in PostgreSQL have the same prefix.
     let known = metrics
-        + include_str!("../../../src/backend/postgres/schema.rs")
-        + include_str!("../../../src/backend/postgres/migrations/1_outbox.sql")
-        + include_str!("../../../src/backend/postgres/migrations/2_archive.sql")
-        + include_str!("../../../src/backend/postgres/migrations/3_checks.sql")
-        + include_str!("../../../src/backend/postgres/migrations/4_reactions.sql");
+        + include_str!("../../../src/server/backend/postgres/schema.rs")
+        + include_str!("../../../src/server/backend/postgres/migrations/1_outbox.sql")
+        + include_str!("../../../src/server/backend/postgres/migrations/2_archive.sql")
+        + include_str!("../../../src/server/backend/postgres/migrations/3_checks.sql")
+        + include_str!("../../../src/server/backend/postgres/migrations/4_reactions.sql");
     let names: BTreeSet<&str> = known
         .split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
         .collect();

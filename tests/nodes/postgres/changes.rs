@@ -186,7 +186,7 @@ fn a_migration_that_meets_a_lock_gives_way_and_is_tried_again() {
     database.start();
     let (mut sql, mut dump) = (database.session(), database.session());
     sql.run(include_str!(
-        "../../../src/backend/postgres/migrations/1_outbox.sql"
+        "../../../src/server/backend/postgres/migrations/1_outbox.sql"
     ));
     sql.run("CREATE TABLE ringpost_migrations (version integer PRIMARY KEY); INSERT INTO ringpost_migrations VALUES (1)");
     dump.run("BEGIN; LOCK ringpost_outbox IN ACCESS SHARE MODE");

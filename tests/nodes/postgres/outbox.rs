@@ -177,7 +177,10 @@ fn the_trigger_in_the_guide_passes_on_the_rows_of_centrifugos_outbox() {
     let (mut sql, mut bob) = (database.session(), connect(&cluster, "bob"));
     bob.request(&json!({"type": "join", "id": "j", "room": "chat:1"}));
     sql.run("CREATE TABLE centrifugo_outbox (id bigserial PRIMARY KEY, method text NOT NULL, payload jsonb NOT NULL)");
-    sql.run(&documented("docs/guides/migrating.md", "centrifugo-outbox.sql"));
+    sql.run(&documented(
+        "docs/guides/migrating.md",
+        "centrifugo-outbox.sql",
+    ));
     let once = json!({"channel": "chat:1", "data": {"n": 1}, "idempotency_key": "k".repeat(100)});
     for (method, payload) in [
         ("publish", once.clone()),

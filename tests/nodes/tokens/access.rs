@@ -620,7 +620,9 @@ fn a_session_that_waits_for_the_backend_ends_when_its_token_expires() {
 
 #[test]
 fn the_rules_of_the_migration_guide_let_a_client_publish_only_to_its_own_personal_channel() {
-    let mut blocks = markdown::read("docs/guides/migrating.md").blocks.into_iter();
+    let mut blocks = markdown::read("docs/guides/migrating.md")
+        .blocks
+        .into_iter();
     let rules = blocks.find(|block| block.value("file") == Some("namespaces.toml"));
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);

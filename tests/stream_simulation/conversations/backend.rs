@@ -4,11 +4,11 @@ use std::sync::{Arc, OnceLock};
 
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
-use ringpost::conversations;
+use ringpost::chat::Data;
 use ringpost::error::Refusal;
-use ringpost::protocol::conversation::{MemberOptions, MemberUpdate};
-use ringpost::store::Data;
-use ringpost::subject::Caller;
+use ringpost::messaging::conversations;
+use ringpost::messaging::subsystem::Caller;
+use ringpost::protocol::client::conversation::{MemberOptions, MemberUpdate};
 
 use super::fact::Fact;
 use super::model::{Change, member_data};

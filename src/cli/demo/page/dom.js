@@ -1,8 +1,8 @@
 // Helpers for the document.
 
-import { byId, make, tint, write } from "../../../admin/page/dom.js";
+import { byId, make, tint, write } from "../../../server/admin/page/dom.js";
 
-export { byId, make, percent, point, svg, tint, write } from "../../../admin/page/dom.js";
+export { byId, make, percent, point, svg, tint, write } from "../../../server/admin/page/dom.js";
 
 /** @param {Element} root @param {string} selector @returns {any} the element, which must exist */
 export const find = (root, selector) => root.querySelector(selector);

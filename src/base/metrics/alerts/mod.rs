@@ -1,0 +1,190 @@
+//! Evaluates the alerts of [`rules`] on a node's own metrics, so that the dashboard needs no Prometheus. A rule that adds
+//! up all nodes is applied to this node alone.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use utoipa::ToSchema;
+use utoipa::openapi::schema::{ObjectBuilder, Type};
+
+use self::query::{Past, Query};
+use self::rules::{Finding, RULES};
+use super::exposition::Exposition;
+
+#[cfg(test)]
+mod generate;
+mod query;
+mod rules;
+
+/// A rule of `contrib/prometheus/alerts.yml` whose condition holds on this node.
+#[derive(Debug, Clone, Serialize, ToSchema)]
+pub(super) struct Alert {
+    name: &'static str,
+    #[schema(schema_with = severities)]
+    severity: &'static str,
+    /// Whether the condition has held for as long as the rule demands. Until then Prometheus calls it pending.
+    firing: bool,
+    active_seconds: u64,
+    summary: String,
+    description: &'static str,
+}
+
+fn severities() -> ObjectBuilder {
+    let text = ObjectBuilder::new().schema_type(Type::String);
+    text.enum_values(Some(["critical", "warning", "info"]))
+}
+
+/// The state of all rules.
+#[derive(Debug, Default)]
+pub(super) struct Alerts {
+    past: Past,
+    active: Vec<Alert>,
+}
+
+impl Alerts {
+    /// Evaluates all rules, `elapsed` after the last time.
+    pub fn evaluate(&mut self, elapsed: Duration, metrics: &Exposition) {
+        self.past.now += elapsed;
+        let past = &mut self.past;
+        let mut query = Query { metrics, past };
+        let active = RULES.iter().filter_map(|rule| {
+            let Finding { value, path } = rule.condition.evaluate(&mut query)?;
+            let before = self.active.iter().find(|alert| alert.name == rule.name);
+            let active_seconds = before.map_or(0, |alert| alert.active_seconds + elapsed.as_secs());
+            let value = ((value * 100.0).round() / 100.0).to_string();
+            // The page replaces "this node" by the node's name.
+            let summary = (rule.summary)
+                .replace("{node}", "this node")
+                .replace("{cluster}", "this node")
+                .replace("{path}", path)
+                .replace("{value}", &value)
+                .replace("{duration}", &format!("{value} s"));
+            Some(Alert {
+                name: rule.name,
+                severity: rule.severity,
+                firing: active_seconds >= 60 * rule.for_minutes,
+                active_seconds,
+                summary,
+                description: rule.description,
+            })
+        });
+        self.active = active.collect();
+    }
+
+    /// Returns the pending and the firing alerts.
+    pub fn active(&self) -> &[Alert] {
+        &self.active
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::metrics::counters::Counters;
+    use crate::base::metrics::gauges::Gauges;
+    use crate::base::metrics::readings::NodeReadings;
+    use crate::base::metrics::timings::Timings;
+
+    #[derive(Default)]
+    struct Node {
+        counters: Counters,
+        gauges: Gauges,
+        readings: NodeReadings,
+        timings: Timings,
+        alerts: Alerts,
+    }
+
+    impl Node {
+        fn ready() -> Self {
+            let mut node = Self::default();
+            node.readings.ready = true;
+            node.readings.has_majority = true;
+            node
+        }
+
+        fn after(&mut self, minutes: u32) -> &[Alert] {
+            let mut metrics = Exposition::new();
+            self.counters.expose(&mut metrics);
+            self.gauges.expose(&mut metrics);
+            self.readings.expose(&mut metrics);
+            self.timings.expose(&mut metrics);
+            for _ in 0..minutes {
+                self.alerts.evaluate(Duration::from_secs(60), &metrics);
+            }
+            self.alerts.active()
+        }
+    }
+
+    #[test]
+    fn an_alert_fires_once_its_condition_has_held_without_a_break() {
+        let mut node = Node::ready();
+        for _ in 0..2 {
+            node.readings.streams_under_replicated = 3;
+            assert!(!node.after(2)[0].firing);
+            let alert = &node.after(1)[0];
+            assert!(alert.firing);
+            assert_eq!(
+                alert.summary,
+                "3 inboxes and rooms of this node have too few copies"
+            );
+            node.readings.streams_under_replicated = 0;
+            assert!(node.after(1).is_empty());
+        }
+    }
+
+    #[test]
+    fn an_increase_counts_until_it_leaves_the_window() {
+        let mut node = Node::ready();
+        for _ in 0..2 {
+            node.counters.disk_errors.add();
+            assert_eq!(node.after(10)[0].name, "RingpostDiskErrors");
+            assert!(node.after(1).is_empty());
+        }
+        assert!(
+            node.alerts
+                .past
+                .changes
+                .values()
+                .all(|changes| changes.len() == 1)
+        );
+    }
+
+    #[test]
+    fn each_compound_condition_begins_just_beyond_its_limit() {
+        const SLOW: Duration = Duration::from_secs(2);
+        let check = |summary: &str, one_more: fn(&mut Node)| {
+            let mut node = Node::ready();
+            node.readings.members_alive = 3;
+            node.readings.links_connected = 2;
+            node.counters.slow_readers.add_many(30);
+            node.counters.unauthorized.add_many(300);
+            node.counters.unknown.add();
+            node.gauges.key_urls_failing.replace(0, 1);
+            let timings = &node.timings;
+            for durations in [&timings.hop, &timings.replication, &timings.receipts[1]] {
+                durations.record_many(Duration::ZERO, 150);
+                durations.record(SLOW);
+            }
+            assert!(node.after(1).is_empty());
+            one_more(&mut node);
+            let alerts = node.after(1);
+            assert_eq!(alerts.len(), 1, "{summary}");
+            assert!(alerts[0].summary.contains(summary), "{alerts:?}");
+        };
+        check("not ready", |node| node.readings.ready = false);
+        check("a majority", |node| node.readings.has_majority = false);
+        check("cannot pass", |node| node.readings.members_suspect = 1);
+        check("peer address", |node| node.counters.peer_tls_errors.add());
+        check("unreachable", |node| node.counters.unreachable.add());
+        check("between nodes are slow: 1 in 100 takes over 1 s", |node| {
+            node.timings.hop.record(SLOW);
+        });
+        check("Replication", |node| node.timings.replication.record(SLOW));
+        check("its queue has 1", |node| {
+            node.gauges.webhook_queued.replace(0, 1);
+        });
+        check("too slowly", |node| node.counters.slow_readers.add());
+        check("many tokens", |node| node.counters.unauthorized.add());
+        check("cannot fetch", |node| node.counters.key_fetch_errors.add());
+    }
+}

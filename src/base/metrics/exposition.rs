@@ -1,0 +1,287 @@
+//! Collects metrics for the `prometheus` crate, which writes them in the text format 0.0.4.
+//!
+//! The values stay in our own atomics, because the crate's histogram cannot record many equal durations at once, as a
+//! batch of messages needs.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use prometheus::TextEncoder;
+use prometheus::proto::{self, LabelPair, Metric, MetricFamily, MetricType};
+
+use super::histogram::{BOUNDS, Histogram};
+
+/// The `Content-Type` of [`Exposition::finish`].
+pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+/// The name and the value of a label, such as `("qos", "1")`.
+pub(super) type Label = (&'static str, &'static str);
+
+/// The metrics of one scrape.
+pub(crate) struct Exposition {
+    families: Vec<MetricFamily>,
+    /// The label and the value of each series, by metric. The crate's getters for values are private with its feature
+    /// `protobuf`, which a program that embeds a node may turn on.
+    values: HashMap<String, Vec<(&'static str, f64)>>,
+}
+
+impl Exposition {
+    /// Begins with `ringpost_build_info`.
+    pub fn new() -> Self {
+        let mut info = gauge(1.0);
+        info.set_label(labels(&[("version", env!("CARGO_PKG_VERSION"))]));
+        let (families, values) = Default::default();
+        let mut exposition = Self { families, values };
+        let help = "The version that runs.";
+        exposition.add("ringpost_build_info", help, MetricType::GAUGE, vec![info]);
+        exposition
+    }
+
+    /// Returns the text for Prometheus.
+    pub fn finish(self) -> String {
+        let text = TextEncoder::new().encode_to_string(&self.families);
+        text.expect("every metric has a name and a series")
+    }
+
+    /// Adds a value that only grows. Its name gets the suffix `_total`.
+    pub(super) fn counter(&mut self, name: &str, help: &str, sample: &impl Sample) {
+        let Some(value) = sample.value() else { return };
+        let series = vec![counter(&[], value)];
+        let name = format!("{name}_total");
+        self.remember(&name, "", value);
+        self.add(&name, help, MetricType::COUNTER, series);
+    }
+
+    /// Like [`Self::counter`], with one or more series that have a label each.
+    pub(super) fn counters(
+        &mut self,
+        name: &str,
+        help: &str,
+        series: impl Iterator<Item = (Label, u64)>,
+    ) {
+        let name = format!("{name}_total");
+        let series = series.filter_map(|(label, count)| {
+            let value = count.value()?;
+            self.remember(&name, label.1, value);
+            Some(counter(&[label], value))
+        });
+        let series = series.collect();
+        self.add(&name, help, MetricType::COUNTER, series);
+    }
+
+    /// Adds a value that may rise and fall.
+    pub(super) fn gauge(&mut self, name: &str, help: &str, sample: &impl Sample) {
+        let Some(value) = sample.value() else { return };
+        self.remember(name, "", value);
+        self.add(name, help, MetricType::GAUGE, vec![gauge(value)]);
+    }
+
+    /// Adds one or more series of durations, in seconds.
+    pub(super) fn histogram(&mut self, name: &str, help: &str, series: &[(&[Label], &Histogram)]) {
+        let series = series.iter().map(|(label, durations)| {
+            let mut metric = Metric::from_label(labels(label));
+            metric.set_histogram(cumulative(durations));
+            metric
+        });
+        self.add(name, help, MetricType::HISTOGRAM, series.collect());
+    }
+
+    /// Returns the sum of the series of a counter or a gauge, or 0 if it has none.
+    pub(super) fn value(&self, name: &str) -> f64 {
+        self.values(name).map(|(_, value)| value).sum()
+    }
+
+    /// Returns the label and the value of each series of a counter or a gauge.
+    pub(super) fn values(&self, name: &str) -> impl Iterator<Item = (&'static str, f64)> {
+        self.values.get(name).into_iter().flatten().copied()
+    }
+
+    /// Returns the count of each bucket alone, for the series of a histogram with this label, or for all together.
+    pub(super) fn buckets(&self, name: &str, label: Option<&str>) -> [f64; BOUNDS.len() + 1] {
+        let mut counts = [0.0; BOUNDS.len() + 1];
+        let all = self.series(name);
+        for (_, series) in
+            all.filter(|(own_label, _)| label.is_none_or(|label| label == *own_label))
+        {
+            let histogram = series.get_histogram();
+            let buckets = histogram.get_bucket().iter();
+            let totals = buckets.map(proto::Bucket::cumulative_count);
+            let totals = totals.chain([histogram.get_sample_count()]);
+            let mut below = 0;
+            for (count, total) in counts.iter_mut().zip(totals) {
+                *count += (total - below).value().unwrap_or_default();
+                below = total;
+            }
+        }
+        counts
+    }
+
+    /// Returns the series of a metric, each with the value of its first label.
+    fn series(&self, name: &str) -> impl Iterator<Item = (&str, &Metric)> {
+        let family = self.families.iter().find(|family| family.name() == name);
+        let series = family.into_iter().flat_map(MetricFamily::get_metric);
+        series.map(|metric| {
+            (
+                metric.get_label().first().map_or("", LabelPair::value),
+                metric,
+            )
+        })
+    }
+
+    fn remember(&mut self, name: &str, label: &'static str, value: f64) {
+        let series = self.values.entry(name.to_owned()).or_default();
+        series.push((label, value));
+    }
+
+    fn add(&mut self, name: &str, help: &str, kind: MetricType, series: Vec<Metric>) {
+        let mut family = MetricFamily::default();
+        family.set_name(name.to_owned());
+        // A doc comment begins with a space.
+        family.set_help(help.trim_start().to_owned());
+        family.set_field_type(kind);
+        family.set_metric(series);
+        self.families.push(family);
+    }
+}
+
+fn counter(label: &[Label], value: f64) -> Metric {
+    let (mut counter, mut metric) = (proto::Counter::default(), Metric::from_label(labels(label)));
+    counter.set_value(value);
+    metric.set_counter(counter);
+    metric
+}
+
+fn gauge(value: f64) -> Metric {
+    let mut gauge = proto::Gauge::default();
+    gauge.set_value(value);
+    Metric::from_gauge(gauge)
+}
+
+fn labels(labels: &[Label]) -> Vec<LabelPair> {
+    let pair = |&(name, value): &Label| {
+        let mut pair = LabelPair::default();
+        pair.set_name(name.to_owned());
+        pair.set_value(value.to_owned());
+        pair
+    };
+    labels.iter().map(pair).collect()
+}
+
+/// Returns the histogram as Prometheus wants it: each bucket includes those below it.
+fn cumulative(histogram: &Histogram) -> proto::Histogram {
+    let durations = histogram.get();
+    let mut so_far = 0;
+    let buckets = BOUNDS.iter().zip(&durations.buckets).map(|(bound, count)| {
+        so_far += count;
+        let mut bucket = proto::Bucket::default();
+        bucket.set_upper_bound(*bound);
+        bucket.set_cumulative_count(so_far);
+        bucket
+    });
+    let mut histogram = proto::Histogram::default();
+    histogram.set_bucket(buckets.collect());
+    histogram.set_sample_count(durations.buckets.iter().sum());
+    histogram.set_sample_sum(durations.sum.as_secs_f64());
+    histogram
+}
+
+/// A type that a metric can have.
+pub(super) trait Sample {
+    /// Returns the number for Prometheus, or `None` to leave the metric out.
+    fn value(&self) -> Option<f64>;
+}
+
+impl Sample for u64 {
+    #[expect(clippy::cast_precision_loss, reason = "Prometheus stores floats")]
+    fn value(&self) -> Option<f64> {
+        Some(*self as f64)
+    }
+}
+
+impl Sample for usize {
+    fn value(&self) -> Option<f64> {
+        (*self as u64).value()
+    }
+}
+
+impl Sample for bool {
+    fn value(&self) -> Option<f64> {
+        Some(f64::from(*self))
+    }
+}
+
+impl Sample for Duration {
+    fn value(&self) -> Option<f64> {
+        Some(self.as_secs_f64())
+    }
+}
+
+impl<T: Sample> Sample for Option<T> {
+    fn value(&self) -> Option<f64> {
+        self.as_ref()?.value()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::metrics::counters::Counters;
+    use crate::base::metrics::readings::ProcessReadings;
+
+    fn assert_has(exposition: Exposition, lines: &[&str]) -> String {
+        let text = exposition.finish();
+        for line in lines {
+            assert!(
+                text.lines().any(|written| written == *line),
+                "{line}\n{text}"
+            );
+        }
+        text
+    }
+
+    #[test]
+    fn a_histogram_is_cumulative_and_ends_with_the_total() {
+        let durations = Histogram::default();
+        durations.record(Duration::ZERO);
+        durations.record_many(Duration::from_micros(50), 2);
+        durations.record_many(Duration::from_secs(20), 4);
+        let mut exposition = Exposition::new();
+        exposition.histogram("a_seconds", "Help.", &[(&[("path", "local")], &durations)]);
+        exposition.histogram("b_seconds", "Help.", &[(&[], &durations)]);
+        let lines = [
+            "# TYPE a_seconds histogram",
+            "a_seconds_bucket{path=\"local\",le=\"0.000025\"} 1",
+            "a_seconds_bucket{path=\"local\",le=\"0.0001\"} 3",
+            "a_seconds_bucket{path=\"local\",le=\"15\"} 3",
+            "a_seconds_bucket{path=\"local\",le=\"+Inf\"} 7",
+            "a_seconds_sum{path=\"local\"} 80.0001",
+            "a_seconds_count{path=\"local\"} 7",
+            "b_seconds_bucket{le=\"+Inf\"} 7",
+            "b_seconds_count 7",
+        ];
+        assert_has(exposition, &lines);
+    }
+
+    #[test]
+    fn a_declaration_gives_the_name_the_help_and_the_type() {
+        let (counters, mut exposition) = (Counters::default(), Exposition::new());
+        counters.connections.add_many(12_345_678_901);
+        counters.expose(&mut exposition);
+        let process = ProcessReadings {
+            start_time_seconds: Duration::from_millis(1_700_000_123_450),
+            cpu_seconds: Some(Duration::from_secs(2)),
+            ..ProcessReadings::default()
+        };
+        process.expose(&mut exposition);
+        let lines = [
+            "# HELP ringpost_connections_total Client connections accepted.",
+            "# TYPE ringpost_connections_total counter",
+            "ringpost_connections_total 12345678901",
+            "# TYPE process_start_time_seconds gauge",
+            "process_start_time_seconds 1700000123.45",
+            "process_cpu_seconds_total 2",
+        ];
+        let text = assert_has(exposition, &lines);
+        assert!(!text.contains("process_open_fds"), "it has no value");
+    }
+}

@@ -1,0 +1,446 @@
+//! Builds a page of history from the three places that a message passes: its stream, the feed, and
+//! the archive.
+//!
+//! All three are read in the order of [`SortKey`], so a page is the same wherever its messages
+//! happen to be stored.
+//!
+//! *Invariant:* the copy is read before the archive. A message leaves the feed only when the
+//! archive has it, so a message that moves between the two reads is not missed.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use super::feed_event::{MessageRecord, SortKey};
+use super::history::{EpochId, Offset, Position};
+use super::keyed::MessageName;
+use super::limits::Millis;
+use super::log::PartitionLog;
+use super::read::{Served, later_half};
+use super::sent::SentMarks;
+use super::stream::Entry;
+use super::version::Version;
+use crate::base::id::{StreamKey, UserId};
+
+/// Selects the last messages of a stream before a position, or those around a message.
+#[derive(Debug, Clone)]
+pub struct PageQuery {
+    pub stream: StreamKey,
+    /// The page ends before this position. `None` selects the newest messages.
+    pub before: Option<Position>,
+    /// The page has the last message with this name, and about half of it is later. Excludes `before`.
+    pub around: Option<MessageName>,
+    /// Maximum number of messages, at least 1.
+    pub count: usize,
+    /// The page ends with the message that reaches this size.
+    pub bytes_max: usize,
+    /// Messages with a lower version are hidden.
+    pub visible_from: Version,
+    /// See [`Viewer::user`](super::Viewer::user).
+    pub user: Option<UserId>,
+    /// See [`MessageRecord::is_same`].
+    pub dedupe_ms: Millis,
+}
+
+/// The search for the message at [`PageQuery::before`] or, if there is none, for the first one
+/// after it.
+#[derive(Debug)]
+struct Search {
+    offset: Offset,
+    /// The epochs whose offsets can be compared with `offset`.
+    epochs: Vec<EpochId>,
+    /// A message from any other epoch is a candidate only up to this offset. Such messages count at
+    /// all because a client gets positions in the newest epoch, which may be later than the
+    /// message's own.
+    others_through: Offset,
+    /// The rank of the best candidate so far: its offset, whether it is from another epoch, and its
+    /// version. The lowest rank wins.
+    best: Option<(Offset, bool, Reverse<Version>)>,
+}
+
+/// How much of a page the stream alone has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Coverage {
+    /// The stream has the whole page, and can tell whether there are older messages.
+    Whole,
+    /// No message is known to be missing, but only the archive can tell whether there are older
+    /// ones.
+    Usable,
+    /// The page needs the archive.
+    Lacking,
+}
+
+/// A page that is being built.
+#[derive(Debug)]
+pub struct ArchivePage {
+    pub query: PageQuery,
+    search: Option<Search>,
+    /// The page ends before this message.
+    end: Option<MessageRecord>,
+    /// False if `before` is no position of this stream. The page then has the last messages.
+    pub is_known: bool,
+    /// The newest messages found so far. There is at most one more than the page takes, which shows
+    /// that older messages exist.
+    records: BTreeMap<SortKey, MessageRecord>,
+    /// The oldest row that was read from the archive, if the archive may have older ones.
+    read_to: Option<SortKey>,
+    /// The key of the message in [`PageQuery::around`], once that is found. `records` ends with it.
+    target: Option<SortKey>,
+    /// The oldest messages after `target` that were found so far. There is at most one more than the page takes.
+    later: BTreeMap<SortKey, MessageRecord>,
+    /// The newest row after `target` that was read from the archive, if the archive may have later ones.
+    later_read_to: Option<SortKey>,
+    /// See [`Served::top`].
+    pub top: Position,
+}
+
+impl ArchivePage {
+    /// Begins a page, without any messages.
+    pub fn new(query: PageQuery, served: &Served<'_>) -> Self {
+        let mut page = Self {
+            search: None,
+            end: None,
+            is_known: true,
+            records: BTreeMap::new(),
+            read_to: None,
+            target: (query.around.as_ref())
+                .and_then(|name| served.named(name))
+                .map(|entry| SortKey {
+                    version: entry.version,
+                    offset: entry.offset,
+                }),
+            later: BTreeMap::new(),
+            later_read_to: None,
+            top: served.position(served.top()),
+            query,
+        };
+        // A position beyond the last operation normally asks for the newest messages. That does not
+        // hold for an empty stream: after a restart without data, the partition's offsets may be
+        // lower than those that the archive has from before.
+        let is_end = |at: &Position| served.is_ahead(*at) && served.stream.is_some();
+        if let Some(at) = page.query.before.filter(|at| !is_end(at)) {
+            page.locate(served.copy, served.copy.with_epoch(at));
+            page.is_known |= served.is_ahead(at);
+        }
+        page
+    }
+
+    /// Finds the message before which the page ends. If the stream alone cannot tell, this begins a
+    /// [`Search`] in the feed and the archive.
+    fn locate(&mut self, copy: &PartitionLog, at: Position) {
+        let (history, key) = (copy.history(), &self.query.stream);
+        let mut search = Search {
+            offset: at.offset,
+            epochs: vec![at.epoch],
+            others_through: at.offset,
+            best: None,
+        };
+        self.is_known = history.knows(at);
+        if self.is_known {
+            let mut later = (copy.stream(key).into_iter())
+                .flat_map(|stream| stream.after(at.offset.saturating_sub(1)));
+            // A message that a restore has appended may be older than some before the position.
+            let next = later.find(|entry| entry.offset == at.offset || !entry.is_restored());
+            self.end = next.map(|entry| copy.record_of(entry, 0));
+            // An offset before all that the stream has may be one of an earlier cluster, whatever
+            // its epoch says.
+            let is_inside =
+                at.offset > copy.floor(key) && copy.last_message(key, at.offset).is_some();
+            if is_inside || next.is_some_and(|entry| entry.offset == at.offset) {
+                return;
+            }
+            search.epochs = history.0.iter().map(|epoch| epoch.id).collect();
+            search.others_through = history
+                .operation(at.offset)
+                .map_or(Offset::MAX, |_| at.offset);
+            search.best = next.map(|entry| (entry.offset, false, Reverse(entry.version)));
+        }
+        self.search = Some(search);
+    }
+
+    /// Returns the offset of `before`, as long as no message at that offset has been found. The
+    /// caller then has to search the feed ([`Self::search_feed`]), and offer the archive's rows
+    /// from this offset on ([`Self::offer`]).
+    pub fn sought(&self) -> Option<Offset> {
+        let search = self.search.as_ref()?;
+        (search
+            .best
+            .is_none_or(|(offset, ..)| offset > search.offset))
+        .then_some(search.offset)
+    }
+
+    /// Offers the messages that are on their way to the archive.
+    pub fn search_feed(&mut self, served: &Served<'_>) {
+        for record in served.copy.unarchived(&self.query.stream, served.committed) {
+            self.offer(record.position, record);
+        }
+    }
+
+    /// Offers a message, which has or had the position `at`, as the end of the page.
+    pub fn offer(&mut self, at: Position, record: &MessageRecord) {
+        let Some(search) = self
+            .search
+            .as_mut()
+            .filter(|search| at.offset >= search.offset)
+        else {
+            return;
+        };
+        let is_foreign = !search.epochs.contains(&at.epoch);
+        let rank = (at.offset, is_foreign, Reverse(record.version));
+        if (!is_foreign || at.offset <= search.others_through)
+            && search.best.is_none_or(|best| rank < best)
+        {
+            (search.best, self.end, self.is_known) = (Some(rank), Some(record.clone()), true);
+        }
+    }
+
+    /// Returns the name in [`PageQuery::around`], as long as that message has not been found. The caller then has to
+    /// search the feed and the archive, and call [`Self::set_target`].
+    pub fn sought_target(&self) -> Option<&MessageName> {
+        self.query.around.as_ref().filter(|_| self.target.is_none())
+    }
+
+    /// Takes the message that the page is around.
+    pub fn set_target(&mut self, record: &MessageRecord) {
+        self.target = Some(record.sort_key());
+    }
+
+    /// Returns true if the page should be around a message that is unknown, removed or hidden.
+    pub fn lacks_target(&self) -> bool {
+        let last = self.records.values().next_back();
+        (self.query.around.as_ref())
+            .is_some_and(|name| !last.is_some_and(|record| name.is_of(&record.message)))
+    }
+
+    fn is_later(&self, key: SortKey) -> bool {
+        self.target.is_some_and(|target| key > target)
+    }
+
+    /// Returns the map that has the record with this key, if the page has it.
+    fn side(&mut self, key: SortKey) -> &mut BTreeMap<SortKey, MessageRecord> {
+        if self.is_later(key) {
+            &mut self.later
+        } else {
+            &mut self.records
+        }
+    }
+
+    /// Returns true if a message with this key belongs among those found so far.
+    fn belongs(&self, key: SortKey) -> bool {
+        if self.is_later(key) {
+            let newest = self.later.keys().next_back();
+            return self.later.len() <= self.query.count / 2 || Some(&key) <= newest;
+        }
+        let oldest = self.records.keys().next();
+        key.version >= self.query.visible_from
+            && (self.end.as_ref()).is_none_or(|end| key < end.sort_key())
+            && (self.records.len() <= self.query.count || oldest <= Some(&key))
+    }
+
+    /// Adds a message, or updates the page's record of it. Drops the farthest record if there are too
+    /// many.
+    fn insert(&mut self, record: MessageRecord) {
+        let entry = self.side(record.sort_key()).entry(record.sort_key());
+        entry
+            .and_modify(|known| _ = known.update(&record))
+            .or_insert(record);
+        if self.records.len() > self.query.count + 1 {
+            self.records.pop_first();
+        }
+        if self.later.len() > self.query.count / 2 + 1 {
+            self.later.pop_last();
+        }
+    }
+
+    /// Replaces the content of the page by the messages of the stream. Returns whether they are
+    /// enough.
+    pub fn read_stream(&mut self, served: &Served<'_>) -> Coverage {
+        self.records.clear();
+        self.later.clear();
+        self.top = served.position(served.top());
+        let Some(stream) = served.stream.filter(|_| self.sought_target().is_none()) else {
+            return Coverage::Lacking;
+        };
+        // A *recent* message is newer than all messages that the stream has dropped, so a page that
+        // begins with one has no hole. A restored message may be older than its offset suggests.
+        let is_recent = |entry: &Entry| entry.offset > stream.whole_after && !entry.is_restored();
+        // After a loss or a restore, the archive may have messages that the stream never had. A
+        // message is *sure* if it came after the last such event, so that none of those follows it.
+        let history = served.copy.history();
+        let after_loss = history.first_after_loss();
+        let began = Version(history.root().unwrap_or_default().began_us);
+        let is_sure = |entry: &Entry| {
+            is_recent(entry) && entry.offset >= after_loss && entry.version >= began
+        };
+        let mut is_rest_hidden = false;
+        // Each side is read away from the target, so that no record is made only to be dropped again.
+        let split = (self.target).map_or(served.committed, |key| key.offset.min(served.committed));
+        let later = (stream.after(split)).take_while(|entry| entry.offset <= served.committed);
+        for entry in stream.through(split).rev().chain(later) {
+            let (version, offset) = (entry.version, entry.offset);
+            is_rest_hidden |= version < self.query.visible_from && is_sure(entry);
+            if self.belongs(SortKey { version, offset }) {
+                self.insert(MessageRecord {
+                    position: served.position(offset),
+                    ..served.copy.record_of(entry, served.committed)
+                });
+            }
+        }
+        let (shown, more) = self.messages();
+        let first = shown
+            .first()
+            .and_then(|record| stream.entry(record.position.offset));
+        let has_no_hole = first.is_some_and(is_recent);
+        // Without the end of the page, the selected messages may be the wrong ones.
+        if self.search.is_some() {
+            Coverage::Lacking
+        } else if is_rest_hidden || first.is_some_and(is_sure) && more {
+            Coverage::Whole
+        } else if has_no_hole && (more || shown.len() == self.query.count)
+            || first.is_some() && !stream.has_dropped
+        {
+            Coverage::Usable
+        } else {
+            Coverage::Lacking
+        }
+    }
+
+    /// Takes the messages that are on their way to the archive.
+    pub fn read_feed(&mut self, served: &Served<'_>, sent: &SentMarks) {
+        for record in served.copy.unarchived(&self.query.stream, served.committed) {
+            self.add(served, sent, record);
+        }
+    }
+
+    /// Returns the key before which the next rows of the archive are to be read, or `None` for its
+    /// newest rows.
+    pub fn rows_before(&self) -> Option<SortKey> {
+        let past_target = self.target.map(|key| SortKey {
+            offset: key.offset + 1,
+            ..key
+        });
+        let end = self.end.as_ref().map(MessageRecord::sort_key);
+        self.read_to.or(end).or(past_target)
+    }
+
+    /// Takes the rows before [`Self::rows_before`], the newest first. Returns true if the page is
+    /// complete.
+    pub fn read_rows(
+        &mut self,
+        served: &Served<'_>,
+        sent: &SentMarks,
+        rows: &[MessageRecord],
+        may_have_more: bool,
+    ) -> bool {
+        for row in rows {
+            self.add(served, sent, row);
+        }
+        self.read_to = (rows.last().filter(|_| may_have_more)).map(MessageRecord::sort_key);
+        // If the archive lags, all these rows may be messages that were removed since. The caller
+        // must then read on, because an empty page gives the client no position from which to
+        // continue.
+        self.read_to.is_none() || self.records.keys().next_back() >= self.read_to.as_ref()
+    }
+
+    /// Returns the key after which the next rows of the archive are to be read for a page around a message.
+    pub fn rows_after(&self) -> Option<SortKey> {
+        self.later_read_to.or(self.target)
+    }
+
+    /// Like [`Self::read_rows`], for the rows after [`Self::rows_after`], the oldest first.
+    pub fn read_later_rows(
+        &mut self,
+        served: &Served<'_>,
+        sent: &SentMarks,
+        rows: &[MessageRecord],
+        may_have_more: bool,
+    ) -> bool {
+        for row in rows {
+            self.add(served, sent, row);
+        }
+        self.later_read_to = (rows.last().filter(|_| may_have_more)).map(MessageRecord::sort_key);
+        self.later_read_to.is_none() || self.later_records().next().is_some()
+    }
+
+    /// Returns the records after the target, up to the first place where unread rows could leave a hole.
+    fn later_records(&self) -> impl Iterator<Item = &MessageRecord> {
+        let end = self.later_read_to.map_or(Bound::Unbounded, Bound::Included);
+        (self.later.range((Bound::Unbounded, end))).map(|(_, record)| record)
+    }
+
+    /// See [`later_half`].
+    fn later_half(&self) -> (usize, usize) {
+        let sizes = self.later_records().map(|record| record.shown(None).size());
+        later_half(sizes, self.query.count, self.query.bytes_max)
+    }
+
+    /// Returns true if later messages follow a page around a message.
+    pub fn has_newer(&self) -> bool {
+        self.later_read_to.is_some() || self.later.len() > self.later_half().0
+    }
+
+    /// Adds a message from the feed or the archive. The stream and its marks take precedence,
+    /// because they may have a later edit or a removal.
+    fn add(&mut self, served: &Served<'_>, sent: &SentMarks, record: &MessageRecord) {
+        if !self.belongs(record.sort_key()) {
+            return;
+        }
+        let (key, dedupe_ms) = (&self.query.stream, self.query.dedupe_ms);
+        let is_erased = |user: &str, version| sent.covers_from(user, version);
+        let record = &MessageRecord {
+            reactions: served.copy.unerased(key, &record.reactions, is_erased),
+            ..record.clone()
+        };
+        let (message, version) = (&record.message, record.version);
+        let mut namesakes =
+            (served.stream.iter()).flat_map(|stream| stream.named(message.from(), message.id()));
+        // If the stream has this message, the page has it already, unless it arrived after the
+        // stream was read. The record may still have the later text, because a restore can bring
+        // back an old one.
+        if let Some(&Entry {
+            version, offset, ..
+        }) = namesakes.find(|entry| entry.version.is_within(dedupe_ms, version))
+        {
+            let key = SortKey { version, offset };
+            (self.side(key).entry(key)).and_modify(|known| _ = known.update(record));
+            return;
+        }
+        if (self.end.iter()).any(|end| end.is_same(record, dedupe_ms))
+            || served.copy.keyed.removes(key, message, version)
+            || sent.covers(message, version)
+        {
+            return;
+        }
+        let mut record = record.clone();
+        if served
+            .copy
+            .unless_deleted(key, message.clone(), version)
+            .is_deleted()
+        {
+            record.delete();
+        }
+        self.insert(record);
+    }
+
+    /// Returns the messages of the page, the oldest first, and whether there are older ones.
+    pub fn messages(&self) -> (Vec<&MessageRecord>, bool) {
+        let (mut page, mut bytes) = (Vec::<&MessageRecord>::new(), 0);
+        let mut more = self.read_to.is_some() || self.records.len() > self.query.count;
+        // The archive may have unread rows before `read_to`, so older records could leave a hole.
+        let earlier = self.records.range(self.read_to.unwrap_or_default()..);
+        let (taken, bytes_max) = self.later_half();
+        let later: Vec<_> = self.later_records().take(taken).collect();
+        for record in earlier.map(|(_, record)| record).chain(later).rev() {
+            if page.len() >= self.query.count || bytes >= bytes_max {
+                more = true;
+                break;
+            }
+            bytes += record.shown(None).size();
+            page.push(record);
+        }
+        // The feed and the archive may have a restored message with two offsets.
+        page.dedup_by(|one, next| one.is_same(next, self.query.dedupe_ms));
+        page.reverse();
+        (page, more)
+    }
+}

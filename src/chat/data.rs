@@ -1,0 +1,177 @@
+//! The data of a room, the data of a member, and a member's own settings: small JSON objects that
+//! the node stores and does not interpret.
+//!
+//! A patch of a room's data or of settings is a change, like an edit. So it travels in the send queue
+//! of its sender, which keeps its order and repeats it, and the owner recognises the repeats.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+use crate::base::error::Outcome;
+use crate::base::util::json_text::unescaped;
+
+/// Maximum size of a room's data as JSON, in bytes.
+pub const ROOM_DATA_BYTES_MAX: usize = 8 * 1024;
+/// Maximum size of a member's data as JSON, in bytes. The data in its settings may have as much.
+pub const MEMBER_DATA_BYTES_MAX: usize = 1024;
+
+type Fields<'a> = BTreeMap<String, &'a RawValue>;
+
+/// A JSON object. The default is the empty one, which takes no memory. A clone copies no text.
+///
+/// Its keys are sorted, and it has no escapes that JSON does not require. So its size does not depend
+/// on the library that has written it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Data(Option<Arc<str>>);
+
+impl Data {
+    /// Reads an object. Returns `None` for any other text. Of two equal keys the last one counts.
+    pub fn parse(json: &str) -> Option<Self> {
+        Some(Self::of(&serde_json::from_str(json).ok()?))
+    }
+
+    fn of(fields: &Fields<'_>) -> Self {
+        let json = serde_json::to_string(fields).expect("the fields were read from JSON");
+        Self((!fields.is_empty()).then(|| unescaped(&json).into()))
+    }
+
+    fn fields(&self) -> Fields<'_> {
+        serde_json::from_str(self.as_str()).expect("`of` has written an object")
+    }
+
+    /// Returns the object as JSON.
+    pub fn as_str(&self) -> &str {
+        self.0.as_deref().unwrap_or("{}")
+    }
+
+    /// Returns the length of the JSON in bytes, or 0 for the empty object.
+    pub fn size(&self) -> usize {
+        self.0.as_deref().map_or(0, str::len)
+    }
+
+    /// Returns the object in which each field of `patch` has replaced the old one, or has removed it
+    /// if it is `null`. Unlike in RFC 7396, nested objects are not merged.
+    ///
+    /// # Errors
+    /// [`Outcome::DataTooLarge`] if the result has more than `bytes_max` bytes.
+    pub(super) fn patched(&self, patch: &Self, bytes_max: usize) -> Result<Self, Outcome> {
+        let mut fields = self.fields();
+        for (key, value) in patch.fields() {
+            match value.get() {
+                "null" => fields.remove(&key),
+                _ => fields.insert(key, value),
+            };
+        }
+        let result = Self::of(&fields);
+        (result.size() <= bytes_max)
+            .then_some(result)
+            .ok_or(Outcome::DataTooLarge)
+    }
+}
+
+/// Says which messages of a room count in a member's total of unread ones, and cause a push.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Alerts {
+    /// Each message that is unread.
+    #[default]
+    All,
+    /// Only those that mention the member.
+    Mentions,
+    /// None: the room is muted.
+    None,
+}
+
+impl Alerts {
+    /// Returns what a room with so many unread messages and mentions adds to the total.
+    pub fn count(self, unread: u64, mentions: u64) -> u64 {
+        match self {
+            Self::All => unread,
+            Self::Mentions => mentions,
+            Self::None => 0,
+        }
+    }
+}
+
+/// A member's own settings for a room. No other user sees them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Prefs {
+    /// Which messages count in the total, and cause a push.
+    pub alerts: Alerts,
+    /// Whatever else the application keeps: at most 1 KiB.
+    pub data: Data,
+}
+
+/// A change of [`Prefs`]. The default changes nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PrefsPatch {
+    /// `None` keeps the present value.
+    pub alerts: Option<Alerts>,
+    /// Each of its fields replaces the old one, or removes it if it is `null`.
+    pub data: Data,
+}
+
+impl PrefsPatch {
+    /// Returns the body of the change that carries this patch.
+    pub(crate) fn body(&self) -> String {
+        let alerts = serde_json::to_string(&self.alerts).expect("a name has a JSON form");
+        format!("[{alerts},{}]", self.data.as_str())
+    }
+
+    /// Reads what [`Self::body`] has written.
+    pub(super) fn of_body(body: &str) -> Option<Self> {
+        let (alerts, data): (_, &RawValue) = serde_json::from_str(body).ok()?;
+        let data = Data::parse(data.get())?;
+        Some(Self { alerts, data })
+    }
+
+    /// Returns the settings after this change.
+    ///
+    /// # Errors
+    /// [`Outcome::DataTooLarge`].
+    pub(super) fn apply(&self, prefs: &Prefs) -> Result<Prefs, Outcome> {
+        Ok(Prefs {
+            alerts: self.alerts.unwrap_or(prefs.alerts),
+            data: prefs.data.patched(&self.data, MEMBER_DATA_BYTES_MAX)?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn data(json: &str) -> Data {
+        Data::parse(json).unwrap()
+    }
+
+    #[test]
+    fn a_patch_replaces_and_removes_only_its_own_keys() {
+        let before = data(r#"{"title":"a","pins":{"x":1},"n":1.50}"#);
+        let after = before.patched(&data(r#"{"title":null,"pins":{"y":null}}"#), 100);
+        assert_eq!(after.unwrap().as_str(), r#"{"n":1.50,"pins":{"y":null}}"#);
+        let nothing = data(r#"{"a":1}"#).patched(&data(r#"{"a":null,"b":null}"#), 0);
+        assert_eq!(nothing, Ok(Data::default()));
+    }
+
+    #[test]
+    fn the_limit_is_for_the_result_in_utf8() {
+        let patch = data(r#"{ "\u0434": "\u0434\u0430" }"#);
+        assert_eq!(patch.as_str(), r#"{"д":"да"}"#);
+        assert_eq!(Data::default().patched(&patch, 13), Ok(patch.clone()));
+        assert_eq!(
+            Data::default().patched(&patch, 12),
+            Err(Outcome::DataTooLarge)
+        );
+    }
+
+    #[test]
+    fn only_an_object_is_data() {
+        for wrong in ["null", "[]", "1", "{", r#"{"\ud800":1}"#] {
+            assert_eq!(Data::parse(wrong), None, "{wrong}");
+        }
+    }
+}

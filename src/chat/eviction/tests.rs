@@ -1,0 +1,293 @@
+use std::sync::Arc;
+
+use crate::chat::Count;
+use proptest::prelude::*;
+
+use super::super::budget::{Budget, Usage};
+use super::super::history::EpochId;
+use super::super::limits::{Author, ID_BYTES};
+use super::super::message::Message;
+use super::*;
+use crate::base::error::Outcome;
+use crate::base::id::RoomName;
+use crate::chat::Version;
+
+const BUDGET: usize = 160_000;
+
+/// A node that owns some partitions.
+struct Node {
+    now: Millis,
+    budget: Arc<Budget>,
+    copies: Vec<PartitionLog>,
+    evictor: Evictor,
+    /// A partition whose owner gets no requests.
+    unreachable: Option<PartitionId>,
+}
+
+impl Node {
+    fn new(user_percent: u8) -> Self {
+        let budget = Arc::new(Budget::new(BUDGET, user_percent));
+        let open = |_| {
+            let mut copy = PartitionLog::new(&budget);
+            copy.open(EpochId::numbered(1), false);
+            copy
+        };
+        Self {
+            now: 0,
+            copies: (0..3).map(open).collect(),
+            budget,
+            evictor: Evictor::default(),
+            unreachable: None,
+        }
+    }
+
+    fn apply(&mut self, partition: usize, operation: &Operation) -> Offset {
+        self.now += 1;
+        self.copies[partition].apply(self.now, operation)
+    }
+
+    fn append(&mut self, partition: usize, stream: &StreamKey, message: Message) -> Offset {
+        let append = Operation::Append {
+            reactions: crate::chat::Reactions::default(),
+            stream: stream.clone(),
+            key: message.key(stream),
+            message,
+            version: Version(1),
+            age_ms: 0,
+            count: Count::default(),
+            is_restored: false,
+        };
+        self.apply(partition, &append)
+    }
+
+    /// Stores a message that its reader acknowledges at once.
+    fn deliver(&mut self, partition: usize, stream: &StreamKey, message: Message) {
+        let through = self.append(partition, stream, message);
+        let stream = stream.clone();
+        self.apply(partition, &Operation::Read { stream, through });
+    }
+
+    /// Evicts as a tick does. Returns the number of surveys.
+    fn tick(&mut self) -> usize {
+        let surveys = self.evictor.begin(self.now, &self.budget.shortages());
+        let count = surveys.len();
+        for mut survey in surveys {
+            for (id, copy) in (0..).zip(&self.copies) {
+                survey.read(PartitionId(id), copy);
+            }
+            let EvictionPlan {
+                mut through, user, ..
+            } = self.evictor.finish(self.now, survey);
+            through.retain(|partition, _| Some(*partition) != self.unreachable);
+            for (partition, offset) in through {
+                let copy = &self.copies[partition.get()];
+                let eviction = Eviction {
+                    of_conversations: false,
+                    partition,
+                    through: copy.history().position(offset),
+                    user: user.clone(),
+                };
+                for operation in eviction.operations(copy, |_, stream| stream.read) {
+                    self.apply(partition.get(), &operation);
+                }
+            }
+        }
+        count
+    }
+
+    /// Returns the numbers of the stored messages, in order.
+    fn stored(&self) -> Vec<usize> {
+        let streams = self.copies.iter().flat_map(PartitionLog::streams);
+        let entries = streams.flat_map(|(_, stream)| stream.after(0));
+        let messages = entries.map(|entry| &entry.message);
+        let mut numbers: Vec<usize> = messages
+            .map(|message| message.id().parse().unwrap())
+            .collect();
+        numbers.sort_unstable();
+        numbers
+    }
+}
+
+fn inbox(number: usize) -> StreamKey {
+    StreamKey::Inbox(UserId::new(&format!("u{number}")).unwrap())
+}
+
+/// Returns a message of about 1 KB, whose id is `number`.
+fn message(from: &str, number: usize) -> Message {
+    let (from, body) = (UserId::new(from).unwrap(), "1".repeat(800));
+    Message::new(&from, &number.to_string(), &body, 0, false)
+}
+
+fn of_backend(from: &str, number: usize) -> Message {
+    let mut message = message(from, number);
+    message.mark_of_backend();
+    message
+}
+
+#[test]
+fn the_oldest_history_of_all_partitions_goes_first_and_unread_messages_stay() {
+    let mut node = Node::new(100);
+    node.append(0, &inbox(99), of_backend("shop", 0));
+    for number in 1..=400 {
+        let next = of_backend("shop", number);
+        assert_eq!(node.budget.check_fits(next.charge()), Ok(()), "{number}");
+        node.deliver(number % 3, &inbox(number % 6), next);
+        node.tick();
+    }
+    let stored = node.stored();
+    assert_eq!(stored[0], 0, "the unread message");
+    assert_eq!(stored[1..], (stored[1]..=400).collect::<Vec<_>>());
+    let taken = node.budget.usage().total();
+    assert!((BUDGET * 5 / 6..BUDGET).contains(&taken), "{taken}");
+}
+
+#[test]
+fn a_full_share_evicts_only_the_history_of_that_user() {
+    let mut node = Node::new(25);
+    node.deliver(0, &inbox(0), message("alice", 0));
+    node.deliver(0, &inbox(0), of_backend("eve", 1));
+    node.append(0, &inbox(1), message("eve", 2));
+    for number in 3..200 {
+        let next = message("eve", number);
+        assert_eq!(node.budget.check_fits(next.charge()), Ok(()), "{number}");
+        node.deliver(0, &inbox(0), next);
+        node.tick();
+    }
+    let stored = node.stored();
+    assert_eq!(stored[..3], [0, 1, 2]);
+    assert_eq!(stored[3..], (stored[3]..200).collect::<Vec<_>>());
+    assert!(node.budget.usage_of(Author::user("eve")).total() <= BUDGET / 4);
+    let floor = node.copies[0].floor(&inbox(0));
+    assert!(floor > 100, "readers learn of the gap: {floor}");
+}
+
+#[test]
+fn only_promised_data_refuses_a_message_and_history_makes_it_wait() {
+    let mut node = Node::new(100);
+    let mut fill = |is_read: bool, first: usize| {
+        for number in first.. {
+            let next = of_backend("shop", number);
+            if let Err(outcome) = node.budget.check_fits(next.charge()) {
+                node.tick();
+                let again = node.budget.check_fits(next.charge());
+                if is_read || outcome != Outcome::Busy {
+                    return (outcome, again, node.budget.usage().history);
+                }
+            } else if is_read {
+                node.deliver(0, &inbox(0), next);
+            } else {
+                node.append(1, &inbox(1), next);
+            }
+            node.now += PAUSE_MS;
+        }
+        unreachable!("the budget has an end")
+    };
+    assert!(matches!(fill(true, 0), (Outcome::Busy, Ok(()), 1..)));
+    let refusal = Outcome::NodeFull;
+    assert_eq!(fill(false, 1000), (refusal, Err(refusal), 0));
+}
+
+#[test]
+fn younger_history_goes_if_the_oldest_cannot() {
+    let mut node = Node::new(100);
+    node.unreachable = Some(PartitionId(0));
+    for number in 0..145 {
+        let partition = usize::from(number >= 50);
+        node.deliver(partition, &inbox(partition), of_backend("shop", number));
+    }
+    assert_eq!(node.tick(), 1);
+    assert_eq!(node.tick(), 1);
+    assert_eq!(node.stored().len(), 145, "the owner may be slow");
+    for _ in 0..5 {
+        node.now += OVERDUE_MS;
+        node.tick();
+    }
+    assert_eq!(node.budget.shortages(), []);
+    assert!(node.stored().len() > 120);
+}
+
+#[test]
+fn an_account_with_little_history_is_seldom_surveyed() {
+    let mut node = Node::new(100);
+    for number in 0..147 {
+        node.append(0, &inbox(0), of_backend("shop", number));
+    }
+    let mut surveys = 0;
+    for number in 1000..1020 {
+        let shop = UserId::new("shop").unwrap();
+        let mut small = Message::new(&shop, &number.to_string(), "1", 0, false);
+        small.mark_of_backend();
+        node.deliver(1, &inbox(1), small);
+        node.now += PAUSE_MS / 10;
+        surveys += node.tick() + node.tick();
+    }
+    assert_eq!(surveys, 2);
+}
+
+#[test]
+fn a_user_with_a_full_share_cannot_cause_a_survey_with_each_message() {
+    let mut node = Node::new(50);
+    for number in 0..56 {
+        node.append(0, &inbox(0), message("eve", number));
+    }
+    let eve = UserId::new("eve").unwrap();
+    node.deliver(1, &inbox(1), Message::new(&eve, "100", "1", 0, false));
+    assert_eq!(node.tick(), 0);
+    node.deliver(1, &inbox(1), message("eve", 101));
+    assert_eq!(node.tick(), 1);
+}
+
+#[test]
+fn a_request_about_another_history_removes_nothing() {
+    let mut node = Node::new(100);
+    node.deliver(0, &inbox(0), message("alice", 0));
+    let copy = &node.copies[0];
+    let mut eviction = Eviction {
+        of_conversations: false,
+        partition: PartitionId(0),
+        through: copy.history().position(copy.end()),
+        user: None,
+    };
+    assert_eq!(eviction.operations(copy, |_, stream| stream.read).len(), 1);
+    eviction.through.epoch.number += 1;
+    assert_eq!(eviction.operations(copy, |_, stream| stream.read), []);
+}
+
+proptest! {
+    /// An error in these sums would stay for the life of the process, and refuse messages in the
+    /// end.
+    #[test]
+    fn the_accounts_match_the_messages_after_any_operations(
+        steps in prop::collection::vec((0..6_u8, 0..3_usize, 0..60_u64), 1..60),
+    ) {
+        let mut node = Node::new(100);
+        let room = StreamKey::Room(RoomName::new("lobby").unwrap());
+        let mut ids = 0;
+        for (number, (kind, stream, through)) in steps.into_iter().enumerate() {
+            let stream = if stream == 2 { room.clone() } else { inbox(stream) };
+            let operation = match kind {
+                0..3 => {
+                    ids += ID_BYTES;
+                    node.append(0, &stream, message("eve", number));
+                    continue;
+                }
+                3 => Operation::Read { stream, through },
+                4 => Operation::Evict { stream, offsets: vec![through / 2, through + 1] },
+                _ => Operation::Drop { stream, through: through / 4 },
+            };
+            node.apply(0, &operation);
+        }
+        let mut expected = Usage::promised(ids);
+        for (key, stream) in node.copies[0].streams() {
+            for entry in stream.after(0) {
+                let is_history = key.is_room() || entry.offset <= stream.read;
+                let part = if is_history { &mut expected.history } else { &mut expected.promised };
+                *part += entry.message.charge().1;
+            }
+        }
+        prop_assert_eq!(node.budget.usage_of(Author::user("eve")), expected);
+        node.copies.clear();
+        prop_assert_eq!(node.budget.usage(), Usage::NONE);
+        prop_assert_eq!(node.budget.usage_of(Author::user("eve")), Usage::NONE);
+    }
+}

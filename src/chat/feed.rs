@@ -1,0 +1,218 @@
+//! The events that wait for their consumers, in one copy of a partition.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use super::budget::{Budget, FeedUsage, Usage};
+use super::feed_event::{Consumer, EventKind, FeedEvent};
+use super::history::Offset;
+use crate::base::id::StreamKey;
+
+/// An event with its consumer and its offset.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FeedEntry {
+    pub consumer: Consumer,
+    /// The operation that added it.
+    pub offset: Offset,
+    pub event: Arc<FeedEvent>,
+}
+
+/// The events of one stream for one consumer, by the operations that added them.
+pub type Lane = BTreeMap<Offset, Arc<FeedEvent>>;
+
+/// The offsets of all events of each consumer, rising, in the order of [`Consumer::ALL`].
+pub type FeedOffsets = [Vec<Offset>; Consumer::ALL.len()];
+
+/// The waiting events of a copy. They count in the node's budget. The feed's share of the node
+/// bounds the expendable events. Events about deleted messages are never dropped, so they count in
+/// the share of their sender.
+#[derive(Debug)]
+pub struct Feed {
+    /// The lanes of each consumer, in the order of [`Consumer::ALL`]. No lane is empty.
+    lanes: [BTreeMap<StreamKey, Lane>; Consumer::ALL.len()],
+    /// The keys of the events that are gaps, so that they are found without a search.
+    gaps: BTreeSet<(Consumer, StreamKey, Offset)>,
+    budget: Arc<Budget>,
+}
+
+/// Updates the budget for a consumer's event that is added, replaced or removed.
+fn replace(
+    budget: &Budget,
+    consumer: Consumer,
+    before: Option<&FeedEvent>,
+    after: Option<&FeedEvent>,
+) {
+    let usage = |event: &FeedEvent| FeedUsage {
+        bytes: event.size(),
+        expendable_bytes: usize::from(event.is_expendable()) * event.size(),
+    };
+    // Two kinds of events also count in their sender's account: those for readers, which no
+    // consumer removes, and those of deletes, which are never dropped. A sender who piles them up
+    // then has its next messages refused.
+    let charge = |event: &FeedEvent| {
+        let stays = consumer == Consumer::Readers || !event.is_expendable();
+        let record = event.record().filter(|_| stays)?;
+        Some((record.paid_by().author, Usage::promised(event.size())))
+    };
+    let [old, new] = [before, after].map(|event| event.map(usage).unwrap_or_default());
+    budget.replace_feed(old, new);
+    if let Some((author, usage)) = after.and_then(charge) {
+        budget.charge(author, Usage::NONE, usage);
+    }
+    if let Some((author, usage)) = before.and_then(charge) {
+        budget.charge(author, usage, Usage::NONE);
+    }
+}
+
+impl Feed {
+    pub(super) fn new(budget: &Arc<Budget>) -> Self {
+        Self {
+            lanes: Default::default(),
+            gaps: BTreeSet::new(),
+            budget: Arc::clone(budget),
+        }
+    }
+
+    /// Returns true if no event waits.
+    pub fn is_empty(&self) -> bool {
+        self.lanes.iter().all(BTreeMap::is_empty)
+    }
+
+    /// Returns the events of one stream, or `None` if there are none.
+    pub fn lane(&self, consumer: Consumer, stream: &StreamKey) -> Option<&Lane> {
+        self.lanes[consumer as usize].get(stream)
+    }
+
+    /// Returns the event that an operation has added, if it still waits.
+    pub fn event(
+        &self,
+        consumer: Consumer,
+        stream: &StreamKey,
+        offset: Offset,
+    ) -> Option<&Arc<FeedEvent>> {
+        self.lane(consumer, stream)?.get(&offset)
+    }
+
+    /// Returns the streams that have events for a consumer, in their order.
+    pub fn lanes(&self, consumer: Consumer) -> impl Iterator<Item = (&StreamKey, &Lane)> {
+        self.lanes[consumer as usize].iter()
+    }
+
+    /// Returns all events, once for each of their consumers.
+    pub fn events(&self) -> impl Iterator<Item = &FeedEvent> {
+        let lanes = self.lanes.iter().flat_map(BTreeMap::values);
+        lanes.flat_map(Lane::values).map(Arc::as_ref)
+    }
+
+    /// Returns the stream and the offset of each gap that waits for a consumer.
+    pub fn gaps(&self, consumer: Consumer) -> impl Iterator<Item = (&StreamKey, Offset)> {
+        let own = self.gaps.iter().filter(move |(of, ..)| *of == consumer);
+        own.map(|(_, stream, offset)| (stream, *offset))
+    }
+
+    /// Returns the events by consumer, stream and offset: all, or those that follow `after`.
+    pub(super) fn entries(
+        &self,
+        after: Option<&FeedEntry>,
+    ) -> impl Iterator<Item = FeedEntry> + use<'_> {
+        let lanes = Consumer::ALL.map(|consumer| {
+            let own = after.filter(|entry| entry.consumer == consumer);
+            let start = own.map_or(Bound::Unbounded, |entry| {
+                Bound::Included(&entry.event.stream)
+            });
+            let lanes = self.lanes[consumer as usize].range((start, Bound::Unbounded));
+            lanes.map(move |(stream, lane)| (consumer, stream, lane))
+        });
+        let (first, after) = (
+            after.map_or(0, |entry| entry.consumer as usize),
+            after.cloned(),
+        );
+        (lanes.into_iter().skip(first).flatten()).flat_map(move |(consumer, stream, lane)| {
+            let done = (after.as_ref())
+                .filter(|entry| (entry.consumer, &entry.event.stream) == (consumer, stream));
+            let done = done.map_or(0, |entry| entry.offset);
+            lane.range(done + 1..)
+                .map(move |(offset, event)| FeedEntry {
+                    consumer,
+                    offset: *offset,
+                    event: Arc::clone(event),
+                })
+        })
+    }
+
+    /// Adds an event, or replaces the one with the same consumer, stream and offset.
+    pub(super) fn insert(&mut self, entry: FeedEntry) {
+        let (stream, after) = (entry.event.stream.clone(), Arc::clone(&entry.event));
+        if let EventKind::Gap(_) = entry.event.kind {
+            (self.gaps).insert((entry.consumer, stream.clone(), entry.offset));
+        }
+        let lane = self.lanes[entry.consumer as usize]
+            .entry(stream)
+            .or_default();
+        let before = lane.insert(entry.offset, entry.event);
+        replace(
+            &self.budget,
+            entry.consumer,
+            before.as_deref(),
+            Some(&after),
+        );
+    }
+
+    /// Inserts several events.
+    pub(super) fn extend(&mut self, entries: Vec<FeedEntry>) {
+        for entry in entries {
+            self.insert(entry);
+        }
+    }
+
+    /// Removes the events at these offsets. Offsets without an event are ignored.
+    pub(super) fn remove(&mut self, consumer: Consumer, stream: &StreamKey, offsets: &[Offset]) {
+        let lanes = &mut self.lanes[consumer as usize];
+        let Some(lane) = lanes.get_mut(stream) else {
+            return;
+        };
+        for (offset, event) in offsets
+            .iter()
+            .filter_map(|offset| lane.remove_entry(offset))
+        {
+            replace(&self.budget, consumer, Some(&event), None);
+            if let EventKind::Gap(_) = event.kind {
+                self.gaps.remove(&(consumer, stream.clone(), offset));
+            }
+        }
+        if lane.is_empty() {
+            lanes.remove(stream);
+        }
+    }
+
+    /// Returns the offsets of all events.
+    pub(super) fn offsets(&self) -> FeedOffsets {
+        Consumer::ALL.map(|consumer| {
+            let all = self.lanes(consumer).flat_map(|(_, lane)| lane.keys());
+            let mut offsets: Vec<Offset> = all.copied().collect();
+            offsets.sort_unstable();
+            offsets
+        })
+    }
+
+    /// Removes all events but these.
+    pub(super) fn retain(&mut self, kept: &FeedOffsets) {
+        let goes = |entry: &FeedEntry| {
+            kept[entry.consumer as usize]
+                .binary_search(&entry.offset)
+                .is_err()
+        };
+        for entry in self.entries(None).filter(goes).collect::<Vec<_>>() {
+            self.remove(entry.consumer, &entry.event.stream, &[entry.offset]);
+        }
+    }
+}
+
+impl Drop for Feed {
+    fn drop(&mut self) {
+        for entry in self.entries(None) {
+            replace(&self.budget, entry.consumer, Some(&entry.event), None);
+        }
+    }
+}

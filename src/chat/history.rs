@@ -1,0 +1,491 @@
+//! The history of a partition: the epochs of its owners, and positions in them.
+
+use std::fmt;
+use std::ops::Range;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::base::id::{Generation, NodeId};
+use crate::cluster::ring::view::Member;
+
+/// Counts the operations of a partition. Zero is before the first one. Offsets stay below
+/// [`super::OFFSET_END`].
+pub type Offset = u64;
+
+/// Maximum number of epochs in a history. Clients that were away for more changes of owner get
+/// `recovered:false`.
+const EPOCHS_MAX: usize = 256;
+/// Maximum number of epochs without operations in a history. Nothing that is stored refers to them,
+/// but the position of a client may. A restart of all nodes, one after the other, changes the owner
+/// of a partition up to four times.
+const EMPTY_EPOCHS_MAX: usize = 16;
+
+/// A run of a node, from its start to its end. A restarted node is a new process. Older processes
+/// sort first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct Process {
+    /// Start of the node in milliseconds since the Unix epoch, which is also the node's generation.
+    pub started_ms: u64,
+    /// Upper 32 bits of the hash of the node's id. They distinguish nodes that started in the same
+    /// millisecond.
+    pub id: u32,
+}
+
+impl Process {
+    /// Returns the process of a node in one generation.
+    pub fn new(node: &NodeId, generation: Generation) -> Self {
+        let hash = xxh3_64(node.as_str().as_bytes());
+        Self {
+            started_ms: generation.0,
+            id: u32::try_from(hash >> 32).unwrap_or_default(),
+        }
+    }
+}
+
+impl From<&Member> for Process {
+    fn from(member: &Member) -> Self {
+        Self::new(&member.id, member.generation)
+    }
+}
+
+impl fmt::Debug for Process {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:x}@{}", self.id, self.started_ms)
+    }
+}
+
+/// Names an epoch: the time in which one process owns a partition. The partition map gives each
+/// owner a higher one. Its text has 1 to 34 characters of `0-9 a-f -`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct EpochId {
+    /// The generation of the map. It is at least 1.
+    pub generation: u32,
+    /// Counts the epochs of the partition, from 1.
+    pub number: u32,
+    /// When the owner was chosen, in microseconds since the Unix epoch. So no position of one
+    /// cluster is valid in another.
+    pub began_us: u64,
+}
+
+impl EpochId {
+    /// The epoch before all others. A client asks for everything with the epoch `"0"` and the
+    /// offset 0.
+    pub const ZERO: Self = Self {
+        generation: 0,
+        number: 0,
+        began_us: 0,
+    };
+
+    /// A placeholder for the epoch in a position that has only an offset; see
+    /// [`Position::in_any_epoch`].
+    pub(super) const ANY: Self = Self {
+        began_us: 1,
+        ..Self::ZERO
+    };
+
+    /// Returns the epoch with this number in a cluster's first generation, without a time. It is
+    /// for examples and tests.
+    pub const fn numbered(number: u32) -> Self {
+        Self {
+            generation: 1,
+            number,
+            began_us: 0,
+        }
+    }
+
+    /// Reads the name of an epoch. A client that sends any other text gets `recovered:false`.
+    pub fn parse(text: &str) -> Option<Self> {
+        let mut parts = text.splitn(3, '-');
+        let mut next = || u64::from_str_radix(parts.next().unwrap_or_default(), 16).unwrap_or(0);
+        let (number, began_us, generation) = (next(), next(), next());
+        let [number, generation] =
+            [number, generation].map(|part| u32::try_from(part).unwrap_or(0));
+        let epoch = Self {
+            generation,
+            number,
+            began_us,
+        };
+        // Invalid parts were read as 0 above. Comparing with the canonical text rejects them, and
+        // also leading zeros and extra parts.
+        (epoch.to_string() == text).then_some(epoch)
+    }
+}
+
+impl fmt::Display for EpochId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if *self == Self::ZERO {
+            return f.write_str("0");
+        }
+        write!(
+            f,
+            "{:x}-{:x}-{:x}",
+            self.number, self.began_us, self.generation
+        )
+    }
+}
+
+impl fmt::Debug for EpochId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.generation, self.number)
+    }
+}
+
+/// A point in the operations of a partition: after the operation `offset`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct Position {
+    /// Epoch of the operation, or a later epoch of the same history.
+    pub epoch: EpochId,
+    /// Offset of the operation in its partition. The offsets of one stream have gaps.
+    pub offset: Offset,
+}
+
+impl Position {
+    /// The position before the first operation of every partition.
+    pub const START: Self = Self {
+        epoch: EpochId::ZERO,
+        offset: 0,
+    };
+
+    /// Returns the position of a client that has kept only the offset. The owner completes it.
+    pub fn in_any_epoch(offset: Offset) -> Self {
+        let epoch = if offset == 0 {
+            EpochId::ZERO
+        } else {
+            EpochId::ANY
+        };
+        Self { epoch, offset }
+    }
+}
+
+impl fmt::Debug for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}:{}", self.epoch, self.offset)
+    }
+}
+
+/// The operations of one owner, from `first` to `last`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Epoch {
+    pub id: EpochId,
+    /// The first operation.
+    pub first: Offset,
+    /// The last operation; `first` - 1 if there is none yet.
+    pub last: Offset,
+    /// True if messages accepted before this epoch may be lost.
+    pub lossy: bool,
+}
+
+impl Epoch {
+    fn is_empty(&self) -> bool {
+        self.last < self.first
+    }
+
+    fn has(&self, offset: Offset) -> bool {
+        (self.first..=self.last).contains(&offset)
+    }
+}
+
+impl fmt::Debug for Epoch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let lossy = if self.lossy { " after a loss" } else { "" };
+        write!(f, "{:?}:{}-{}{lossy}", self.id, self.first, self.last)
+    }
+}
+
+/// The epochs that led to a copy, oldest first. Offsets increase along a history.
+///
+/// *Invariant:* an epoch has one owner, which only appends. So two histories with a common epoch
+/// are the same up to its end in the shorter one.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct History(pub Vec<Epoch>);
+
+impl History {
+    /// Returns the offset of the last operation, or 0 if there is none.
+    pub fn end(&self) -> Offset {
+        self.0.last().map_or(0, |epoch| epoch.last)
+    }
+
+    /// Returns the epoch in which the partition began empty.
+    pub fn root(&self) -> Option<EpochId> {
+        self.0.first().map(|epoch| epoch.id)
+    }
+
+    /// Adds an epoch without operations.
+    pub fn open(&mut self, id: EpochId, lossy: bool) {
+        let last = self.end();
+        self.0.push(Epoch {
+            id,
+            first: last + 1,
+            last,
+            lossy,
+        });
+        // Keep the history bounded. The first epoch always stays; see `past`.
+        let empty = || (1..self.0.len()).filter(|index| self.0[*index].is_empty());
+        if let Some(oldest) = empty()
+            .next()
+            .filter(|_| empty().count() > EMPTY_EPOCHS_MAX)
+        {
+            self.remove(oldest..oldest + 1);
+        } else if self.0.len() > EPOCHS_MAX {
+            self.remove(1..2);
+        }
+    }
+
+    /// Lets the last epoch, which has no operation yet, begin one offset later. No operation has
+    /// the offset in between.
+    pub(super) fn skip_offset(&mut self) {
+        if let Some(epoch) = self.0.last_mut() {
+            (epoch.first, epoch.last) = (epoch.first + 1, epoch.last + 1);
+        }
+    }
+
+    /// Removes some epochs, which must not include the last one. If one of them was marked as a
+    /// loss, the next epoch inherits the mark.
+    fn remove(&mut self, range: Range<usize>) {
+        let next = range.start;
+        let was_lossy = self.0.drain(range).any(|epoch| epoch.lossy);
+        self.0[next].lossy |= was_lossy;
+    }
+
+    /// Returns the epochs that are between the root and the present one, the oldest first. The root
+    /// always stays, because it says when the partition began.
+    pub fn past(&self) -> &[Epoch] {
+        let end = self.0.len().saturating_sub(1);
+        self.0.get(1..end).unwrap_or_default()
+    }
+
+    /// Forgets the epochs of the past that ended up to this offset.
+    pub(super) fn forget(&mut self, through: Offset) {
+        let count = self.past().partition_point(|epoch| epoch.last <= through);
+        if count > 0 {
+            self.remove(1..count + 1);
+        }
+    }
+
+    fn epoch(&self, id: EpochId) -> Option<&Epoch> {
+        self.0.iter().rev().find(|epoch| epoch.id == id)
+    }
+
+    /// Returns true if the position is a point in this history. Its offset may be from before its
+    /// epoch began, because clients get all positions in the newest epoch.
+    pub fn knows(&self, at: Position) -> bool {
+        let epoch = self.epoch(at.epoch);
+        at == Position::START || epoch.is_some_and(|epoch| at.offset <= epoch.last)
+    }
+
+    /// Returns the position of an operation in the epoch that appended it, unless that epoch is
+    /// forgotten.
+    pub fn operation(&self, offset: Offset) -> Option<Position> {
+        let epoch = self.0.iter().rev().find(|epoch| epoch.has(offset))?.id;
+        Some(Position { epoch, offset })
+    }
+
+    /// Returns true if the last epoch began after a loss.
+    pub fn follows_loss(&self) -> bool {
+        self.0.last().is_some_and(|epoch| epoch.lossy)
+    }
+
+    /// Returns true if some epoch began after a loss.
+    pub fn has_loss(&self) -> bool {
+        self.0.iter().any(|epoch| epoch.lossy)
+    }
+
+    /// Returns the first offset after the latest loss, or 0 if there has been none.
+    pub fn first_after_loss(&self) -> Offset {
+        let lossy = self.0.iter().rfind(|epoch| epoch.lossy);
+        lossy.map_or(0, |epoch| epoch.first)
+    }
+
+    /// Returns true if messages may have been lost since a client got this position.
+    pub fn has_loss_after(&self, at: Position) -> bool {
+        let mut later = self.0.iter().rev().take_while(|epoch| epoch.id != at.epoch);
+        later.any(|epoch| epoch.lossy)
+    }
+
+    /// Returns the position after this operation, as clients get it: in the newest epoch.
+    pub fn position(&self, offset: Offset) -> Position {
+        let epoch = self.0.last().map(|epoch| epoch.id);
+        epoch.map_or(Position::START, |epoch| Position { epoch, offset })
+    }
+
+    /// Returns this history as it was just before the operation after `offset`: with that
+    /// operation's epoch, if there is one.
+    #[must_use]
+    pub fn through(&self, offset: Offset) -> Self {
+        let begun = self.0.iter().take_while(|epoch| epoch.first <= offset + 1);
+        let cut = begun.map(|epoch| Epoch {
+            last: epoch.last.min(offset),
+            ..*epoch
+        });
+        Self(cut.collect())
+    }
+
+    /// Returns true if `other` begins with all operations of this history. Epochs without
+    /// operations do not matter.
+    pub fn is_prefix_of(&self, other: &Self) -> bool {
+        self.common(other) == self.end()
+    }
+
+    /// Returns the last offset up to which both histories have the same operations.
+    pub fn common(&self, other: &Self) -> Offset {
+        let shared = |epoch: &Epoch| Some(epoch.last.min(other.epoch(epoch.id)?.last));
+        self.0.iter().rev().find_map(shared).unwrap_or(0)
+    }
+}
+
+/// A history, and the part of it that a copy has. An incomplete copy has a gap between `whole` and
+/// `tail`.
+#[derive(Clone, PartialEq, Eq, Default)]
+pub struct CopyExtent {
+    /// The epochs that led to the copy.
+    pub history: History,
+    /// The copy has every operation up to here.
+    pub whole: Offset,
+    /// The copy has every operation from here on. 0 if it lacks none.
+    pub tail: Offset,
+}
+
+impl fmt::Debug for CopyExtent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}", self.history.0)?;
+        if self.has_gap() {
+            write!(f, " but {}-{}", self.whole + 1, self.tail - 1)?;
+        }
+        Ok(())
+    }
+}
+
+impl CopyExtent {
+    /// Returns true if the copy lacks operations of its history.
+    pub fn has_gap(&self) -> bool {
+        self.tail > 0
+    }
+
+    /// Returns a value that is greater for the copy with which a partition should begin again after
+    /// a loss: the one that is whole up to the later position, and then the one that ends later.
+    pub fn rank(&self) -> (Position, Position) {
+        let whole = self.history.through(self.whole);
+        let whole = (self.whole > 0).then(|| whole.position(self.whole));
+        let end = self.history.position(self.history.end());
+        (whole.unwrap_or_default(), end)
+    }
+
+    /// Closes the gap, because the copy has all operations now.
+    pub fn fill(&mut self) {
+        self.whole = self.history.end();
+        self.tail = 0;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn epoch_id(number: u32) -> EpochId {
+        EpochId {
+            generation: 0x9c0d,
+            number,
+            began_us: 0x18f_3a2b,
+        }
+    }
+
+    /// Returns a history with these epochs, each with its last operation.
+    fn history(epochs: &[(u32, Offset)]) -> History {
+        let mut history = History::default();
+        for (number, last) in epochs {
+            history.open(epoch_id(*number), false);
+            history.0.last_mut().unwrap().last = *last;
+        }
+        history
+    }
+
+    #[test]
+    fn an_epoch_has_only_one_valid_text() {
+        assert_eq!(epoch_id(1).to_string(), "1-18f3a2b-9c0d");
+        for epoch in [EpochId::ZERO, epoch_id(1), epoch_id(u32::MAX)] {
+            assert_eq!(EpochId::parse(&epoch.to_string()), Some(epoch));
+        }
+        for text in [
+            "",
+            "1",
+            "00",
+            "0-0-0",
+            "1-18f3a2b",
+            "01-18f3a2b-9c0d",
+            "+1-18f3a2b-9c0d",
+            "1-18F3A2B-9c0d",
+            "1-18f3a2b-9c0d-1",
+            "1-18f3a2b-100000000",
+        ] {
+            assert_eq!(EpochId::parse(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_position_is_known_only_up_to_the_last_offset_of_its_epoch() {
+        let history = history(&[(1, 5), (2, 9)]);
+        for (number, offset, is_known) in [
+            (1, 0, true),
+            (1, 5, true),
+            (1, 6, false),
+            (2, 3, true),
+            (2, 9, true),
+            (2, 10, false),
+            (3, 1, false),
+        ] {
+            let epoch = epoch_id(number);
+            let position = Position { epoch, offset };
+            assert_eq!(history.knows(position), is_known, "{position:?}");
+        }
+        assert!(history.knows(Position::START));
+    }
+
+    #[test]
+    fn two_histories_share_everything_before_they_diverged() {
+        let one = history(&[(1, 5), (2, 9)]);
+        assert_eq!(one.common(&one), 9);
+        assert_eq!(one.common(&history(&[(1, 7), (3, 8)])), 5);
+        assert_eq!(one.common(&history(&[(4, 3)])), 0);
+    }
+
+    #[test]
+    fn a_history_through_an_offset_ends_in_the_epoch_of_the_next_operation() {
+        let all = history(&[(1, 5), (2, 5), (3, 9)]);
+        assert_eq!(all.through(0), history(&[(1, 0)]));
+        assert_eq!(all.through(4), history(&[(1, 4)]));
+        assert_eq!(all.through(5), history(&[(1, 5), (2, 5), (3, 5)]));
+        assert_eq!(all.through(9), all);
+        assert!((0..=9).all(|offset| all.through(offset).is_prefix_of(&all)));
+    }
+
+    #[test]
+    fn an_epoch_without_operations_contradicts_nothing() {
+        let all = history(&[(1, 7), (3, 9)]);
+        assert!(history(&[(1, 5), (2, 5)]).is_prefix_of(&all));
+        assert!(!history(&[(1, 5), (2, 6)]).is_prefix_of(&all));
+        assert!(!history(&[(1, 8)]).is_prefix_of(&all));
+    }
+
+    #[test]
+    fn copies_rank_by_the_position_up_to_which_they_are_whole_and_then_by_their_end() {
+        let copy = |epochs, whole, tail| CopyExtent {
+            history: history(epochs),
+            whole,
+            tail,
+        };
+        let rising = [
+            CopyExtent::default(),
+            // Stand-ins that have nothing of the past.
+            copy(&[(1, 5), (3, 8)], 0, 7),
+            copy(&[(1, 5), (3, 9)], 0, 7),
+            copy(&[(1, 4)], 4, 0),
+            copy(&[(1, 5), (3, 9)], 4, 7),
+            copy(&[(1, 20)], 20, 0),
+            // A later owner has gone on without the last operations of the first one.
+            copy(&[(1, 5), (2, 6)], 6, 0),
+        ];
+        for pair in rising.windows(2) {
+            assert!(pair[0].rank() < pair[1].rank(), "{pair:?}");
+        }
+    }
+}

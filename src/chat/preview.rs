@@ -1,0 +1,239 @@
+//! Previews: the shortened bodies that room lists show.
+//!
+//! A preview is normally the start of the body. That is useless if the text comes late, as in an AI
+//! response that begins with reasoning or a tool call. Finding such text takes a scan of the whole
+//! body, so it is extracted on write, as an [`Excerpt`]. A read only copies a bounded prefix of the
+//! excerpt or the body, and closes its brackets.
+
+use std::sync::Arc;
+
+use super::open_body::Addition;
+use super::part::{Part, parts_of};
+use crate::base::util::json_text::{beginning, prefix, range_within};
+
+/// Maximum size of a preview, in bytes of JSON.
+pub(super) const PREVIEW_BYTES: usize = 512;
+/// A preview depends only on this many leading bytes of a body. The margin covers an escaped
+/// surrogate pair that straddles the cut.
+pub(super) const PREFIX_BYTES: usize = PREVIEW_BYTES + 12;
+/// An object whose `text` starts within this many bytes needs no excerpt.
+const EARLY_TEXT_BYTES: usize = PREVIEW_BYTES / 4;
+/// Text is looked for in only this many parts. Every replica does that under a lock, and a body can
+/// have tens of thousands.
+const PARTS_MAX: usize = 1024;
+
+/// The JSON that precedes an excerpt's text, for each shape of body. A preview keeps the shape.
+const IN_LIST: &str = r#"[{"type":"text","text":""#;
+const IN_PARTS: &str = r#"{"parts":[{"type":"text","text":""#;
+const IN_TEXT: &str = r#"{"text":""#;
+
+/// Returns the preview of a body over [`PREVIEW_BYTES`], from its first [`PREFIX_BYTES`].
+pub(super) fn preview(body_prefix: &str, excerpt: Option<&Excerpt>) -> String {
+    match excerpt.filter(|excerpt| !excerpt.text.is_empty()) {
+        Some(Excerpt { opening, text, .. }) => {
+            beginning(&format!("{opening}{text}\""), PREVIEW_BYTES)
+        }
+        None => beginning(body_prefix, PREVIEW_BYTES),
+    }
+}
+
+/// The start of a body's readable text, by the rules of `textOf` in the JavaScript client.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Excerpt {
+    opening: &'static str,
+    /// A [`prefix`] of the text, still escaped. It may end inside an escape, beyond the cut.
+    text: String,
+    /// Number of parts that were scanned, up to [`PARTS_MAX`].
+    parts: usize,
+    /// The length of `text` at the last `start-step`, to which a `reset-step` returns.
+    step_start: usize,
+    /// The next text starts a new paragraph.
+    at_paragraph_start: bool,
+    /// The last part is readable, so text that is appended to it belongs here.
+    is_in_text: bool,
+}
+
+impl Excerpt {
+    /// Scans a body, unless its start will do as a preview. An open list always gets an excerpt,
+    /// because it may grow.
+    pub fn of(body: &str, is_open: bool) -> Option<Arc<Self>> {
+        let is_growing_list = is_open && body.starts_with('[');
+        let has_text = || memchr::memmem::find(body.as_bytes(), br#""text""#).is_some();
+        if !is_growing_list && (body.len() <= PREVIEW_BYTES || body.starts_with('"') || !has_text())
+        {
+            return None;
+        }
+        let mut excerpt = Self {
+            opening: IN_LIST,
+            text: String::new(),
+            parts: 0,
+            step_start: 0,
+            at_paragraph_start: false,
+            is_in_text: false,
+        };
+        let Part { text, parts, .. } = Part::parse(body);
+        if let Some(parts) = parts {
+            excerpt.opening = IN_PARTS;
+            excerpt.push_parts(parts);
+        } else {
+            excerpt.push_parts(body);
+        }
+        if excerpt.text.is_empty()
+            && let Some(text) = text
+            && range_within(body, text).start >= EARLY_TEXT_BYTES
+        {
+            excerpt.opening = IN_TEXT;
+            excerpt.push_text(&text[1..text.len() - 1]);
+        }
+        (is_growing_list || !excerpt.text.is_empty()).then(|| Arc::new(excerpt))
+    }
+
+    /// Returns the excerpt after an append, or `None` if the append does not change it.
+    pub fn after(&self, addition: Addition<'_>) -> Option<Arc<Self>> {
+        let mut next = self.clone();
+        if let Some(parts) = addition.some_parts() {
+            next.push_parts(parts);
+        }
+        if next.is_in_text {
+            next.push_text(addition.bare_text());
+        }
+        (next != *self).then(|| Arc::new(next))
+    }
+
+    /// Returns the memory that the excerpt takes, in bytes.
+    pub fn size(&self) -> usize {
+        2 * size_of::<usize>() + size_of::<Self>() + self.text.len()
+    }
+
+    /// Adds the text parts of a list. These are the AI SDK's types; a part without one counts, too.
+    fn push_parts(&mut self, list: &str) {
+        for part in parts_of(list).unwrap_or_default() {
+            if self.parts == PARTS_MAX {
+                self.is_in_text = false;
+                break;
+            }
+            self.parts += 1;
+            let Part { kind, text, .. } = Part::parse(part.get());
+            match kind {
+                Some(r#""start-step""#) => self.step_start = self.text.len(),
+                Some(r#""reset-step""#) => self.text.truncate(self.step_start),
+                _ => {}
+            }
+            let starts_paragraph = matches!(kind, None | Some(r#""text""# | r#""text-start""#));
+            self.at_paragraph_start |= starts_paragraph;
+            self.is_in_text = starts_paragraph || kind == Some(r#""text-delta""#);
+            if let Some(text) = text.filter(|_| self.is_in_text) {
+                self.push_text(&text[1..text.len() - 1]);
+            }
+        }
+    }
+
+    fn push_text(&mut self, text: &str) {
+        if text.is_empty() {
+            return;
+        }
+        let has_break = std::mem::take(&mut self.at_paragraph_start) && !self.text.is_empty();
+        for piece in [if has_break { r"\n\n" } else { "" }, text] {
+            let piece = prefix(piece, PREVIEW_BYTES.saturating_sub(self.text.len()));
+            self.text.reserve_exact(piece.len());
+            self.text.push_str(piece);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::chat::open_body::{Assembler, Growth, Splice};
+
+    fn preview_of(body: &str) -> String {
+        let excerpt = Excerpt::of(body, false);
+        preview(prefix(body, PREFIX_BYTES), excerpt.as_deref())
+    }
+
+    #[test]
+    fn a_preview_keeps_the_shape_of_its_body_and_skips_to_the_text() {
+        let filler = "x".repeat(2000);
+        let text = |text: &str| json!([{"type": "text", "text": text}]);
+        for (body, wanted) in [
+            (json!(filler), json!(filler[..510])),
+            (
+                json!({"id": 7, "text": filler}),
+                json!({"id": 7, "text": filler[..494]}),
+            ),
+            (json!({"file": filler, "text": "Hi"}), json!({"text": "Hi"})),
+            (json!({"file": filler}), json!({"file": filler[..501]})),
+            (
+                json!({"parts": [{"type": "file", "url": filler}, {"type": "text", "text": "Hi"}]}),
+                json!({"parts": text("Hi")}),
+            ),
+            (
+                json!([
+                    {"type": "reasoning-delta", "text": filler},
+                    {"type": "text-start", "id": "0"},
+                    {"type": "text-delta", "id": "0", "signature": filler, "text": "It "},
+                    {"type": "text-delta", "id": "0", "text": "is."},
+                    {"type": "text", "text": "Bye"},
+                ]),
+                text("It is.\n\nBye"),
+            ),
+            (
+                json!({"text": "", "parts": [
+                    {"type": "start-step"},
+                    {"type": "text", "text": filler},
+                    {"type": "reset-step"},
+                    {"type": "text", "text": "Again"},
+                ]}),
+                json!({"parts": text("Again")}),
+            ),
+        ] {
+            let preview: Value = serde_json::from_str(&preview_of(&body.to_string())).unwrap();
+            assert_eq!(preview, wanted);
+        }
+    }
+
+    #[test]
+    fn text_is_looked_for_in_a_bounded_number_of_parts() {
+        let after = |parts| format!(r#"[{}{{"text":"Hi"}}]"#, "{},".repeat(parts));
+        assert!(preview_of(&after(PARTS_MAX - 1)).contains("Hi"));
+        assert_eq!(Excerpt::of(&after(PARTS_MAX), false), None);
+    }
+
+    fn appends() -> impl Strategy<Value = Vec<String>> {
+        let text = || r"(a|é|😀|\\n|\\\\|\\ud83d|\\ude00|\\ud83d\\ude00){0,30}";
+        let part = (
+            "text|text-start|text-delta|reasoning|start-step|reset-step",
+            text(),
+        )
+            .prop_map(|(kind, text)| format!(r#"{{"text":"{text}","type":"{kind}"}}"#));
+        let append = (prop::collection::vec(part, 0..3), text()).prop_map(|(parts, text)| {
+            format!(r#"{{"parts":[{}],"text":"{text}"}}"#, parts.join(","))
+        });
+        prop::collection::vec(append, 1..20)
+    }
+
+    proptest! {
+        #[test]
+        fn a_streamed_body_has_the_same_valid_preview_as_one_sent_whole(appends in appends()) {
+            const START: &str = r#"[{"type":"reasoning","text":""}]"#;
+            let (mut growth, mut excerpt) = (Growth::of(START), Excerpt::of(START, true).unwrap());
+            let mut body = Assembler::new(START, usize::MAX);
+            for append in &appends {
+                let (addition, before) = (Addition::of(append), growth);
+                growth = growth.after(addition).unwrap();
+                body.append(append, &Splice::new(append, addition, before, growth));
+                excerpt = excerpt.after(addition).unwrap_or(excerpt);
+            }
+            let body = body.finish();
+            // A replica that gets the body in a snapshot must derive the same state.
+            prop_assert_eq!(growth, Growth::of(&body));
+            prop_assert_eq!(&excerpt, &Excerpt::of(&body, true).unwrap());
+            let streamed = preview(&body, Some(&excerpt));
+            prop_assert!(streamed.len() <= PREVIEW_BYTES);
+            prop_assert!(parts_of(&streamed).is_some(), "{streamed}");
+        }
+    }
+}

@@ -1,0 +1,339 @@
+//! The reactions to one message. `reacting` has the rules by which they change.
+
+use std::fmt;
+use std::sync::Arc;
+
+use indexmap::IndexMap;
+use serde::de::{MapAccess, Visitor};
+use serde::{Deserialize, Deserializer as _, Serialize};
+
+use super::limits::{Author, INLINE_NAME_BYTES, NAME_BYTES};
+use super::version::Version;
+use crate::base::error::Outcome;
+use crate::base::id::UserId;
+
+/// Maximum length of the name of a reaction, in bytes.
+pub const REACTION_NAME_BYTES_MAX: usize = 64;
+/// Maximum number of different names that a message has.
+const NAMES_MAX: usize = 20;
+/// Maximum number of reactions that one user has on a message.
+const OF_USER_MAX: usize = 5;
+/// Maximum number of all reactions to a message. They travel together, in a snapshot and to the archive.
+const ALL_MAX: usize = 20_000;
+/// Number of users that readers get for each name.
+const SHOWN_USERS: usize = 20;
+/// Memory of a name without its text and its users, in bytes.
+const GROUP_BYTES: usize = 320;
+/// Memory of one user's reaction, in bytes: 57 in the table, and half as much for unused capacity.
+const REACTION_BYTES: usize = 88;
+
+/// Returns true if a text can be the name of a reaction.
+pub fn is_reaction_name(name: &str) -> bool {
+    (1..=REACTION_NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control)
+}
+
+/// When a reaction was accepted, and from whom.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Stamp {
+    /// A mark of removal covers the reactions up to its own version.
+    pub version: Version,
+    /// A backend has sent it in the user's name, so it counts in no user's share.
+    pub is_of_backend: bool,
+}
+
+/// One user's reaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Reaction<'a> {
+    pub name: &'a str,
+    pub user: &'a UserId,
+    pub stamp: Stamp,
+}
+
+impl Reaction<'_> {
+    fn size(&self) -> usize {
+        let name = self.user.as_str().len();
+        REACTION_BYTES + usize::from(name > INLINE_NAME_BYTES) * (NAME_BYTES + name)
+    }
+
+    /// Returns the account of the reaction, and the bytes that it adds to that. They include the
+    /// memory of its name, because each reaction may be the first one.
+    pub(super) fn charge(&self) -> (Author, usize) {
+        let author = if self.stamp.is_of_backend {
+            Author::BACKEND
+        } else {
+            Author::user(self.user.as_str())
+        };
+        (author, GROUP_BYTES + self.name.len() + self.size())
+    }
+}
+
+/// The users of each name, both in the order in which they came. The default has none, and takes no
+/// memory. A clone copies nothing until one of the two changes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Reactions(Option<Arc<Groups>>);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Groups {
+    /// None of them is without users.
+    by_name: Vec<(Box<str>, Users)>,
+    bytes: usize,
+}
+
+type Users = IndexMap<UserId, Stamp>;
+
+impl Reactions {
+    /// No reactions.
+    pub(super) const NONE: Self = Self(None);
+
+    fn groups(&self) -> &[(Box<str>, Users)] {
+        self.0.as_ref().map_or(&[], |groups| &groups.by_name)
+    }
+
+    fn users(&self, name: &str) -> Option<&Users> {
+        let group = self.groups().iter().find(|(own, _)| **own == *name);
+        group.map(|(_, users)| users)
+    }
+
+    /// Returns true if there is no reaction.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_none()
+    }
+
+    /// Returns the memory of the reactions, in bytes.
+    pub fn size(&self) -> usize {
+        self.0.as_ref().map_or(0, |groups| groups.bytes)
+    }
+
+    /// Returns all reactions, name by name.
+    pub fn iter(&self) -> impl Iterator<Item = Reaction<'_>> {
+        self.groups().iter().flat_map(|(name, users)| {
+            (users.iter()).map(|(user, &stamp)| Reaction { name, user, stamp })
+        })
+    }
+
+    /// Returns the reactions of one user.
+    pub(super) fn of<'a>(&'a self, user: &'a UserId) -> impl Iterator<Item = Reaction<'a>> {
+        self.groups().iter().filter_map(move |(name, users)| {
+            let stamp = *users.get(user)?;
+            Some(Reaction { name, user, stamp })
+        })
+    }
+
+    /// Returns the number of users that a name has after a user has turned it on or off, or `None`
+    /// if that changes nothing.
+    ///
+    /// # Errors
+    /// [`Outcome::TooManyReactions`].
+    pub(super) fn count_after(
+        &self,
+        name: &str,
+        user: &UserId,
+        is_on: bool,
+    ) -> Result<Option<usize>, Outcome> {
+        let users = self.users(name);
+        let count = users.map_or(0, Users::len);
+        if users.is_some_and(|users| users.contains_key(user)) == is_on {
+            return Ok(None);
+        }
+        if !is_on {
+            return Ok(Some(count - 1));
+        }
+        let all: usize = self.groups().iter().map(|(_, users)| users.len()).sum();
+        if (count == 0 && self.groups().len() >= NAMES_MAX)
+            || self.of(user).count() >= OF_USER_MAX
+            || all >= ALL_MAX
+        {
+            return Err(Outcome::TooManyReactions);
+        }
+        Ok(Some(count + 1))
+    }
+
+    /// Adds a reaction, unless the user has it. The limits are not checked.
+    pub(super) fn insert(&mut self, reaction: Reaction<'_>) {
+        let Groups { by_name, bytes } = Arc::make_mut(self.0.get_or_insert_default());
+        let known = by_name
+            .iter()
+            .position(|(name, _)| **name == *reaction.name);
+        let index = known.unwrap_or_else(|| {
+            *bytes += GROUP_BYTES + reaction.name.len();
+            by_name.reserve_exact(1);
+            by_name.push((reaction.name.into(), Users::with_capacity(1)));
+            by_name.len() - 1
+        });
+        by_name[index]
+            .1
+            .entry(reaction.user.clone())
+            .or_insert_with(|| {
+                *bytes += reaction.size();
+                reaction.stamp
+            });
+    }
+
+    /// Removes a user's reaction, if it is there.
+    pub(super) fn remove(&mut self, name: &str, user: &UserId) {
+        let Some(groups) = &mut self.0 else { return };
+        let Groups { by_name, bytes } = Arc::make_mut(groups);
+        let Some(index) = by_name.iter().position(|(own, _)| **own == *name) else {
+            return;
+        };
+        let users = &mut by_name[index].1;
+        if let Some(stamp) = users.shift_remove(user) {
+            *bytes -= Reaction { name, user, stamp }.size();
+        }
+        if users.is_empty() {
+            *bytes -= GROUP_BYTES + name.len();
+            by_name.remove(index);
+        } else if users.len() < users.capacity() / 4 {
+            users.shrink_to_fit();
+        }
+        self.0.take_if(|groups| groups.by_name.is_empty());
+    }
+
+    /// Returns the reactions without those for which `goes` is true.
+    #[must_use]
+    pub(super) fn without(&self, goes: impl Fn(&Reaction<'_>) -> bool) -> Self {
+        if !self.iter().any(|reaction| goes(&reaction)) {
+            return self.clone();
+        }
+        self.iter().filter(|reaction| !goes(reaction)).collect()
+    }
+
+    /// Returns the JSON that a reader gets: the first users of each name, and the reader if it is a
+    /// later one. It is empty if there is no reaction.
+    pub(super) fn summary(&self, reader: Option<&UserId>) -> String {
+        self.json(SHOWN_USERS, reader)
+    }
+
+    /// Like [`Self::summary`], with all users.
+    pub fn to_json(&self) -> String {
+        self.json(usize::MAX, None)
+    }
+
+    /// Reads what [`Self::to_json`] has written. `version_of` gives the version of a user's reactions. Returns `None`
+    /// if a name or a user is invalid, or a limit is exceeded.
+    pub fn from_json(json: &str, version_of: impl Fn(&str) -> Option<Version>) -> Option<Self> {
+        let mut reader = serde_json::Deserializer::from_str(json);
+        let groups = reader.deserialize_map(GroupsInOrder).ok()?;
+        let mut reactions = Self::default();
+        for (name, StoredGroup { users }) in &groups {
+            for user in users {
+                let stamp = Stamp {
+                    version: version_of(user)?,
+                    is_of_backend: false,
+                };
+                let user = &UserId::new(user).ok()?;
+                let is_valid =
+                    is_reaction_name(name) && reactions.count_after(name, user, true).is_ok();
+                is_valid.then(|| reactions.insert(Reaction { name, user, stamp }))?;
+            }
+        }
+        Some(reactions)
+    }
+
+    fn json(&self, shown: usize, reader: Option<&UserId>) -> String {
+        #[derive(Serialize)]
+        struct Group<'a> {
+            count: usize,
+            users: Vec<&'a str>,
+        }
+        if self.is_empty() {
+            return String::new();
+        }
+        let groups = self.groups().iter().map(|(name, users)| {
+            let later = reader.filter(|reader| users.get_index_of(*reader) >= Some(shown));
+            let listed = users.keys().take(shown).chain(later);
+            let (count, users) = (users.len(), listed.map(UserId::as_str).collect());
+            (name, Group { count, users })
+        });
+        let mut json = Vec::new();
+        serde::Serializer::collect_map(&mut serde_json::Serializer::new(&mut json), groups)
+            .expect("names and numbers have a JSON form");
+        String::from_utf8(json).expect("JSON is UTF-8")
+    }
+}
+
+#[derive(Deserialize)]
+struct StoredGroup {
+    users: Vec<String>,
+}
+
+/// Reads the names of a JSON object in their order, which the maps that serde knows would lose.
+struct GroupsInOrder;
+
+impl<'de> Visitor<'de> for GroupsInOrder {
+    type Value = Vec<(String, StoredGroup)>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the users of each reaction")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+        std::iter::from_fn(|| map.next_entry().transpose()).collect()
+    }
+}
+
+impl<'a> FromIterator<Reaction<'a>> for Reactions {
+    fn from_iter<I: IntoIterator<Item = Reaction<'a>>>(all: I) -> Self {
+        let mut reactions = Self::default();
+        (all.into_iter()).for_each(|reaction| reactions.insert(reaction));
+        reactions
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn user(number: usize) -> UserId {
+        UserId::new(&format!("u{number}")).unwrap()
+    }
+
+    fn with(all: impl Iterator<Item = (String, usize)>) -> Reactions {
+        let stamp = Stamp {
+            version: Version(1),
+            is_of_backend: false,
+        };
+        let all: Vec<_> = all.map(|(name, number)| (name, user(number))).collect();
+        (all.iter()
+            .map(|(name, user)| Reaction { name, user, stamp }))
+        .collect()
+    }
+
+    #[test]
+    fn a_reader_sees_the_first_users_and_itself() {
+        let reactions = with((0..30).map(|number| ("👍".to_owned(), number)));
+        let shown = |reader| {
+            let json: Value =
+                serde_json::from_str(&reactions.summary(Some(&user(reader)))).unwrap();
+            let users = json["👍"]["users"].as_array().unwrap();
+            json!([json["👍"]["count"], users.len(), users.last()])
+        };
+        assert_eq!(shown(19), json!([30, 20, "u19"]));
+        assert_eq!(shown(20), json!([30, 21, "u20"]));
+        assert_eq!(shown(99), json!([30, 20, "u19"]));
+    }
+
+    #[test]
+    fn names_and_users_are_bounded_but_can_always_be_taken_off() {
+        let reactions = with((0..NAMES_MAX).map(|name| (name.to_string(), name / OF_USER_MAX)));
+        let count = |name, number, is_on| reactions.count_after(name, &user(number), is_on);
+        assert_eq!(count("new", 9, true), Err(Outcome::TooManyReactions));
+        assert_eq!(count("5", 0, true), Err(Outcome::TooManyReactions));
+        assert_eq!(count("5", 9, true), Ok(Some(2)));
+        assert_eq!(count("0", 0, true), Ok(None));
+        assert_eq!(count("0", 0, false), Ok(Some(0)));
+        assert_eq!(count("new", 0, false), Ok(None));
+    }
+
+    #[test]
+    fn nothing_is_left_of_reactions_that_were_taken_off() {
+        let mut reactions = with((0..9).map(|number| ((number % 2).to_string(), number)));
+        let odd = with((1..9).step_by(2).map(|number| ("1".to_owned(), number)));
+        (0..9).for_each(|number| reactions.remove("0", &user(number)));
+        assert_eq!(reactions, odd);
+        (0..9).for_each(|number| reactions.remove("1", &user(number)));
+        assert_eq!(reactions, Reactions::default());
+    }
+}

@@ -1,0 +1,196 @@
+//! Restores the copies of a node from its checkpoints and its journal.
+//!
+//! Any records may be missing. Each partition then gets a state that it once had: its last whole
+//! checkpoint, and the changes after that up to the first one that is missing.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::budget::Budget;
+use super::journal::{CopyChange, CopyId, Journal, JournalRecord, RecordLocation, Recorder};
+use super::limits::Millis;
+use super::log::PartitionLog;
+use crate::cluster::ring::PartitionId;
+
+/// A process skips this many record numbers if records were missing at its start. A record that
+/// could not be read now may be readable at the next start, and must then not be taken for one that
+/// this process wrote.
+const SKIPPED_NUMBERS: u64 = 1 << 32;
+
+type Copies = BTreeMap<CopyId, PartitionLog>;
+
+/// Makes the copies again from their changes.
+#[derive(Debug)]
+pub struct Replay {
+    journal: Arc<Journal>,
+    budget: Arc<Budget>,
+    clock: u64,
+    partitions: BTreeMap<PartitionId, ReplayedPartition>,
+    is_damaged: bool,
+}
+
+/// A partition, as far as it is restored.
+#[derive(Debug, Default)]
+struct ReplayedPartition {
+    copies: Copies,
+    /// Number of changes that have led to `copies`.
+    applied: u64,
+    /// Highest number in any record of the journal. If it is above `applied`, changes are missing.
+    seen: u64,
+    /// A checkpoint whose last part has not come yet.
+    loading: Option<PartialCheckpoint>,
+}
+
+#[derive(Debug)]
+struct PartialCheckpoint {
+    after: u64,
+    next_part: u32,
+    copies: Copies,
+}
+
+impl Replay {
+    /// Begins with no copy. `clock` is the wall clock at the time 0 of this node, in milliseconds
+    /// since the Unix epoch.
+    pub fn new(journal: &Arc<Journal>, budget: &Arc<Budget>, clock: u64) -> Self {
+        Self {
+            journal: Arc::clone(journal),
+            budget: Arc::clone(budget),
+            clock,
+            partitions: BTreeMap::new(),
+            is_damaged: false,
+        }
+    }
+
+    /// Applies a record. The caller gives a partition's checkpoint first, and then its later
+    /// changes in their order.
+    pub fn repeat(&mut self, changes: JournalRecord) {
+        for (copy, _) in &changes.all {
+            self.journal.last_copy.fetch_max(*copy, Ordering::Relaxed);
+        }
+        let now = |at: Millis| (at + changes.clock).saturating_sub(self.clock);
+        let restored = self.partitions.entry(changes.partition).or_default();
+        match changes.location {
+            RecordLocation::Journal { after } => {
+                let end = after.saturating_add(changes.all.len() as u64);
+                restored.seen = restored.seen.max(end);
+                // Use a record only if it has the next change. After a missing change all later
+                // ones are ignored, and a checkpoint may already include the first ones.
+                if (after..end).contains(&restored.applied) {
+                    let numbered = (after..end).zip(changes.all);
+                    for (_, change) in numbered.filter(|(at, _)| *at >= restored.applied) {
+                        apply(&mut restored.copies, &self.budget, now, change);
+                    }
+                    restored.applied = end;
+                }
+            }
+            RecordLocation::Checkpoint {
+                after,
+                part,
+                is_last,
+            } => {
+                let first = (part == 0).then(|| PartialCheckpoint {
+                    after,
+                    next_part: 0,
+                    copies: Copies::new(),
+                });
+                let loading = first.or(restored.loading.take());
+                let is_next = |loading: &PartialCheckpoint| {
+                    (loading.after, loading.next_part) == (after, part)
+                };
+                let Some(mut loading) = loading.filter(is_next) else {
+                    return;
+                };
+                for change in changes.all {
+                    apply(&mut loading.copies, &self.budget, now, change);
+                }
+                // A checkpoint counts only if all its parts were read.
+                if is_last {
+                    (restored.copies, restored.applied) = (loading.copies, after);
+                } else {
+                    loading.next_part = part.saturating_add(1);
+                    restored.loading = Some(loading);
+                }
+            }
+        }
+    }
+
+    /// Notes that some records could not be read. The numbers alone would not show that if they
+    /// were the last records of their partition.
+    pub fn mark_damaged(&mut self) {
+        self.is_damaged = true;
+    }
+
+    /// Returns true if records are missing. Then no new change counts until its partition has a new
+    /// checkpoint.
+    pub fn needs_checkpoints(&self) -> bool {
+        self.is_damaged
+            || self
+                .partitions
+                .values()
+                .any(|restored| restored.seen > restored.applied)
+    }
+
+    /// Returns true if a checkpoint includes changes that never reached the journal, while the
+    /// journal has earlier changes of that partition. The missing changes may have removed text
+    /// that is still in the journal.
+    pub fn is_ahead_of_journal(&self) -> bool {
+        (self.partitions.values()).any(|restored| (1..restored.applied).contains(&restored.seen))
+    }
+
+    /// Returns all copies that have not ended, the oldest first. Their next changes are recorded.
+    pub fn end(self) -> BTreeMap<PartitionId, Vec<PartitionLog>> {
+        let skipped = u64::from(self.needs_checkpoints()) * SKIPPED_NUMBERS;
+        let numbers = self.partitions.iter();
+        let numbers = numbers.map(|(id, restored)| (*id, restored.applied.max(restored.seen)));
+        self.journal.continue_after(numbers, skipped);
+        let mut all: BTreeMap<PartitionId, Vec<PartitionLog>> = BTreeMap::new();
+        for (partition, restored) in self.partitions {
+            for (id, mut copy) in restored.copies {
+                copy.recorder = Some(Recorder {
+                    journal: Arc::clone(&self.journal),
+                    partition,
+                    copy: id,
+                });
+                // A copy without an epoch was written only in part. Dropping it here records its
+                // end in the journal.
+                if !copy.history().0.is_empty() {
+                    all.entry(partition).or_default().push(copy);
+                }
+            }
+        }
+        all
+    }
+}
+
+/// Repeats one change. `now` converts a time of the process that has written it.
+fn apply(
+    copies: &mut Copies,
+    budget: &Arc<Budget>,
+    now: impl Fn(Millis) -> Millis,
+    (id, change): (CopyId, CopyChange),
+) {
+    if change == CopyChange::Begin {
+        copies.insert(id, PartitionLog::new(budget));
+    }
+    let Some(copy) = copies.get_mut(&id) else {
+        return;
+    };
+    match change {
+        CopyChange::Head(extent) => copy.set_extent(extent),
+        CopyChange::Apply {
+            now: at,
+            operation,
+            committed,
+        } if !copy.history().0.is_empty() => {
+            copy.commit(committed);
+            copy.apply(now(at), &operation);
+        }
+        // A copy without a history cannot have operations.
+        CopyChange::Begin | CopyChange::Apply { .. } => {}
+        CopyChange::Kept(all) => all.into_iter().for_each(|kept| copy.kept.push(kept)),
+        CopyChange::Add { now: at, chunk } => copy.add(now(at), chunk),
+        CopyChange::Part { now: at, chunk } => copy.add_part(now(at), chunk),
+        CopyChange::End => _ = copies.remove(&id),
+    }
+}

@@ -1,0 +1,191 @@
+//! Finds the messages, ids, floors, marks and epochs of a partition that are too old.
+
+use std::collections::VecDeque;
+
+use super::history::Offset;
+use super::limits::{FLOOR_BYTES, Millis, StreamLimits};
+use super::log::PartitionLog;
+use super::operation::Operation;
+use crate::base::id::StreamKey;
+
+/// Maximum interval between two searches for expired messages.
+const SWEEP_MAX_MS: Millis = 30_000;
+/// Minimum interval between two searches for expired messages.
+const SWEEP_MIN_MS: Millis = 100;
+/// Maximum interval at which an owner records that time has passed. A change of owner loses up to
+/// this much, and an idle cluster has 7 such operations a second while all partitions have
+/// something to forget.
+const AGE_MAX_MS: Millis = 600_000;
+/// Minimum interval at which an owner records that time has passed.
+const AGE_MIN_MS: Millis = 250;
+/// Once half of a node's memory is used, floors of empty streams may take 1/8 of it, spread evenly
+/// over all partitions. Each evicted stream leaves a floor, so without a limit the floors would
+/// fill the memory that eviction frees.
+const FLOORS_FRACTION: usize = 8;
+
+/// How long a node remembers what is not a message. The age of messages is a limit of each stream.
+#[derive(Debug, Clone, Copy)]
+pub struct RetentionPolicy {
+    /// Time for which repeats of a message are recognised.
+    pub ids_ms: Millis,
+    /// Time for which an empty stream has a floor of its own.
+    pub floors_ms: Millis,
+    /// Time for which a mark of removal is kept.
+    pub marks_ms: Millis,
+    /// Time after which the messages of every stream have expired. Epochs are kept for so long.
+    pub longest_ms: Millis,
+    /// Shortest time after which anything expires. It sets the interval between two sweeps.
+    pub shortest_ms: Millis,
+    /// Memory for all partitions of the node, in bytes.
+    pub node_bytes_max: usize,
+    /// Number of partitions that share this memory.
+    pub partitions: usize,
+}
+
+/// The result of one search for what is too old.
+#[derive(Debug)]
+pub struct Sweep {
+    /// Operations for the owner to append, in this order.
+    pub operations: Vec<Operation>,
+    /// Number of messages in inboxes that these operations drop unread.
+    pub expired: usize,
+}
+
+/// What the owner of a partition remembers from one sweep to the next.
+#[derive(Debug, Default)]
+pub struct Retention {
+    ids: OffsetSamples,
+    /// Time of this owner's last [`Operation::Age`], or of its first sweep.
+    aged: Option<Millis>,
+    /// Time of the next sweep; 0 before the first one.
+    due: Millis,
+}
+
+impl Retention {
+    /// Returns true if it is time for [`Self::sweep`].
+    pub fn is_due(&self, now: Millis) -> bool {
+        now >= self.due
+    }
+
+    /// Finds what is too old in the owner's copy. `may_forget_marks` is false while a replica still
+    /// has to fetch marks.
+    pub fn sweep(
+        &mut self,
+        now: Millis,
+        copy: &PartitionLog,
+        committed: Offset,
+        policy: &RetentionPolicy,
+        may_forget_marks: bool,
+        limits: impl Fn(&StreamKey) -> StreamLimits,
+    ) -> Sweep {
+        self.due = now + (policy.shortest_ms / 16).clamp(SWEEP_MIN_MS, SWEEP_MAX_MS);
+        let (mut operations, mut expired) = (Vec::new(), 0);
+        for (key, stream) in copy.streams() {
+            if let Some(through) = stream.expired(now, &limits(key)) {
+                let unread = stream.read_by(through);
+                expired += if key.is_room() { 0 } else { unread.count() };
+                operations.extend(copy.drop_operation(key, through, committed));
+            }
+        }
+        // The order must not depend on the hash map: simulations with the same seed have to run
+        // alike.
+        operations.sort_unstable_by(|one, next| one.stream().cmp(&next.stream()));
+        let ids = self.ids.older_than(policy.ids_ms, now, committed);
+        // `ForgetIds` also ends the period in which streams count their recent messages. So a copy
+        // with streams needs it even if it has no ids.
+        let ids = ids.filter(|through| {
+            !copy.ids.is_empty()
+                || copy.streams().len() > 0
+                || copy.keyed.with_deletes(*through).next().is_some()
+        });
+        operations.extend(ids.map(Operation::ForgetIds));
+        operations.extend(old_floors(copy, committed, policy).map(Operation::ForgetFloors));
+        let marks = old_marks(copy, policy).filter(|_| may_forget_marks);
+        operations.extend(marks.map(Operation::ForgetMarks));
+        operations
+            .extend(copy.forget_tallies_operations(copy.timeline.older_than(policy.marks_ms)));
+        operations.extend(old_epochs(copy, policy).map(Operation::ForgetEpochs));
+        operations.extend(self.age(now, policy));
+        Sweep {
+            operations,
+            expired,
+        }
+    }
+
+    /// Returns the operation that records the time since the last one, if it is due.
+    fn age(&mut self, now: Millis, policy: &RetentionPolicy) -> Option<Operation> {
+        let interval = (policy.floors_ms.min(policy.marks_ms) / 4).clamp(AGE_MIN_MS, AGE_MAX_MS);
+        let by_ms = now.saturating_sub(*self.aged.get_or_insert(now));
+        (by_ms >= interval).then(|| {
+            self.aged = Some(now);
+            let longest_ms = policy.longest_ms.max(policy.marks_ms);
+            Operation::Age { by_ms, longest_ms }
+        })
+    }
+}
+
+/// Returns the last floor of an empty stream to forget, because floors are too old or too many.
+fn old_floors(copy: &PartitionLog, committed: Offset, policy: &RetentionPolicy) -> Option<Offset> {
+    let through = copy.timeline.older_than(policy.floors_ms);
+    let floors = copy.floors.values().copied();
+    let old = floors.filter(|floor| Some(*floor) <= through).max();
+    if copy.budget.usage().total() <= policy.node_bytes_max / 2 {
+        return old;
+    }
+    let floors_max = policy.node_bytes_max / FLOORS_FRACTION / FLOOR_BYTES;
+    let surplus = copy.surplus_floors(floors_max / policy.partitions);
+    old.max(surplus.map(|through| through.min(committed)))
+}
+
+/// Returns the last mark of removal to forget.
+fn old_marks(copy: &PartitionLog, policy: &RetentionPolicy) -> Option<Offset> {
+    let through = copy.timeline.older_than(policy.marks_ms);
+    let last = copy.keyed.last_mark(through?);
+    last.filter(|_| !copy.keyed.has_covered())
+}
+
+/// Returns the offset up to which epochs can be forgotten, if there are any. All their messages
+/// have expired, in any copy, and no stream has a message for which a client could resume from a
+/// position in them.
+fn old_epochs(copy: &PartitionLog, policy: &RetentionPolicy) -> Option<Offset> {
+    let oldest = copy.history().past().first()?.last;
+    let through = copy.timeline.older_than(policy.longest_ms);
+    let through = through.filter(|through| *through >= oldest)?;
+    let before = copy.streams().filter_map(|(key, stream)| {
+        let first = stream.entries.front()?.offset;
+        // The last message of a conversation outlives its age, and so does the one that its lists
+        // show. They must not keep their epochs for ever.
+        let last = stream.entries.back()?;
+        let is_kept = stream.entries.len() <= 1 + usize::from(last.message.is_silent())
+            && last.offset <= through
+            && copy.is_conversation(key);
+        (!is_kept).then(|| stream.floor.min(first).saturating_sub(1))
+    });
+    before
+        .chain([through])
+        .min()
+        .filter(|offset| *offset >= oldest)
+}
+
+/// Samples of the time at which the owner had reached an offset, to find the operations that are
+/// older than a short age. Unlike the partition's [`super::Timeline`] they need no operations, and
+/// each owner begins anew.
+#[derive(Debug, Default)]
+struct OffsetSamples(VecDeque<(Millis, Offset)>);
+
+impl OffsetSamples {
+    /// Returns the last operation that has reached this age since the previous call. Also records
+    /// that the owner has reached `end`, at most four times in each period of `age`, which is
+    /// precise enough.
+    fn older_than(&mut self, age: Millis, now: Millis, end: Offset) -> Option<Offset> {
+        let newest = self.0.back();
+        if newest.is_none_or(|(at, last)| *at + age / 4 <= now && *last < end) {
+            self.0.push_back((now, end));
+        }
+        let old = self.0.iter().take_while(|(at, _)| *at + age <= now).count();
+        self.0.drain(..old).next_back().map(|(_, offset)| offset)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,775 @@
+//! A stream: the messages of one inbox or room in their order, with its read position and the
+//! checks of its limits.
+
+use std::cell::OnceCell;
+use std::collections::{BTreeMap, VecDeque};
+use std::hash::{BuildHasher as _, RandomState};
+use std::ops::Range;
+
+use hashbrown::HashTable;
+
+use super::budget::Usage;
+use super::history::Offset;
+use super::limits::{
+    Amount, Author, ByAuthor, ENTRY_BYTES, Millis, RecentCounts, STREAM_BYTES, StreamLimits,
+    USER_MESSAGES_MIN, WhenFull,
+};
+use super::lookup::MessageLookup;
+use super::message::Message;
+use super::revision::{ChangeIndex, Revision};
+use super::tally::Number;
+use super::version::Version;
+use crate::base::config::Shares;
+use crate::base::error::Outcome;
+use crate::base::id::StreamKey;
+
+/// Number of messages up to which a search for a repeat compares each of them.
+const SHORT_MESSAGES: usize = 16;
+
+/// A message in a stream.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Entry {
+    /// Offset of the operation that appended the message.
+    pub offset: Offset,
+    /// Time when the message was accepted.
+    pub at_ms: Millis,
+    /// The message with the changes that are folded into it. [`Self::as_of`] has the later ones,
+    /// too.
+    pub message: Message,
+    /// Given by the owner that accepted the message. A mark of removal covers the messages up to
+    /// its own version.
+    pub version: Version,
+    pub number: Number,
+    rare: Option<Box<RareFields>>,
+}
+
+/// Fields that few entries need. They are boxed, so that the other entries pay for only one
+/// pointer.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct RareFields {
+    is_restored: bool,
+    revision: Option<Box<Revision>>,
+    rewritten_at: Offset,
+}
+
+impl Entry {
+    /// Creates an entry without a number. See [`Self::is_restored`].
+    pub fn new(
+        offset: Offset,
+        at_ms: Millis,
+        message: Message,
+        version: Version,
+        is_restored: bool,
+    ) -> Self {
+        let mut entry = Self {
+            offset,
+            at_ms,
+            message,
+            version,
+            number: 0,
+            rare: is_restored.then(|| {
+                Box::new(RareFields {
+                    is_restored,
+                    ..RareFields::default()
+                })
+            }),
+        };
+        entry.parse_body();
+        entry
+    }
+
+    /// Returns the author, and what the message adds to the author's account. See
+    /// [`Stream::history_end`].
+    pub(super) fn charge(&self, history_end: Offset) -> (Author, Usage) {
+        let (author, bytes) = self.message.charge();
+        // Reactions count in the accounts of their own users.
+        let bytes = bytes + self.revision().map_or(0, Revision::text_size);
+        if self.offset <= history_end {
+            (author, Usage::history(bytes))
+        } else {
+            (author, Usage::promised(bytes))
+        }
+    }
+
+    /// Returns the changes of the message, if it has had any, is open, or has an excerpt.
+    pub fn revision(&self) -> Option<&Revision> {
+        self.rare.as_ref()?.revision.as_deref()
+    }
+
+    pub(super) fn revision_mut(&mut self) -> &mut Revision {
+        let rare = self.rare.get_or_insert_default();
+        rare.revision.get_or_insert_default()
+    }
+
+    /// Returns the offset of the last operation that changed the entry in a way that readers do not
+    /// see, or 0. Such an operation folds changes into the message, or gives it another version. A
+    /// snapshot uses this to find the entries that a replica lacks.
+    pub fn rewritten_at(&self) -> Offset {
+        self.rare.as_ref().map_or(0, |rare| rare.rewritten_at)
+    }
+
+    /// Sets [`Self::rewritten_at`].
+    pub fn set_rewritten_at(&mut self, at: Offset) {
+        self.rare.get_or_insert_default().rewritten_at = at;
+    }
+
+    /// Returns the approximate size of the message and its changes in a snapshot, in bytes.
+    pub fn size(&self) -> usize {
+        self.message.size() + self.revision_bytes()
+    }
+
+    /// Returns true for the first message of each part of a stream that came from a backup. It may
+    /// be older than the messages before it, and the old cluster may have had others between them.
+    pub fn is_restored(&self) -> bool {
+        self.rare.as_ref().is_some_and(|rare| rare.is_restored)
+    }
+}
+
+/// An inbox or room with messages.
+#[derive(Debug, Clone, Default)]
+pub struct Stream {
+    /// The messages, by rising offset.
+    pub(super) entries: VecDeque<Entry>,
+    /// Offset up to which the user has read. In a room: up to which every node with members has the
+    /// messages.
+    pub read: Offset,
+    /// Last message or change that was dropped. If none is known, the common floor of all streams.
+    pub(super) floor: Offset,
+    /// No message after this offset was dropped. It is below the floor if that is a change of an old message.
+    pub(super) whole_after: Offset,
+    /// Last operation that changed this stream.
+    pub(crate) last: Offset,
+    /// True if `floor` is a message of this stream, and not the common floor.
+    pub(super) has_dropped: bool,
+    /// The stream is a conversation, so its last message is promised. The copy keeps this in step
+    /// with its keyed entries.
+    pub(super) keeps_last: bool,
+    /// The offset of the last `unread` for this inbox, or 0.
+    pub(crate) notice: Offset,
+    bytes: u32,
+    read_messages: u32,
+    read_bytes: u32,
+    /// Counts the recent messages, for the limit on ids. `None` while the stream has few messages
+    /// and has dropped none of them: then all stored messages count as recent.
+    pub(super) recent: Option<Box<RecentCounts>>,
+    /// `None` while no message is open, or has changes or mentions.
+    pub(super) changes: Option<Box<ChangeIndex>>,
+    /// Built by the first search. Code that changes the version of a message must clear it.
+    pub(super) lookup: OnceCell<Box<MessageLookup>>,
+}
+
+impl Stream {
+    /// Creates an empty stream. `floor` is the last dropped message, if one is known, and `horizon`
+    /// the common floor.
+    pub(super) fn new(floor: Option<Offset>, horizon: Offset) -> Self {
+        Self {
+            floor: floor.unwrap_or(horizon),
+            whole_after: floor.unwrap_or(horizon),
+            has_dropped: floor.is_some(),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the messages after an offset, the oldest first.
+    pub fn after(&self, offset: Offset) -> impl DoubleEndedIterator<Item = &Entry> {
+        self.entries.range(self.index_after(offset)..)
+    }
+
+    /// Returns the number of messages from a time on, in milliseconds since the Unix epoch. It is
+    /// an estimate if the clocks of the senders' nodes differ.
+    pub(crate) fn count_since(&self, unix_ms: u64) -> usize {
+        self.entries.len() - (self.entries).partition_point(|entry| entry.message.ts_ms < unix_ms)
+    }
+
+    /// Returns the messages up to an offset, the oldest first.
+    pub fn through(&self, offset: Offset) -> impl DoubleEndedIterator<Item = &Entry> {
+        self.entries.range(..self.index_after(offset))
+    }
+
+    /// Returns the messages up to an offset whose version is `visible_from` or later, the oldest
+    /// first.
+    pub(crate) fn visible(
+        &self,
+        visible_from: Version,
+        through: Offset,
+    ) -> impl DoubleEndedIterator<Item = &Entry> {
+        let (start, end) = (
+            self.index_after(self.hidden_through(visible_from)),
+            self.index_after(through),
+        );
+        (self.entries.range(start.min(end)..end)).filter(move |entry| entry.version >= visible_from)
+    }
+
+    fn lookup(&self) -> &MessageLookup {
+        self.lookup.get_or_init(|| {
+            let mut lookup = Box::<MessageLookup>::default();
+            for entry in &self.entries {
+                lookup.push(entry.offset, &entry.message, entry.version);
+            }
+            lookup
+        })
+    }
+
+    /// Returns the offset of a message up to `through` that has this sender and id. It is called for
+    /// each new message, so a short stream is searched without the memory of a lookup.
+    pub(super) fn find_through(&self, through: Offset, from: &str, id: &str) -> Option<Offset> {
+        if self.entries.front()?.offset > through {
+            return None;
+        }
+        let found = if self.entries.len() <= SHORT_MESSAGES {
+            let mut entries = self.through(through);
+            entries.rfind(|entry| entry.message.id() == id && entry.message.from() == from)
+        } else {
+            self.named(from, id).find(|entry| entry.offset <= through)
+        };
+        found.map(|entry| entry.offset)
+    }
+
+    /// Returns the messages with this sender and id, the last one first. There are several only if a
+    /// restore has brought a message whose id was used again.
+    pub(crate) fn named(&self, from: &str, id: &str) -> impl Iterator<Item = &Entry> {
+        let entries = self
+            .lookup()
+            .indexes(from, id)
+            .map(|index| &self.entries[index]);
+        entries.filter(move |entry| entry.message.id() == id && entry.message.from() == from)
+    }
+
+    /// Returns the offset up to which all messages have a version before `visible_from`. A restore
+    /// may have put more such messages after it.
+    pub(super) fn hidden_through(&self, visible_from: Version) -> Offset {
+        if (self.entries.front()).is_none_or(|first| first.version >= visible_from) {
+            return 0;
+        }
+        // Versions rise only within a run. Find the first run that ends with a visible message, and
+        // search in it.
+        let ends_visible = |end: &Offset| {
+            let last = self.through(end - 1).next_back();
+            last.is_some_and(|entry| entry.version >= visible_from)
+        };
+        let Some(end) = self.lookup().run_ends().find(ends_visible) else {
+            return Offset::MAX;
+        };
+        let is_hidden = |entry: &Entry| entry.offset < end && entry.version < visible_from;
+        self.entries[self.entries.partition_point(is_hidden)].offset - 1
+    }
+
+    fn index_after(&self, offset: Offset) -> usize {
+        match self.entries.back() {
+            Some(last) if last.offset > offset => {
+                self.entries.partition_point(|entry| entry.offset <= offset)
+            }
+            _ => self.entries.len(),
+        }
+    }
+
+    /// Returns the number and size of unread messages.
+    pub fn waiting(&self) -> Amount {
+        Amount {
+            messages: self.entries.len() - self.read_messages as usize,
+            bytes: (self.bytes - self.read_bytes) as usize,
+        }
+    }
+
+    /// Returns the memory that the stream takes, in bytes, as the budget counts it.
+    pub(crate) fn taken(&self) -> usize {
+        let changes = self.changes.as_ref().map_or(0, |index| index.bytes);
+        STREAM_BYTES + self.entries.len() * ENTRY_BYTES + self.bytes as usize + changes
+    }
+
+    /// Returns the offset up to which the budget counts messages as history.
+    ///
+    /// In a room all messages count as history, because only the owner knows which ones are
+    /// delivered. The others will be delivered in a moment, and the owner does not evict them
+    /// before that. The exception is the [kept](Self::kept) message.
+    pub(super) fn history_end(&self, key: &StreamKey) -> Offset {
+        if key.is_room() {
+            Offset::MAX
+        } else {
+            self.read
+        }
+    }
+
+    /// Returns the messages that the budget counts as history, the oldest first.
+    pub(super) fn history(&self, key: &StreamKey) -> impl Iterator<Item = &Entry> + use<'_> {
+        let end = self.history_end(key);
+        let count = (self.entries.len()).saturating_sub(usize::from(self.keeps_last));
+        (self.entries.range(..count)).take_while(move |entry| entry.offset <= end)
+    }
+
+    /// Returns the author and the memory of a conversation's last message, which is never evicted.
+    pub(crate) fn kept(&self) -> Option<(Author, usize)> {
+        let last = self.keeps_last.then(|| self.entries.back())??;
+        let (author, usage) = last.charge(Offset::MAX);
+        Some((author, usage.total()))
+    }
+
+    /// Returns [`Self::taken`], divided into promised data and history.
+    pub(super) fn usage(&self, key: &StreamKey) -> Usage {
+        let waiting = self.waiting();
+        if key.is_room() || waiting.messages == 0 {
+            let kept = self.kept().map_or(0, |(_, bytes)| bytes);
+            return Usage::promised(kept) + Usage::history(self.taken() - kept);
+        }
+        let promised = STREAM_BYTES + waiting.messages * ENTRY_BYTES + waiting.bytes;
+        Usage::promised(promised) + Usage::history(self.taken() - promised)
+    }
+
+    /// Checks whether a new message fits. The limits hold for the messages of all users together,
+    /// and separately for those of all backends, so that neither group can crowd out the other.
+    /// Each single user is limited to a share.
+    ///
+    /// Returns the offsets of the unread messages that have to be dropped first. There are none
+    /// unless the limits say [`WhenFull::DropOldest`]. In that case the user's own messages are
+    /// dropped until the new one fits into the user's share, and then anybody's until it fits into
+    /// the stream.
+    pub(crate) fn admit(
+        &self,
+        message: &Message,
+        is_room: bool,
+        limits: &StreamLimits,
+        shares: Shares,
+    ) -> Result<Vec<Offset>, Outcome> {
+        let (all, ids, bytes) = (self.waiting(), self.recent(None), message.size());
+        let of_user = limits.of_one_user(shares.user_of_inbox);
+        let mut displaced = Vec::new();
+        if of_user.take(all, ids, bytes).is_ok() {
+            // The whole stream is below the share of one user, so nothing has to be added up.
+            return Ok(displaced);
+        }
+        // Checks the limits against the unread messages that `counts` selects, and adds the oldest
+        // of them to `displaced` where that is allowed.
+        let mut fit = |limits: &StreamLimits, ids, counts: &dyn Fn(&Entry) -> bool| {
+            let stays =
+                |entry: &&Entry| counts(entry) && displaced.binary_search(&entry.offset).is_err();
+            let mut oldest = self.unread_entries().filter(stays);
+            let (mut there, mut more) = (amount(oldest.clone()), Vec::new());
+            while limits.when_full == WhenFull::DropOldest
+                && !limits.has_space(there, bytes)
+                && let Some(entry) = oldest.next()
+            {
+                more.push(entry.offset);
+                there.subtract(entry.message.size());
+            }
+            displaced.append(&mut more);
+            displaced.sort_unstable();
+            limits.take(there, ids, bytes)
+        };
+        let own = if message.is_of_backend() {
+            Ok(())
+        } else {
+            let is_own = |entry: &Entry| entry.message.author == message.author;
+            fit(&of_user, self.recent(Some(message.author)), &is_own)
+        };
+        let refusal = |of_room, of_inbox| if is_room { of_room } else { of_inbox };
+        if limits.take(all, ids, bytes).is_err() {
+            let backend_ids = self.recent(Some(Author::BACKEND));
+            let ids = if message.is_of_backend() {
+                backend_ids
+            } else {
+                ids - backend_ids
+            };
+            let is_alike = |entry: &Entry| entry.message.is_of_backend() == message.is_of_backend();
+            fit(limits, ids, &is_alike).map_err(|of_room| refusal(of_room, Outcome::InboxFull))?;
+        }
+        // If both limits are exceeded, the sender has got the error of the full stream above.
+        own.map_err(|of_room| refusal(of_room, Outcome::OverInboxShare))?;
+        Ok(displaced)
+    }
+
+    /// Checks whether a change of `target` fits. The id of the change counts like that of a
+    /// message. An unread message of an inbox may grow only as far as a new message would fit, and
+    /// never displaces another one. If the change moves the message from a backend's account to a
+    /// user's, the whole message has to fit into that user's share.
+    pub(crate) fn admit_change(
+        &self,
+        key: &StreamKey,
+        target: &Entry,
+        change: &Message,
+        limits: &StreamLimits,
+        shares: Shares,
+    ) -> Result<(), Outcome> {
+        let is_unread = !key.is_room() && target.offset > self.read;
+        let author_of = |entry: &Entry| entry.author_as_of(Offset::MAX);
+        let is_new = is_unread && !change.is_of_backend() && author_of(target) == Author::BACKEND;
+        let growth = if is_unread {
+            target.growth_by(change) + usize::from(is_new) * target.size_with_changes()
+        } else {
+            0
+        };
+        let fits = |limits: &StreamLimits, ids, counts: &dyn Fn(Author) -> bool| {
+            let waits = || {
+                self.unread_entries()
+                    .filter(|entry| counts(author_of(entry)))
+                    .map(Entry::size_with_changes)
+            };
+            // The cheap upper bound of the size comes first, so that most changes need no pass over
+            // the unread messages.
+            ids < limits.ids_max
+                && (!is_new || waits().count() < limits.waiting_max)
+                && (growth == 0
+                    || self.waiting().bytes + self.step_bytes() + growth
+                        <= limits.waiting_bytes_max
+                    || waits().sum::<usize>() + growth <= limits.waiting_bytes_max)
+        };
+        let refusal = |of_inbox| {
+            if key.is_room() {
+                Outcome::RateLimited
+            } else {
+                of_inbox
+            }
+        };
+        let (is_of_backend, backend_ids) =
+            (change.is_of_backend(), self.recent(Some(Author::BACKEND)));
+        let ids = if is_of_backend {
+            backend_ids
+        } else {
+            self.recent(None) - backend_ids
+        };
+        let stays_backends = is_of_backend && author_of(target) == Author::BACKEND;
+        if !fits(limits, ids, &|author| {
+            (author == Author::BACKEND) == stays_backends
+        }) {
+            return Err(refusal(Outcome::InboxFull));
+        }
+        let (of_user, ids) = (
+            limits.of_one_user(shares.user_of_inbox),
+            self.recent(Some(change.author)),
+        );
+        if !is_of_backend && !fits(&of_user, ids, &|author| author == change.author) {
+            return Err(refusal(Outcome::OverInboxShare));
+        }
+        Ok(())
+    }
+
+    /// Returns the unread messages, the oldest first.
+    fn unread_entries(&self) -> impl Iterator<Item = &Entry> + Clone {
+        self.entries.range(self.read_messages as usize..)
+    }
+
+    /// Returns the number of recent messages of one author, or of all authors.
+    fn recent(&self, author: Option<Author>) -> usize {
+        if let Some(recent) = &self.recent {
+            return recent.of(author);
+        }
+        let is_theirs = |entry: &&Entry| author.is_none_or(|author| entry.message.author == author);
+        self.entries.iter().filter(is_theirs).count()
+    }
+
+    /// Adds a new message, and counts it as recent.
+    pub(super) fn append(&mut self, entry: Entry) {
+        if self.entries.len() >= USER_MESSAGES_MIN {
+            self.count_recent();
+        }
+        if let Some(recent) = &mut self.recent {
+            recent.count(entry.message.author);
+        }
+        self.push(entry);
+    }
+
+    /// Counts a change as recent.
+    pub(super) fn count_change(&mut self, author: Author) {
+        self.count_recent();
+        if let Some(recent) = &mut self.recent {
+            recent.count(author);
+        }
+    }
+
+    /// Records that the size of the message at `offset` has changed.
+    pub(super) fn resize(&mut self, offset: Offset, before: usize, after: usize) {
+        self.bytes = self.bytes + count(after) - count(before);
+        if offset <= self.read {
+            self.read_bytes = self.read_bytes + count(after) - count(before);
+        }
+    }
+
+    /// Creates the counters of recent messages from the stored ones, unless they exist.
+    fn count_recent(&mut self) {
+        self.recent.get_or_insert_with(|| {
+            let mut recent = Box::<RecentCounts>::default();
+            let entries = self.entries.iter();
+            entries.for_each(|entry| recent.count(entry.message.author));
+            recent
+        });
+    }
+
+    /// Adds the next message without counting it as recent.
+    pub(super) fn push(&mut self, entry: Entry) {
+        if self.entries.capacity() == 0 {
+            // Most inboxes have one message, and `VecDeque` would allocate four slots at first.
+            self.entries.reserve_exact(1);
+        }
+        let bytes = count(entry.message.size());
+        self.bytes += bytes;
+        if entry.offset <= self.read {
+            self.read_messages += 1;
+            self.read_bytes += bytes;
+        }
+        Self::index(&mut self.changes, &entry);
+        if let Some(lookup) = self.lookup.get_mut() {
+            lookup.push(entry.offset, &entry.message, entry.version);
+        }
+        self.entries.push_back(entry);
+    }
+
+    /// Marks everything up to `through` as read. Returns the number of messages that were unread
+    /// before.
+    pub(super) fn mark_read(&mut self, through: Offset) -> usize {
+        let news = amount(self.read_by(through));
+        self.read = self.read.max(through);
+        self.read_messages += count(news.messages);
+        self.read_bytes += count(news.bytes);
+        news.messages
+    }
+
+    /// Moves the read position, also backwards. Returns the indexes of the messages that it has
+    /// passed.
+    pub(super) fn set_read(&mut self, read: Offset) -> Range<usize> {
+        let (before, after) = (self.read_messages as usize, self.index_after(read));
+        let passed = before.min(after)..before.max(after);
+        let bytes = count(amount(self.entries.range(passed.clone())).bytes);
+        if after < before {
+            self.read_bytes -= bytes;
+        } else {
+            self.read_bytes += bytes;
+        }
+        (self.read, self.read_messages) = (read, count(after));
+        passed
+    }
+
+    /// Returns the messages that [`Self::mark_read`] would mark.
+    pub(crate) fn read_by(&self, through: Offset) -> impl Iterator<Item = &Entry> {
+        self.unread_entries()
+            .take_while(move |entry| entry.offset <= through)
+    }
+
+    /// Returns true if the read messages exceed a limit by more than 1/64. Each drop is an
+    /// operation, so it is done for several messages.
+    pub(crate) fn has_surplus(&self, limits: &StreamLimits) -> bool {
+        let exceeds = |value: u32, limit: usize| (value - value / 64) as usize > limit;
+        exceeds(self.read_messages, limits.read_max)
+            || exceeds(self.read_bytes, limits.read_bytes_max)
+    }
+
+    /// Returns the offsets of the read messages that have to go for the others to be within the
+    /// limits, rising. None is after `droppable`, or is `spared`.
+    ///
+    /// The oldest messages of users who exceed `user_percent` of a limit are dropped first, and
+    /// then the oldest messages of anybody. It would be fairer to always take from the user who has
+    /// the most. But that user may have only two recent messages, and dropping one would keep all
+    /// clients from resuming at any earlier position.
+    ///
+    /// An answer is as old as its end, and [some open messages](Self::open_to_keep) go last. Otherwise
+    /// the talk in a busy room would push out an answer that waits for a tool.
+    pub(crate) fn surplus(
+        &self,
+        limits: &StreamLimits,
+        user_percent: u8,
+        (droppable, spared): (Offset, Option<Offset>),
+    ) -> Vec<Offset> {
+        let read = self.entries.range(..self.read_messages as usize);
+        let mut of_users = ByAuthor::<Amount>::default();
+        for entry in read.filter(|entry| !entry.message.is_of_backend()) {
+            let own = of_users.entry(entry.message.author).or_default();
+            own.add(entry.message.size());
+        }
+        let share = limits.of_one_user(user_percent);
+        let is_too_much =
+            |all: &Amount| all.messages > limits.read_max || all.bytes > limits.read_bytes_max;
+        let exceeds_share = |own: &Amount, all: &Amount| {
+            (all.messages > limits.read_max && own.messages > share.read_max)
+                || (all.bytes > limits.read_bytes_max && own.bytes > share.read_bytes_max)
+        };
+        let mut left = Amount {
+            messages: self.read_messages as usize,
+            bytes: self.read_bytes as usize,
+        };
+        of_users.retain(|_, own| exceeds_share(own, &left));
+        let last = self.open_to_keep(limits);
+        let oldest = || {
+            let others = self.in_order_of_ending(0).map(|arrival| arrival.entry);
+            let others = others.filter(|entry| !last.contains_key(&entry.offset));
+            let may_go = |entry: &&Entry| {
+                entry.offset <= droppable.min(self.read) && Some(entry.offset) != spared
+            };
+            others.chain(last.values().copied()).filter(may_go)
+        };
+        let mut offsets = Vec::with_capacity(left.messages.saturating_sub(limits.read_max));
+        for entry in oldest() {
+            if of_users.is_empty() {
+                break;
+            }
+            if let Some(own) = of_users.get_mut(&entry.message.author) {
+                offsets.push(entry.offset);
+                own.subtract(entry.message.size());
+                left.subtract(entry.message.size());
+                of_users.retain(|_, own| exceeds_share(own, &left));
+            }
+        }
+        offsets.sort_unstable();
+        let over_share = offsets.len();
+        for entry in oldest() {
+            if !is_too_much(&left) {
+                break;
+            }
+            if offsets[..over_share].binary_search(&entry.offset).is_err() {
+                offsets.push(entry.offset);
+                left.subtract(entry.message.size());
+            }
+        }
+        offsets.sort_unstable();
+        offsets
+    }
+
+    /// Returns the open messages that are dropped after all others: as many as fit into half of the limits,
+    /// first those of backends, and then the oldest. So users cannot fill the history by leaving messages open.
+    fn open_to_keep(&self, limits: &StreamLimits) -> BTreeMap<Offset, &Entry> {
+        let mut open: Vec<_> = self.changing().filter(|entry| entry.is_open()).collect();
+        open.sort_by_key(|entry| !entry.message.is_of_backend());
+        let mut all = Amount::default();
+        let fitting = open.into_iter().take_while(|entry| {
+            all.add(entry.message.size());
+            all.messages <= limits.read_max / 2 && all.bytes <= limits.read_bytes_max / 2
+        });
+        fitting.map(|entry| (entry.offset, entry)).collect()
+    }
+
+    /// Returns the last message that has reached the maximum age.
+    pub(super) fn expired(&self, now: Millis, limits: &StreamLimits) -> Option<Offset> {
+        let is_old = |entry: &&Entry| entry.at_ms + limits.age_max_ms <= now;
+        let last = self.entries.iter().take_while(is_old).last();
+        last.map(|entry| entry.offset)
+    }
+
+    /// Removes and returns those of the messages up to an offset for which `goes` is true.
+    pub(super) fn remove(&mut self, through: Offset, goes: impl Fn(&Entry) -> bool) -> Vec<Entry> {
+        let end = self.index_after(through);
+        // The stream outlives this removal, so its stored messages no longer show how many were
+        // recent.
+        if end < self.entries.len() || !self.entries.iter().all(&goes) {
+            self.count_recent();
+        }
+        if let Some(lookup) = self.lookup.get_mut() {
+            let first = self.entries.front().map_or(0, |entry| entry.offset);
+            lookup.remove(self.entries.range(..end).map(&goes), first);
+        }
+        let (removed, left): (Vec<_>, Vec<_>) = self.entries.drain(..end).partition(goes);
+        for entry in left.into_iter().rev() {
+            self.entries.push_front(entry);
+        }
+        for entry in &removed {
+            self.uncount(entry);
+            // A reader before the last change has missed that.
+            self.floor = self.floor.max(entry.last_change());
+            self.whole_after = self.whole_after.max(entry.offset);
+            self.has_dropped = true;
+        }
+        self.shrink();
+        removed
+    }
+
+    /// Replaces the messages after `after` and up to `through` by `new`, which are in that range.
+    /// Returns the old ones. All messages count as recent afterwards.
+    pub(super) fn replace(
+        &mut self,
+        after: Offset,
+        through: Offset,
+        new: Vec<Entry>,
+    ) -> VecDeque<Entry> {
+        (self.lookup, self.recent) = (OnceCell::new(), None);
+        let mut later = self.entries.split_off(self.index_after(through));
+        let old = self.entries.split_off(self.index_after(after));
+        for entry in &old {
+            self.uncount(entry);
+        }
+        for entry in new {
+            self.push(entry);
+        }
+        self.entries.append(&mut later);
+        self.shrink();
+        old
+    }
+
+    /// Undoes what [`Self::push`] has counted for a message.
+    fn uncount(&mut self, entry: &Entry) {
+        let bytes = count(entry.message.size());
+        self.bytes -= bytes;
+        if entry.offset <= self.read {
+            self.read_messages -= 1;
+            self.read_bytes -= bytes;
+        }
+        Self::unindex(&mut self.changes, entry);
+    }
+
+    /// Releases unused capacity, because the budget counts at most two slots for each message.
+    fn shrink(&mut self) {
+        if self.entries.len() < self.entries.capacity() / 2 {
+            self.entries.shrink_to(self.entries.len() * 3 / 2);
+        }
+    }
+}
+
+fn amount<'a>(entries: impl Iterator<Item = &'a Entry>) -> Amount {
+    entries.fold(Amount::default(), |sum, entry| Amount {
+        messages: sum.messages + 1,
+        bytes: sum.bytes + entry.message.size(),
+    })
+}
+
+fn count(number: usize) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX)
+}
+
+/// Streams by their keys. About half of a hash table's slots are empty, so the streams are boxed: a
+/// slot takes 9 bytes here, and would take 41 in a `HashMap`.
+#[derive(Debug, Default)]
+pub(super) struct Streams {
+    table: HashTable<Box<(StreamKey, Stream)>>,
+    hasher: RandomState,
+}
+
+impl Streams {
+    /// Returns the stream with this key.
+    pub(super) fn get(&self, key: &StreamKey) -> Option<&Stream> {
+        let found = (self.table).find(self.hasher.hash_one(key), |stream| stream.0 == *key);
+        found.map(|stream| &stream.1)
+    }
+
+    /// Returns the stream with this key, to change it.
+    pub(super) fn get_mut(&mut self, key: &StreamKey) -> Option<&mut Stream> {
+        let found = (self.table).find_mut(self.hasher.hash_one(key), |stream| stream.0 == *key);
+        found.map(|stream| &mut stream.1)
+    }
+
+    /// Adds a stream. There must be none with this key.
+    pub(super) fn insert(&mut self, key: StreamKey, stream: Stream) {
+        let (hash, hasher) = (self.hasher.hash_one(&key), &self.hasher);
+        let new = Box::new((key, stream));
+        (self.table).insert_unique(hash, new, |stream| hasher.hash_one(&stream.0));
+    }
+
+    /// Removes and returns a stream. Releases memory of the table when it has become much smaller.
+    pub(super) fn remove(&mut self, key: &StreamKey) -> Option<Stream> {
+        let (hash, hasher) = (self.hasher.hash_one(key), &self.hasher);
+        let found = self.table.find_entry(hash, |stream| stream.0 == *key);
+        let (removed, _) = found.ok()?.remove();
+        if self.table.len() < self.table.capacity() / 8 {
+            (self.table).shrink_to_fit(|stream| hasher.hash_one(&stream.0));
+        }
+        Some(removed.1)
+    }
+
+    /// Returns all streams, in an order that differs from run to run.
+    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (&StreamKey, &Stream)> {
+        self.table.iter().map(|stream| (&stream.0, &stream.1))
+    }
+
+    /// Like [`Self::iter`], to change the streams.
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (&StreamKey, &mut Stream)> {
+        let all = self.table.iter_mut();
+        all.map(|stream| (&stream.0, &mut stream.1))
+    }
+}
+
+#[cfg(test)]
+mod tests;

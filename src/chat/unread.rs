@@ -1,0 +1,443 @@
+//! Finds the users who have not read a message in time, for the event `unread`.
+//!
+//! An inbox and a membership each have the offset of their user's last event, its *notice*. A notice
+//! has the newest unread message, and stands for all before it. The next one is due when a message
+//! that arrived after it is overdue. So a user gets at most one in that time, and any owner can tell
+//! from its copy alone which are due.
+//!
+//! In a *large* room only mentions cause notices, and a scan reads only the mentioned members.
+//!
+//! A notice is an operation after all that it tells of. So it may rely on what is not committed.
+//!
+//! *Invariant:* a scan reads each message and each member a few times. A sender chooses the number of
+//! messages, and how many of them are deleted, so the work must not grow with messages times
+//! members.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use indexmap::IndexSet;
+
+use super::counting::Arrival;
+use super::data::Alerts;
+use super::feed_event::{Consumer, EventKind, FeedEvent, UnreadCount};
+use super::history::Offset;
+use super::keyed::Key;
+use super::log::PartitionLog;
+use super::member::MembershipRecord;
+use super::members::record;
+use super::message::Message;
+use super::meta::{ChangeKind, Mentions};
+use super::operation::{Operation, Reported};
+use super::reactions::Reactions;
+use super::stream::{Entry, Stream};
+use super::version::Version;
+use crate::base::id::{StreamKey, UserId};
+
+/// A room with more members is large.
+const SMALL_ROOM_MEMBERS_MAX: usize = 1000;
+/// A scan stops once it has this many users to notify, and leaves the rest to the next one.
+const NOTICES_MAX: usize = SMALL_ROOM_MEMBERS_MAX;
+
+/// The [arrivals](Arrival) of a stream that should have been read by now.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Overdue {
+    /// The offset before the arrival that this scan has waited for, or 0.
+    pub after: Offset,
+    /// The last arrival that is overdue, or 0.
+    pub through: Offset,
+    /// The first overdue message was dropped to make room for newer ones. These are then reported
+    /// in its place.
+    pub is_displaced: bool,
+}
+
+/// What an owner needs to make notices.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct NoticeContext {
+    /// The node's wall clock.
+    pub clock: Version,
+    /// See [`Message::for_push`].
+    pub body_bytes_max: usize,
+}
+
+impl Message {
+    /// Returns true for a change that can make an earlier message worth a notice: an edit with mentions, or new settings.
+    pub(crate) fn may_alert_anew(&self) -> bool {
+        match self.kind() {
+            Some(ChangeKind::Edit) => self.mentions().is_some(),
+            kind => kind == Some(ChangeKind::Prefs),
+        }
+    }
+}
+
+/// The user of an inbox, or a member of a room.
+#[derive(Debug, Clone, Copy)]
+struct Reader<'a> {
+    user: &'a UserId,
+    read: Offset,
+    notice: Offset,
+    alerts: Alerts,
+    member: Option<(&'a MembershipRecord, Version)>,
+}
+
+impl<'a> Reader<'a> {
+    fn of_inbox(user: &'a UserId, stream: &Stream) -> Self {
+        Self {
+            user,
+            read: stream.read,
+            notice: stream.notice,
+            alerts: Alerts::All,
+            member: None,
+        }
+    }
+
+    fn of_room(user: &'a UserId, (member, version): (&'a MembershipRecord, Version)) -> Self {
+        Self {
+            user,
+            read: member.read,
+            notice: member.notice,
+            alerts: member.details.prefs.alerts,
+            member: Some((member, version)),
+        }
+    }
+
+    /// Ignores messages that do not mention the user. A muted room stays muted.
+    fn mentions_only(mut self) -> Self {
+        if self.alerts == Alerts::All {
+            self.alerts = Alerts::Mentions;
+        }
+        self
+    }
+
+    fn has_not_read(self, arrival: &Arrival<'_>, after: Offset) -> bool {
+        arrival.offset > after.max(self.read)
+            && (self.member).is_none_or(|(member, _)| arrival.is_for(self.user, member))
+    }
+
+    /// Returns the newest of these arrivals after an offset that the user has not read, and wants to be
+    /// told of.
+    fn newest<'e>(self, all: &Arrivals<'e>, after: Offset) -> Option<Arrival<'e>> {
+        match self.alerts {
+            Alerts::All => {
+                let later = all.list.iter().rev();
+                let mut later = later.take_while(|arrival| arrival.offset > after.max(self.read));
+                later
+                    .find(|arrival| self.has_not_read(arrival, after))
+                    .copied()
+            }
+            Alerts::Mentions => self.newest_mention(all, after),
+            Alerts::None => None,
+        }
+    }
+
+    /// Like [`Self::newest`], for the arrivals that mention the user, whatever it wants.
+    fn newest_mention<'e>(self, all: &Arrivals<'e>, after: Offset) -> Option<Arrival<'e>> {
+        let mentions = (all.stream).may_mention(self.user, all.before(after.max(self.read)));
+        let arrivals = mentions.filter_map(|entry| {
+            all.reads.set(all.reads.get() + 1);
+            let offset = entry.ending().map_or(entry.offset, |ending| ending.offset);
+            let index = all
+                .list
+                .binary_search_by_key(&offset, |arrival| arrival.offset);
+            Some(all.list[index.ok()?])
+        });
+        let unread = arrivals.filter(|arrival| {
+            self.has_not_read(arrival, after) && arrival.entry.mentions(self.user, Offset::MAX)
+        });
+        unread.max_by_key(|arrival| arrival.offset)
+    }
+}
+
+/// Some arrivals of a stream that have something to show. A notice with a deleted message or an empty answer would hide
+/// the messages before it.
+#[derive(Debug)]
+struct Arrivals<'a> {
+    stream: &'a Stream,
+    /// The oldest first.
+    list: Vec<Arrival<'a>>,
+    /// For each of them, the offset of the first message that arrives there or later. An answer arrives after later messages.
+    firsts: Vec<Offset>,
+    /// The number of these arrivals, and of the mentions that were read for them. A sender chooses both.
+    reads: Cell<usize>,
+}
+
+impl<'a> Arrivals<'a> {
+    /// Returns those between two offsets.
+    fn between(stream: &'a Stream, after: Offset, through: Offset) -> Self {
+        let all = (stream.arrivals(after)).take_while(|arrival| arrival.offset <= through);
+        let list: Vec<_> = all
+            .filter(|arrival| !arrival.is_deleted(Offset::MAX) && !arrival.is_empty_answer())
+            .collect();
+        let mut firsts: Vec<_> = list.iter().map(|arrival| arrival.entry.offset).collect();
+        for index in (1..firsts.len()).rev() {
+            firsts[index - 1] = firsts[index - 1].min(firsts[index]);
+        }
+        Self {
+            stream,
+            reads: list.len().into(),
+            list,
+            firsts,
+        }
+    }
+
+    /// Returns an offset before the messages of all arrivals after `after`.
+    fn before(&self, after: Offset) -> Offset {
+        let index = self.list.partition_point(|arrival| arrival.offset <= after);
+        self.firsts.get(index).unwrap_or(&Offset::MAX) - 1
+    }
+
+    /// Returns those up to an offset that any of these readers may not have read.
+    fn of(stream: &'a Stream, readers: &[Reader<'_>], through: Offset) -> Self {
+        let read = readers.iter().map(|reader| reader.read).min();
+        Self::between(stream, read.unwrap_or(Offset::MAX), through)
+    }
+}
+
+/// Returns the users that a stream's messages mention, ordered by their first mention, and the
+/// number of messages and mentions that were read.
+fn mentioned_users(stream: &Stream) -> (Vec<UserId>, usize) {
+    let (mut names, mut reads) = (IndexSet::new(), 0);
+    for arrival in stream.arrivals(0) {
+        reads += 1;
+        let mentions = arrival.entry.mentions_as_of(Offset::MAX);
+        for name in mentions.into_iter().flat_map(Mentions::users) {
+            reads += 1;
+            names.insert(name);
+        }
+    }
+    let users = names.into_iter().filter_map(|name| UserId::new(name).ok());
+    (users.collect(), reads)
+}
+
+/// The result of a scan of a stream for unread messages.
+#[derive(Debug, Default)]
+pub(crate) struct UnreadScan {
+    /// They must be the next operations of the copy.
+    pub operations: Vec<Operation>,
+    /// Number of members, messages and mentions that were read.
+    pub reads: usize,
+    /// The scan stopped at [`NOTICES_MAX`], and must be run again.
+    pub has_more: bool,
+}
+
+impl PartitionLog {
+    /// Returns true if the messages of a stream can cause `unread`.
+    pub(crate) fn reports_unread(&self, stream: &StreamKey) -> bool {
+        !stream.is_room() || self.count_live(stream) > 0
+    }
+
+    fn is_large_room(&self, key: &StreamKey) -> bool {
+        key.is_room() && self.count_live(key) > SMALL_ROOM_MEMBERS_MAX
+    }
+
+    /// Returns the user of an inbox, or all members of a room.
+    fn readers<'a>(&'a self, key: &'a StreamKey, stream: &Stream) -> Vec<Reader<'a>> {
+        if let StreamKey::Inbox(user) = key {
+            return vec![Reader::of_inbox(user, stream)];
+        }
+        let (erased, mut readers) = (self.erased(key), Vec::new());
+        for (name, state, _) in self.keyed_of(key, Some(&Key::Members)) {
+            let Key::Member(user) = name else { break };
+            readers.extend(record(Some(state), erased).map(|member| Reader::of_room(user, member)));
+        }
+        readers
+    }
+
+    /// Returns one of the [readers](Self::readers), or `None` if the user is not a member.
+    fn reader<'a>(&'a self, key: &StreamKey, user: &'a UserId) -> Option<Reader<'a>> {
+        if key.is_room() {
+            let member = self.member_record(key, &Key::Member(user.clone()))?;
+            Some(Reader::of_room(user, member))
+        } else {
+            Some(Reader::of_inbox(user, self.stream(key)?))
+        }
+    }
+
+    /// Returns the readers whose notice is still this event, which has the offset `notice`.
+    fn recipients<'a>(&'a self, notice: Offset, event: &'a FeedEvent) -> Vec<Reader<'a>> {
+        let is_large = self.is_large_room(&event.stream);
+        let recipient = |unread: &'a UnreadCount| {
+            let reader = self.reader(&event.stream, &unread.user)?;
+            // A recipient without a mention was notified while the room was small. It is still
+            // owed that notice.
+            let reader = if is_large && unread.is_mentioned {
+                reader.mentions_only()
+            } else {
+                reader
+            };
+            (reader.notice == notice).then_some(reader)
+        };
+        event.unread_by().iter().filter_map(recipient).collect()
+    }
+
+    /// Finds the users who have to be notified. A new notice replaces one that still waits.
+    pub(crate) fn scan_unread(
+        &self,
+        key: &StreamKey,
+        overdue: Overdue,
+        context: NoticeContext,
+    ) -> UnreadScan {
+        let Some(stream) = self.stream(key).filter(|_| self.reports_unread(key)) else {
+            return UnreadScan::default();
+        };
+        // Earlier scans do not count: an edit or other settings may have made their messages worth a notice since.
+        let (mentioned, mut reads);
+        let readers = if self.is_large_room(key) {
+            (mentioned, reads) = mentioned_users(stream);
+            let members = mentioned.iter().filter_map(|user| self.reader(key, user));
+            members.map(Reader::mentions_only).collect()
+        } else {
+            reads = 0;
+            self.readers(key, stream)
+        };
+        let listening = readers
+            .iter()
+            .filter(|reader| reader.alerts != Alerts::None);
+        let told = listening.map(|reader| reader.read.max(reader.notice)).min();
+        let untold = |through| Arrivals::between(stream, told.unwrap_or(Offset::MAX), through);
+        let late = untold(overdue.through);
+        let displacing = untold(if overdue.is_displaced { Offset::MAX } else { 0 });
+        let is_due = |reader: &Reader<'_>| {
+            reader.newest(&late, reader.notice).is_some()
+                || overdue.is_displaced
+                    && reader.read.max(reader.notice) <= overdue.after
+                    && reader.newest(&displacing, reader.notice).is_some()
+        };
+        reads += readers.len();
+        let (mut due, mut replaced, mut has_more) = (BTreeMap::new(), BTreeSet::new(), false);
+        for reader in readers.into_iter().filter(is_due) {
+            if due.len() >= NOTICES_MAX && !due.contains_key(reader.user) {
+                has_more = true;
+                break;
+            }
+            due.insert(reader.user, reader);
+            if let Some(event) = self.feed.event(Consumer::Webhook, key, reader.notice)
+                && !event.unread_by().is_empty()
+                && replaced.insert(reader.notice)
+            {
+                // The replaced event may also be the notice of users who have no newer message.
+                // They get theirs again.
+                for other in self.recipients(reader.notice, event) {
+                    due.entry(other.user).or_insert(other);
+                }
+            }
+        }
+        let mut due: Vec<_> = due.into_values().collect();
+        if !replaced.is_empty() {
+            // A slow receiver may take only the first parts before each replacement. So these must not always be the same.
+            let turn = usize::try_from(context.clock.0 % due.len() as u64).unwrap_or(0);
+            due.rotate_left(turn);
+        }
+        for reader in due
+            .iter_mut()
+            .filter(|reader| replaced.contains(&reader.notice))
+        {
+            // The user has not been told of the mentions that this event stood for.
+            reader.notice = 0;
+        }
+        let all = Arrivals::of(stream, &due, Offset::MAX);
+        let mut operations = self.notice_operations(key, &all, due, context);
+        operations.extend((!replaced.is_empty()).then(|| Operation::Settle {
+            consumer: Consumer::Webhook,
+            stream: key.clone(),
+            offsets: replaced.into_iter().collect(),
+        }));
+        reads += late.reads.get() + displacing.reads.get() + all.reads.get();
+        UnreadScan {
+            operations,
+            reads,
+            has_more,
+        }
+    }
+
+    /// Returns the operations that make up for an `unread` at this offset that is given up: its users
+    /// get one for their newest message from another sender. Otherwise a sender whose events are given
+    /// up could keep its recipients from hearing of anybody's messages. They must be the next
+    /// operations of the copy.
+    pub(crate) fn substitute_notice_operations(
+        &self,
+        (notice, lost): (Offset, &FeedEvent),
+        context: NoticeContext,
+    ) -> Vec<Operation> {
+        let (EventKind::Unread { record, .. }, Some(stream)) =
+            (&lost.kind, self.stream(&lost.stream))
+        else {
+            return Vec::new();
+        };
+        let ending = stream.entry(record.position.offset).and_then(Entry::ending);
+        let arrived = ending.map_or(record.position.offset, |ending| ending.offset);
+        let mut readers = self.recipients(notice, lost);
+        let all = Arrivals::of(stream, &readers, notice);
+        let mut of_others = Arrivals::of(stream, &readers, Offset::MAX);
+        (of_others.list).retain(|arrival| arrival.entry.message.from() != record.message.from());
+        // If the event had not the newest message, it was a substitute itself. It gets none, or a full feed would never shrink.
+        readers.retain(|reader| reader.newest(&all, arrived).is_none());
+        for reader in &mut readers {
+            reader.notice = 0;
+        }
+        self.notice_operations(&lost.stream, &of_others, readers, context)
+    }
+
+    /// Returns one event for each of these arrivals that is the newest one for some of the readers.
+    /// Their memberships follow, so no copy has the offset of a notice without its event.
+    fn notice_operations(
+        &self,
+        key: &StreamKey,
+        all: &Arrivals<'_>,
+        readers: Vec<Reader<'_>>,
+        context: NoticeContext,
+    ) -> Vec<Operation> {
+        let mut by_message = BTreeMap::new();
+        for reader in readers {
+            if let Some(Arrival { offset, entry }) = reader.newest(all, 0) {
+                let (_, readers) = by_message.entry(offset).or_insert((entry, Vec::new()));
+                readers.push(reader);
+            }
+        }
+        let tally = self.tally(key).filter(|_| !by_message.is_empty());
+        let counter = tally.map(|tally| self.counter_for_all(tally, key));
+        let unread = |reader: &Reader<'_>| match counter.as_ref().zip(reader.member) {
+            Some((counter, (member, _))) => counter.unread(reader.user, member),
+            None => Arrivals::between(all.stream, reader.read, Offset::MAX)
+                .list
+                .len() as u64,
+        };
+        let count = |reader: &Reader<'_>| UnreadCount {
+            user: reader.user.clone(),
+            count: unread(reader).try_into().unwrap_or(u32::MAX),
+            is_mentioned: reader.newest_mention(all, reader.notice).is_some(),
+        };
+        let (mut events, mut memberships) = (Vec::<Operation>::new(), Vec::new());
+        for (notice, (entry, readers)) in (self.end() + 1..).zip(by_message.into_values()) {
+            let mut record = self.record_of(entry, Offset::MAX);
+            record.message = record.message.for_push(context.body_bytes_max);
+            record.reactions = Reactions::NONE;
+            let users = readers.iter().map(count).collect();
+            let event = FeedEvent {
+                stream: key.clone(),
+                at: self.next_version(context.clock),
+                kind: EventKind::Unread { users, record },
+            };
+            let operation = if key.is_room() {
+                Operation::Barrier
+            } else {
+                Operation::Notified(key.clone())
+            };
+            events.push(Reported::new(operation, event, vec![Consumer::Webhook]).into());
+            memberships.extend(readers.iter().filter_map(|reader| {
+                let (member, version) = reader.member?;
+                let notified = MembershipRecord {
+                    notice,
+                    ..member.clone()
+                };
+                Some(Self::put_operation(
+                    key,
+                    Key::Member(reader.user.clone()),
+                    notified.at(version),
+                ))
+            }));
+        }
+        events.append(&mut memberships);
+        events
+    }
+}

@@ -1,0 +1,170 @@
+use super::*;
+use crate::base::id::Generation;
+use crate::chat::Offset;
+use crate::cluster::map::fixture::{begun, elect, submit};
+use crate::cluster::map::tests::{map_of, node, process, step, view};
+use crate::cluster::map::{Applicant, ProposedCopy, Removal};
+use crate::cluster::ring::view::{Disk, DiskState, Member};
+
+const ALL: [&str; 4] = ["a", "b", "c", "d"];
+
+/// One partition of a cluster. The ring prefers the nodes in the order of [`ALL`], and `a` is the
+/// owner.
+struct Cluster {
+    map: PartitionMap,
+    view: View,
+    partition: PartitionId,
+}
+
+impl Cluster {
+    /// `a` names itself and one other copy.
+    fn naming(other: &str, first: Offset) -> Self {
+        let view = view(&ALL);
+        let is_in_order = |partition: &PartitionId| view.home(*partition).eq(0..ALL.len());
+        let partition = view.partitions.all().find(is_in_order).unwrap();
+        let mut map = begun(&view);
+        let copies = [("a", 0), (other, first)].map(|(name, first)| ProposedCopy {
+            holder: map.members[name].holder,
+            first,
+        });
+        let kind = EntryChangeKind::Name(copies.into());
+        let change = map.entries.of(partition).change(partition, kind);
+        submit(&mut map, vec![change]).unwrap();
+        Self {
+            map,
+            view,
+            partition,
+        }
+    }
+
+    /// Changes what gossip says about a member.
+    fn see(&mut self, name: &str, change: impl FnOnce(&mut Member)) {
+        let mut members = self.view.members.clone();
+        change(
+            members
+                .iter_mut()
+                .find(|member| member.id == node(name))
+                .unwrap(),
+        );
+        self.view = self.view.with_members(members);
+    }
+
+    fn kill(&mut self, name: &str) {
+        self.see(name, |member| member.state = MemberState::Down);
+    }
+
+    fn remove(&mut self, name: &str) {
+        let removal = self.map.removal(&node(name), Removal::Ordered).unwrap();
+        self.map.apply(&removal).unwrap();
+    }
+
+    /// Returns the node that is elected, if there is an election. No second one follows it.
+    fn elect(&mut self) -> Option<&str> {
+        let epoch = self.map.entries.of(self.partition).epoch;
+        elect(&mut self.map, &self.view);
+        assert_eq!(elections(&self.map, &self.view, |_| true, false), []);
+        let entry = self.map.entries.of(self.partition);
+        let owner = entry.owner.filter(|_| entry.epoch != epoch)?;
+        let mut members = self.map.members.iter();
+        let (node, _) = members.find(|(_, member)| member.holder == owner.holder)?;
+        Some(node.as_str())
+    }
+}
+
+#[test]
+fn a_new_partition_goes_to_the_first_node_of_the_ring_and_waits_for_it_at_first() {
+    let (map, view) = (map_of(&["a", "b"]), view(&["a", "b", "c"]));
+    for awaits_joins in [true, false] {
+        let expected = view.partitions.all().filter_map(|partition| {
+            let (rank, member) = (view.home(partition).enumerate()).find_map(|(rank, place)| {
+                Some((rank, map.members.get(&view.members[place].id)?))
+            })?;
+            let kind = EntryChangeKind::Elect(member.holder);
+            (rank == 0 || !awaits_joins).then(|| Entry::default().change(partition, kind))
+        });
+        let expected: Vec<_> = expected.collect();
+        assert_eq!(expected.len() < view.partitions.all().len(), awaits_joins);
+        assert_eq!(elections(&map, &view, |_| true, awaits_joins), expected);
+    }
+}
+
+#[test]
+fn an_owner_that_works_stays_although_it_is_suspected_or_drains() {
+    let mut cluster = Cluster::naming("b", 0);
+    cluster.see("a", |member| member.state = MemberState::Suspect);
+    assert_eq!(cluster.elect(), None);
+    cluster.see("a", |member| member.draining = true);
+    assert_eq!(cluster.elect(), None);
+}
+
+#[test]
+fn a_dead_owner_is_replaced_by_an_in_sync_copy_whatever_the_ring_prefers() {
+    for draining in [false, true] {
+        let mut cluster = Cluster::naming("d", 0);
+        cluster.see("d", |member| member.draining = draining);
+        cluster.kill("a");
+        assert_eq!(cluster.elect(), Some("d"));
+        cluster.see("a", |member| member.state = MemberState::Alive);
+        assert_eq!(cluster.elect(), None, "the owner hands over by itself");
+    }
+}
+
+#[test]
+fn a_live_owner_without_a_lease_is_replaced() {
+    let Cluster {
+        map,
+        view,
+        partition,
+    } = Cluster::naming("c", 0);
+    let kind = EntryChangeKind::Elect(map.members["c"].holder);
+    let expected = map.entries.of(partition).change(partition, kind);
+    assert_eq!(
+        elections(&map, &view, |id| *id != node("a"), false),
+        [expected]
+    );
+}
+
+#[test]
+fn an_owner_that_has_restarted_with_its_disk_gets_a_new_epoch_once_it_has_joined() {
+    let mut cluster = Cluster::naming("b", 0);
+    cluster.kill("b");
+    cluster.see("a", |member| member.generation = Generation(2));
+    assert_eq!(cluster.elect(), None);
+    let restarted = Applicant {
+        inherited: process("a", 1).tokens(),
+        ..process("a", 2)
+    };
+    step(&mut cluster.map, &restarted).unwrap();
+    assert_eq!(cluster.elect(), Some("a"));
+}
+
+#[test]
+fn an_owner_whose_disk_refuses_gives_way_only_to_an_in_sync_copy() {
+    for (first, expected) in [(0, Some("c")), (7, None)] {
+        let mut cluster = Cluster::naming("c", first);
+        let state = DiskState::Refusing;
+        cluster.see("a", |member| member.disk = Some(Disk { state }));
+        assert_eq!(cluster.elect(), expected);
+    }
+}
+
+#[test]
+fn a_partition_without_a_live_copy_waits_until_all_in_sync_ones_are_gone() {
+    let mut cluster = Cluster::naming("b", 0);
+    cluster.kill("a");
+    cluster.kill("b");
+    for name in ["a", "b"] {
+        assert_eq!(cluster.elect(), None);
+        cluster.remove(name);
+    }
+    assert_eq!(cluster.elect(), Some("c"));
+}
+
+#[test]
+fn a_stand_in_tries_to_rebuild_its_partition_until_an_in_sync_copy_returns() {
+    let mut cluster = Cluster::naming("d", 7);
+    cluster.kill("a");
+    assert_eq!(cluster.elect(), Some("d"));
+    cluster.see("a", |member| member.state = MemberState::Alive);
+    assert_eq!(cluster.elect(), Some("a"));
+}

@@ -1,0 +1,302 @@
+use super::EntryChangeKind::{Elect, HandOver, Name, Rebuilt};
+use super::*;
+use crate::cluster::map::fixture::submit;
+use crate::cluster::map::tests::{map_of, node, process, step};
+use crate::cluster::map::{MapChange, MapId, PartitionMap, Record, Removal};
+
+const PARTITION: PartitionId = PartitionId(3);
+const NEXT_GENERATION: MapId = MapId {
+    generation: 2,
+    name: 9,
+};
+
+/// A map with the members `a`, `b` and `c`, of which one entry changes.
+struct Cluster(PartitionMap);
+
+impl Cluster {
+    fn new() -> Self {
+        Self(map_of(&["a", "b", "c"]))
+    }
+
+    /// Returns a cluster in which `a` owns the partition, and has named these copies.
+    fn naming(copies: &[(&str, Offset)]) -> Self {
+        let mut cluster = Self::new();
+        assert!(cluster.elect("a") && cluster.rebuild(false) && cluster.name(copies));
+        cluster
+    }
+
+    fn entry(&self) -> &Entry {
+        self.0.entries.of(PARTITION)
+    }
+
+    fn holder(&self, name: &str) -> Holder {
+        self.0.members[name].holder
+    }
+
+    /// Applies a change of the present entry. Returns false if it is refused, which raises only the
+    /// version.
+    fn change(&mut self, kind: EntryChangeKind) -> bool {
+        let mut before = self.entry().clone();
+        submit(&mut self.0, vec![before.change(PARTITION, kind)]);
+        before.version = self.0.stamp.index;
+        assert_eq!(self.entry().version, before.version);
+        *self.entry() != before
+    }
+
+    fn elect(&mut self, name: &str) -> bool {
+        self.change(Elect(self.holder(name)))
+    }
+
+    fn rebuild(&mut self, is_loss: bool) -> bool {
+        self.change(Rebuilt { is_loss })
+    }
+
+    fn proposal(&self, copies: &[(&str, Offset)]) -> EntryChangeKind {
+        let copy = |&(name, first): &(&str, Offset)| ProposedCopy {
+            holder: self.holder(name),
+            first,
+        };
+        Name(copies.iter().map(copy).collect())
+    }
+
+    fn name(&mut self, copies: &[(&str, Offset)]) -> bool {
+        self.change(self.proposal(copies))
+    }
+
+    fn named(&self) -> Vec<(&str, Offset)> {
+        let named = self.entry().named.iter();
+        named.map(|copy| (copy.node.as_str(), copy.first)).collect()
+    }
+
+    fn former(&self) -> Vec<NodeId> {
+        let former = self.entry().former.iter();
+        former.map(|former| former.node.clone()).collect()
+    }
+
+    fn remove(&mut self, name: &str) {
+        let removal = self.0.removal(&node(name), Removal::Ordered).unwrap();
+        self.0.apply(&removal).unwrap();
+    }
+
+    fn end_leases(&mut self) {
+        let index = self.0.awaits_leases.unwrap();
+        self.0.apply(&Record::LeasesOver { index }).unwrap();
+    }
+
+    /// Applies a change of the present entry, and returns its line in the log.
+    fn logged(&mut self, kind: EntryChangeKind) -> String {
+        let change = self.entry().change(PARTITION, kind);
+        submit(&mut self.0, vec![change]).unwrap().to_string()
+    }
+}
+
+#[test]
+fn an_election_begins_an_epoch_and_leaves_the_named_copies() {
+    let mut cluster = Cluster::naming(&[("a", 0), ("b", 0)]);
+    let election = cluster
+        .entry()
+        .change(PARTITION, Elect(cluster.holder("b")));
+    let (unix_us, all) = (300, vec![election]);
+    cluster
+        .0
+        .apply(&Record::Entries(EntryChanges { unix_us, all }));
+    let (entry, index) = (cluster.entry(), cluster.0.stamp.index);
+    let epoch = EpochId {
+        began_us: unix_us,
+        ..EpochId::numbered(2)
+    };
+    let owner = Owner {
+        holder: cluster.holder("b"),
+        process: Process::new(&node("b"), cluster.0.members["b"].process),
+    };
+    assert_eq!((entry.epoch, entry.owner), (epoch, Some(owner)));
+    assert_eq!([entry.elected, cluster.0.entries.last_election], [index; 2]);
+    assert_eq!(cluster.named(), [("a", 0), ("b", 0)]);
+    assert!(cluster.name(&[("b", 0), ("c", 0)]));
+    assert_eq!(cluster.0.entries.last_election, index);
+    assert_eq!(**cluster.0.entries.of(PartitionId(2)), Entry::default());
+}
+
+#[test]
+fn only_the_first_of_two_changes_for_one_state_of_an_entry_counts() {
+    for is_election_first in [false, true] {
+        let mut cluster = Cluster::naming(&[("a", 0), ("b", 0)]);
+        let kinds = [
+            cluster.proposal(&[("a", 0), ("c", 0)]),
+            Elect(cluster.holder("b")),
+        ];
+        let mut changes = kinds.map(|kind| cluster.entry().change(PARTITION, kind));
+        changes.rotate_left(is_election_first.into());
+        submit(&mut cluster.0, changes.to_vec());
+        let entry = cluster.entry().clone();
+        let is_elected = entry.owner.unwrap().holder == cluster.holder("b");
+        assert_eq!(
+            [is_elected, entry.names(cluster.holder("b"))],
+            [is_election_first; 2]
+        );
+        assert_eq!(submit(&mut cluster.0, changes.to_vec()), None);
+        assert_eq!(*cluster.entry(), entry);
+    }
+}
+
+#[test]
+fn a_change_for_another_epoch_with_the_same_version_is_ignored() {
+    let mut cluster = Cluster::naming(&[("a", 0), ("b", 0)]);
+    let entry = cluster.entry().clone();
+    let mut change = entry.change(PARTITION, Elect(cluster.holder("b")));
+    change.epoch.began_us += 1;
+    submit(&mut cluster.0, vec![change]);
+    assert_eq!(*cluster.entry(), entry);
+}
+
+#[test]
+fn only_an_owner_that_is_and_stays_in_sync_names_copies() {
+    assert!(!Cluster::new().name(&[("a", 0)]), "there is no owner");
+    let mut cluster = Cluster::naming(&[("a", 0), ("b", 0)]);
+    assert!(!cluster.name(&[("b", 0), ("c", 0)]));
+    assert!(!cluster.name(&[("a", 7), ("b", 0)]));
+    assert!(cluster.elect("c"));
+    assert!(!cluster.name(&[("c", 0), ("b", 0)]));
+}
+
+#[test]
+fn a_holder_that_is_gone_is_neither_elected_nor_named() {
+    let mut cluster = Cluster::naming(&[("a", 0), ("b", 0)]);
+    let gone = cluster.holder("c");
+    let naming = cluster.proposal(&[("a", 0), ("c", 0)]);
+    step(&mut cluster.0, &process("c", 2)).unwrap();
+    for kind in [Elect(gone), HandOver(gone), naming] {
+        assert!(!cluster.change(kind));
+    }
+}
+
+#[test]
+fn an_entry_remembers_who_has_left_it_only_while_it_has_a_stand_in() {
+    let mut cluster = Cluster::naming(&[("a", 0), ("b", 0)]);
+    for (copies, former) in [
+        (&[("a", 0), ("c", 7)][..], vec![node("b")]),
+        // The node has begun a new copy, and keeps the old one beside it.
+        (&[("a", 0), ("b", 9)], vec![node("b")]),
+        (&[("a", 0), ("b", 0), ("c", 11)], vec![]),
+        (&[("a", 0), ("c", 11)], vec![node("b")]),
+        (&[("a", 0), ("c", 0)], vec![]),
+    ] {
+        assert!(cluster.name(copies));
+        assert_eq!(cluster.former(), former, "{copies:?}");
+    }
+    cluster.remove("c");
+    assert!(cluster.name(&[("a", 0), ("b", 13)]));
+    assert!(!cluster.entry().mentions(&node("c")));
+}
+
+#[test]
+fn a_partition_with_a_past_is_rebuilt_without_a_loss_only_with_a_stand_in_that_is_not_gone() {
+    for (first, is_gone, is_rebuilt) in [(7, false, true), (7, true, false), (0, false, false)] {
+        let mut cluster = Cluster::naming(&[("a", 0), ("b", first)]);
+        if is_gone {
+            cluster.remove("b");
+        }
+        cluster.elect("c");
+        assert_eq!(cluster.rebuild(false), is_rebuilt, "{first} {is_gone}");
+        assert_eq!(cluster.named() == [("c", 0)], is_rebuilt);
+        assert_eq!(cluster.entry().loss, None);
+    }
+}
+
+#[test]
+fn a_partition_begins_again_only_when_its_in_sync_copies_are_gone_and_their_leases_are_over() {
+    let mut cluster = Cluster::naming(&[("a", 0), ("b", 0)]);
+    cluster.elect("c");
+    for name in ["a", "b"] {
+        assert!(!cluster.rebuild(true));
+        cluster.remove(name);
+        assert!(!cluster.rebuild(true));
+        cluster.end_leases();
+    }
+    assert!(cluster.rebuild(true));
+    assert_eq!(cluster.named(), [("c", 0)]);
+    let epoch = cluster.entry().epoch;
+    cluster.elect("c");
+    assert_eq!(cluster.entry().loss, Some(epoch));
+}
+
+#[test]
+fn a_founding_ends_the_epoch_and_an_exact_map_keeps_the_named_copies() {
+    let mut cluster = Cluster::naming(&[("a", 0), ("b", 0)]);
+    let old = cluster.entry().clone();
+    let late = old.change(PARTITION, Elect(cluster.holder("b")));
+    cluster.0 = cluster.0.refounded(NEXT_GENERATION, true);
+    assert_eq!(submit(&mut cluster.0, vec![late]), None);
+    assert_eq!(
+        (cluster.entry().owner, &cluster.entry().named),
+        (None, &old.named)
+    );
+    cluster.elect("a");
+    assert!(cluster.entry().epoch.generation == 2 && cluster.entry().epoch > old.epoch);
+}
+
+#[test]
+fn under_a_map_in_doubt_a_partition_has_only_former_copies_and_goes_on_as_after_a_loss() {
+    let mut cluster = Cluster::naming(&[("a", 0), ("b", 0)]);
+    cluster.name(&[("a", 0), ("c", 7)]);
+    cluster.0 = cluster.0.refounded(NEXT_GENERATION, false);
+    assert_eq!(cluster.named(), []);
+    assert_eq!(cluster.former(), ["a", "b", "c"].map(node));
+    cluster.elect("a");
+    assert!(!cluster.rebuild(false) && !cluster.rebuild(true));
+    cluster.end_leases();
+    assert!(!cluster.rebuild(false) && cluster.rebuild(true));
+    assert!(cluster.entry().former.is_empty());
+}
+
+#[test]
+fn each_change_is_logged_with_its_reason() {
+    let mut cluster = Cluster::new();
+    let [a, b, c] = ["a", "b", "c"].map(|name| cluster.holder(name));
+    for (kind, line) in [
+        (Elect(a), "the map is new: a takes over 1 partition"),
+        (Rebuilt { is_loss: false }, "a is in sync for 1 partition"),
+        (
+            cluster.proposal(&[("a", 0), ("b", 0)]),
+            "b is in sync for 1 partition",
+        ),
+        (HandOver(b), "a hands over: b takes over 1 partition"),
+        (
+            cluster.proposal(&[("b", 0), ("c", 7)]),
+            "a is out of 1 partition; c stands in for 1 partition",
+        ),
+    ] {
+        assert_eq!(cluster.logged(kind), line);
+    }
+    cluster.remove("b");
+    cluster.end_leases();
+    assert_eq!(
+        cluster.logged(Elect(c)),
+        "b is down: c takes over 1 partition"
+    );
+    let line = cluster.logged(Rebuilt { is_loss: true });
+    assert!(line.contains("again from what is left"), "{line}");
+}
+
+#[test]
+fn the_elections_of_many_records_make_one_line() {
+    let mut map = map_of(&["n1", "n2", "n3"]);
+    let mut elect = |name: &str, partitions: std::ops::Range<u16>| {
+        let kind = Elect(map.members[name].holder);
+        let change = |id| map.entries.of(id).change(id, kind.clone());
+        let all = partitions.map(PartitionId).map(change).collect();
+        match submit(&mut map, all) {
+            Some(MapChange::Entries(summary)) => summary,
+            other => panic!("{other:?}"),
+        }
+    };
+    elect("n2", 0..1364);
+    let mut summary = elect("n3", 0..681);
+    summary.extend(elect("n1", 681..1000));
+    summary.extend(elect("n1", 1000..1364));
+    let line = "n2 is down: n1 takes over 683 partitions, n3 681";
+    assert_eq!(
+        (summary.to_string().as_str(), summary.elections()),
+        (line, 1364)
+    );
+}

@@ -1,0 +1,259 @@
+use super::*;
+use crate::cluster::ring::view::{Member, MemberState, View};
+use crate::cluster::ring::{Partitions, Seed};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+pub(crate) fn node(name: &str) -> NodeId {
+    NodeId::new(name).unwrap()
+}
+
+/// Returns a process without a disk. Each one has an address of its own.
+pub(crate) fn process(name: &str, start: u64) -> Applicant {
+    Applicant {
+        node: node(name),
+        process: Generation(start),
+        token: Token(start * 1000 + u64::from(name.as_bytes()[0])),
+        inherited: Vec::new(),
+        resources: ExclusiveResources {
+            peer: format!("{name}:{start}").into(),
+            directory: None,
+        },
+        has_disk: false,
+        had_copies: false,
+        is_leaving: false,
+        has_drained: false,
+    }
+}
+
+/// Applies the next record of a process.
+pub(super) fn step(map: &mut PartitionMap, applicant: &Applicant) -> Option<MapMemberChange> {
+    let MapChange::Member { change, .. } = map.apply(&applicant.next_record(map)?)? else {
+        panic!("not a change of a member");
+    };
+    Some(change)
+}
+
+/// Returns a map that the first processes of these nodes have joined.
+pub(crate) fn map_of(names: &[&str]) -> PartitionMap {
+    let mut map = PartitionMap::founded(7);
+    for name in names {
+        assert_eq!(
+            step(&mut map, &process(name, 1)),
+            Some(MapMemberChange::Added)
+        );
+    }
+    map
+}
+
+pub(super) fn view(live: &[&str]) -> View {
+    let member = |name: &&str| Member {
+        id: node(name),
+        generation: Generation(1),
+        revision: 0,
+        peer: "host:1".into(),
+        url: "ws://host:2".into(),
+        weight: 1,
+        zone: None,
+        replicas: 2,
+        draining: false,
+        leaving: false,
+        restarts: false,
+        unsteady: None,
+        disk: None,
+        state: MemberState::Alive,
+    };
+    let (seed, members) = (Seed::of_cluster("test"), live.iter().map(member));
+    View::new(node(live[0]), seed, Partitions::DEFAULT, members.collect())
+}
+
+/// Lets a coordinator work once a second, in a view with only `a`. Returns the second of the first
+/// change that is `wanted`.
+fn coordinate(
+    map: &mut PartitionMap,
+    seconds: u32,
+    wanted: impl Fn(&PartitionMap) -> bool,
+) -> Option<u32> {
+    let (mut coordinator, view) = (Coordinator::new(None), view(&["a"]));
+    (0..=seconds).find(|second| {
+        for record in coordinator.decide(SECOND * *second, 0, map, &view, |_| false) {
+            assert!(map.apply(&record).is_some(), "{record:?}");
+        }
+        wanted(map)
+    })
+}
+
+#[test]
+fn a_holder_stays_only_with_a_directory_that_has_the_last_token() {
+    let (mut map, first) = (map_of(&["a"]), process("a", 1));
+    let holder = first.holder(&map).unwrap();
+    let after = |before: &Applicant, start| Applicant {
+        inherited: before.tokens(),
+        ..process("a", start)
+    };
+    // Many processes end before they have joined.
+    let last = (2..200).fold(first.clone(), |before, start| after(&before, start));
+    assert_eq!(last.tokens().len(), TOKENS_MAX);
+    assert_eq!(step(&mut map, &last), Some(MapMemberChange::Restarted));
+    assert_eq!(last.holder(&map), Some(holder));
+    assert_eq!((first.holder(&map), map.awaits_leases), (None, None));
+
+    let old_copy = after(&first, 300);
+    let replaced = MapMemberChange::Replaced { gone: holder };
+    assert_eq!(step(&mut map, &old_copy), Some(replaced));
+    assert_ne!(old_copy.holder(&map), Some(holder));
+}
+
+#[test]
+fn leases_are_awaited_unless_the_old_holder_has_provably_stopped() {
+    let awaits = |peer: &str, directory| {
+        let (mut map, mut first, mut second) = (map_of(&[]), process("a", 1), process("a", 2));
+        first.resources.directory = Some(5);
+        (second.resources.peer, second.resources.directory) = (peer.into(), directory);
+        step(&mut map, &first).unwrap();
+        step(&mut map, &second).unwrap();
+        map.awaits_leases.is_some()
+    };
+    assert!(!awaits("a:1", None) && !awaits("a:2", Some(5)));
+    assert!(awaits("a:2", None) && awaits("a:2", Some(6)));
+}
+
+#[test]
+fn no_record_changes_the_map_a_second_time() {
+    let (mut map, mut history) = (map_of(&["a"]), Vec::new());
+    let mut apply = |map: &mut PartitionMap, record: Option<Record>| {
+        history.push(record.unwrap());
+        assert!(map.apply(history.last().unwrap()).is_some());
+        for record in &history {
+            let mut expected = map.clone();
+            expected.stamp.index += 1;
+            assert_eq!((map.apply(record), &*map), (None, &expected), "{record:?}");
+        }
+    };
+    let mut b = process("b", 1);
+    let mut holders = Vec::new();
+    for _ in 0..2 {
+        let join = b.next_record(&map);
+        apply(&mut map, join);
+        holders.push(b.holder(&map).unwrap());
+        for absent in [SECOND, Duration::ZERO] {
+            let (node, version) = (node("b"), map.members["b"].version);
+            let absence = Record::Absence {
+                node,
+                version,
+                absent,
+            };
+            apply(&mut map, Some(absence));
+        }
+        let removal = map.removal(&b.node, Removal::Absent);
+        apply(&mut map, removal);
+    }
+    assert_ne!(holders[0], holders[1], "a holder that is gone stays gone");
+    let index = map.awaits_leases.unwrap();
+    apply(&mut map, Some(Record::LeasesOver { index }));
+    for steps in [1, 2] {
+        for _ in 0..steps {
+            let record = b.next_record(&map);
+            apply(&mut map, record);
+        }
+        (b.is_leaving, b.has_drained) = (true, true);
+    }
+    assert_eq!((b.next_record(&map), map.awaits_leases), (None, None));
+    assert_eq!(map.members.len(), 1);
+}
+
+#[test]
+fn nodes_that_all_drain_stay_members() {
+    let mut map = map_of(&["a", "b"]);
+    let [a, b] = ["a", "b"].map(|name| Applicant {
+        is_leaving: true,
+        has_drained: true,
+        ..process(name, 1)
+    });
+    step(&mut map, &a).unwrap();
+    let removal = a.next_record(&map).unwrap();
+    assert_eq!(step(&mut map, &b), Some(MapMemberChange::Leaving));
+    assert_eq!(map.apply(&removal), None);
+    assert_eq!((a.next_record(&map), b.next_record(&map)), (None, None));
+    step(&mut map, &process("a", 2)).unwrap();
+    assert!(!map.members["a"].is_leaving);
+}
+
+#[test]
+fn each_process_joins_a_later_generation_again_as_the_same_holder() {
+    let (old, a) = (map_of(&["a"]), process("a", 1));
+    let id = MapId {
+        generation: 2,
+        name: 9,
+    };
+    let awaits = |old: &PartitionMap| old.refounded(id, false).awaits_leases.is_some();
+    assert!(awaits(&map_of(&["a", "b"])) && !awaits(&old));
+    let mut map = old.refounded(id, true);
+    assert!(map.stamp.index > old.stamp.index);
+    assert_eq!((map.cluster, map.awaits_leases), (old.cluster, None));
+    assert_eq!(a.holder(&map), None);
+    assert_eq!(step(&mut map, &a), Some(MapMemberChange::Rejoined));
+    assert_eq!(a.holder(&map), a.holder(&old));
+}
+
+#[test]
+fn a_full_map_takes_no_further_member() {
+    let names: Vec<String> = (0..MEMBERS_MAX)
+        .map(|number| format!("n{number}"))
+        .collect();
+    let mut map = map_of(&names.iter().map(String::as_str).collect::<Vec<_>>());
+    assert_eq!(step(&mut map, &process("late", 1)), None);
+    assert!(step(&mut map, &process("n7", 2)).is_some());
+}
+
+#[test]
+fn an_absence_outlasts_its_coordinator_and_the_leases_outlast_the_member() {
+    let mut map = map_of(&["a", "b"]);
+    let mut with_disk = process("c", 1);
+    with_disk.has_disk = true;
+    step(&mut map, &with_disk).unwrap();
+    let is_removed = |map: &PartitionMap| !map.members.contains_key("b");
+    assert_eq!(coordinate(&mut map, 200, is_removed), None);
+    assert_eq!(coordinate(&mut map, 200, is_removed), Some(120));
+    let are_over = |map: &PartitionMap| map.awaits_leases.is_none();
+    assert_eq!(coordinate(&mut map, 14, are_over), None);
+    assert_eq!(coordinate(&mut map, 200, are_over), Some(15));
+    assert_eq!(coordinate(&mut map, 999, |map| map.members.len() < 2), None);
+}
+
+#[test]
+fn a_member_that_is_live_or_has_a_lease_is_not_absent() {
+    for (live, has_lease) in [(&["a", "b"][..], false), (&["a"], true)] {
+        let mut map = map_of(&["a", "b"]);
+        coordinate(&mut map, 40, |_| false);
+        assert_eq!(map.members["b"].absent, 30 * SECOND);
+        let mut coordinator = Coordinator::new(Some(SECOND));
+        for record in coordinator.decide(SECOND, 0, &map, &view(live), |_| has_lease) {
+            map.apply(&record);
+        }
+        assert_eq!(map.members["b"].absent, Duration::ZERO);
+    }
+}
+
+#[test]
+fn condensed_records_have_each_change_once_and_no_late_one() {
+    let view = view(&["a", "b"]);
+    let mut map = fixture::elected(&view);
+    let begin = |map: &PartitionMap, number| {
+        let (partition, is_loss) = (crate::cluster::ring::PartitionId(number), false);
+        (map.entries.of(partition)).change(partition, EntryChangeKind::Rebuilt { is_loss })
+    };
+    let [late, first, second] = [0, 1, 2].map(|number| begin(&map, number));
+    fixture::submit(&mut map, vec![late.clone()]).unwrap();
+    let record = |all| Record::Entries(EntryChanges { unix_us: 1, all });
+    let other = Record::LeasesOver { index: 1 };
+    let submitted = [
+        record(vec![late, first.clone()]),
+        other.clone(),
+        record(vec![first.clone(), second.clone()]),
+    ];
+    assert_eq!(
+        map.condense(submitted),
+        [other, record(vec![first, second])]
+    );
+}

@@ -1,0 +1,641 @@
+//! A single membership with simulated peers.
+
+use foca::Identity as _;
+
+use super::*;
+use crate::protocol::wire::GossipCodec;
+
+const NOW: Duration = Duration::from_secs(1);
+
+/// Returns a node whose addresses contain its name.
+pub fn node(id: &str, generation: u64) -> Identity {
+    Identity::new(Member {
+        id: NodeId::new(id).unwrap(),
+        generation: Generation(generation),
+        revision: 0,
+        peer: format!("{id}:7101").into(),
+        url: format!("ws://{id}:7001").into(),
+        weight: 1,
+        zone: None,
+        replicas: 2,
+        draining: false,
+        leaving: false,
+        restarts: false,
+        unsteady: None,
+        disk: None,
+        state: MemberState::Alive,
+    })
+}
+
+fn membership(id: &str, generation: u64) -> Membership<GossipCodec> {
+    let config = GossipConfig::default();
+    Membership::new(
+        node(id, generation),
+        "test",
+        vec!["seed:7101".into()],
+        config,
+        GossipCodec,
+        1,
+    )
+}
+
+/// Runs an exchange between two memberships.
+fn exchange(asking: &mut Membership<GossipCodec>, asked: &mut Membership<GossipCodec>) {
+    let exchange = Exchange {
+        opinion: Opinion::default(),
+        from: asking.own_record(),
+        digest: asking.digest(),
+        members: Vec::new(),
+    };
+    let answer = asked.exchange_asked(NOW, exchange);
+    asking.handle(NOW, Input::ExchangeAnswered(answer));
+}
+
+/// Simulates an answer of the peer `from` with these members.
+fn hear(membership: &mut Membership<GossipCodec>, from: &str, members: Vec<Record>) {
+    hear_from(membership, node(from, 1), members);
+}
+
+fn hear_from(membership: &mut Membership<GossipCodec>, from: Identity, members: Vec<Record>) {
+    let answer = Exchange {
+        opinion: Opinion::default(),
+        from: Record::alive(from),
+        digest: 0,
+        members,
+    };
+    membership.handle(NOW, Input::ExchangeAnswered(answer));
+}
+
+fn state(membership: &Membership<GossipCodec>, id: &str) -> Option<MemberState> {
+    let id = NodeId::new(id).unwrap();
+    membership.view().member(&id).map(|member| member.state)
+}
+
+fn replaced_by(membership: &mut Membership<GossipCodec>) -> Option<Generation> {
+    std::iter::from_fn(|| membership.poll_output()).find_map(|output| match output {
+        Output::Replaced { by, .. } => Some(by),
+        _ => None,
+    })
+}
+
+#[test]
+fn only_a_new_node_learns_of_dead_nodes_that_it_never_knew() {
+    let mut newcomer = membership("n1", 1);
+    hear(&mut newcomer, "n2", vec![Record::down(node("n3", 1))]);
+    assert_eq!(state(&newcomer, "n3"), Some(MemberState::Down));
+    hear(&mut newcomer, "n2", vec![Record::down(node("n4", 1))]);
+    assert_eq!(
+        state(&newcomer, "n4"),
+        None,
+        "the others may have forgotten the dead node"
+    );
+}
+
+#[test]
+fn a_node_that_has_not_joined_starts_an_exchange_with_the_first_caller() {
+    let (mut early, mut late) = (membership("n1", 1), membership("n2", 1));
+    let asked_peers = |membership: &mut Membership<GossipCodec>| {
+        let outputs = std::iter::from_fn(|| membership.poll_output());
+        let peer = |output| match output {
+            Output::Exchange(Target::Peer(peer), _) => Some(peer),
+            _ => None,
+        };
+        outputs.filter_map(peer).collect::<Vec<_>>()
+    };
+    exchange(&mut late, &mut early);
+    assert_eq!(asked_peers(&mut early), ["n2:7101".into()]);
+    exchange(&mut early, &mut late);
+    exchange(&mut late, &mut early);
+    assert!(asked_peers(&mut early).is_empty(), "the node has joined");
+}
+
+#[test]
+fn a_node_learns_of_the_death_of_a_known_member() {
+    let mut membership = membership("n1", 1);
+    hear(&mut membership, "n2", vec![Record::alive(node("n3", 1))]);
+    hear(&mut membership, "n2", vec![Record::down(node("n3", 1))]);
+    assert_eq!(state(&membership, "n3"), Some(MemberState::Down));
+}
+
+#[test]
+fn dead_members_do_not_change_the_digest() {
+    let (mut one, mut other) = (membership("n1", 1), membership("n2", 1));
+    hear(&mut one, "n3", vec![Record::down(node("n4", 1))]);
+    exchange(&mut one, &mut other);
+    exchange(&mut other, &mut one);
+    assert_eq!(one.digest(), other.digest());
+}
+
+#[test]
+fn a_node_that_others_declare_dead_returns_with_a_new_revision() {
+    let mut membership = membership("n1", 7);
+    hear(&mut membership, "n2", Vec::new());
+    hear(&mut membership, "n2", vec![Record::down(node("n1", 7))]);
+    let identity = membership.identity();
+    assert_eq!((identity.generation, identity.revision), (Generation(7), 1));
+}
+
+#[test]
+fn a_node_that_has_left_does_not_report_itself_as_alive() {
+    let (mut leaving, mut other) = (membership("n1", 1), membership("n2", 1));
+    leaving.handle(NOW, Input::Leave);
+    exchange(&mut other, &mut leaving);
+    assert_ne!(state(&other, "n1"), Some(MemberState::Alive));
+    assert_eq!(leaving.next_deadline(), None);
+}
+
+#[test]
+fn a_member_learns_that_another_one_has_left_although_its_packets_are_lost() {
+    let (mut leaving, mut other) = (membership("n1", 1), membership("n2", 1));
+    exchange(&mut leaving, &mut other);
+    exchange(&mut other, &mut leaving);
+    let draining = || Input::Drain {
+        is_leaving: true,
+        restarts: false,
+    };
+    leaving.handle(NOW, draining());
+    other.handle(NOW, draining());
+    while leaving.poll_output().is_some() {}
+    leaving.handle(NOW, Input::Leave);
+    while let Some(output) = leaving.poll_output() {
+        if let Output::Exchange(Target::Peer(_), asked) = output {
+            other.exchange_asked(NOW, asked);
+        }
+    }
+    let view = other.view();
+    let gone = view.member(&NodeId::new("n1").unwrap()).unwrap();
+    assert_eq!((gone.state, gone.draining), (MemberState::Down, true));
+}
+
+#[test]
+fn an_exchange_does_not_revive_a_denied_suspicion() {
+    let (mut suspect, mut other) = (membership("n1", 1), membership("n2", 1));
+    exchange(&mut suspect, &mut other);
+    hear(
+        &mut suspect,
+        "n2",
+        vec![Record::new(node("n1", 1), 0, State::Suspect)],
+    );
+    let mut newcomer = membership("n3", 1);
+    exchange(&mut newcomer, &mut suspect);
+    hear(
+        &mut newcomer,
+        "n2",
+        vec![Record::new(node("n1", 1), 0, State::Suspect)],
+    );
+    assert_eq!(state(&newcomer, "n1"), Some(MemberState::Alive));
+}
+
+#[test]
+fn a_suspect_is_told_until_it_denies_the_suspicion() {
+    let (mut suspect, mut other) = (membership("n1", 1), membership("n2", 1));
+    exchange(&mut suspect, &mut other);
+    exchange(&mut other, &mut suspect);
+    let rumour = Record::new(node("n1", 1), 0, State::Suspect);
+    hear(&mut other, "n3", vec![rumour]);
+    assert_eq!(state(&other, "n1"), Some(MemberState::Suspect));
+    // Drop all gossip about the suspect.
+    let _ = std::iter::from_fn(|| other.poll_output()).count();
+    other.on_timeout(NOW);
+    let question = std::iter::from_fn(|| other.poll_output()).find_map(|output| match output {
+        Output::Exchange(Target::Peer(peer), exchange) if &*peer == "n1:7101" => Some(exchange),
+        _ => None,
+    });
+    let answer = suspect.exchange_asked(NOW, question.unwrap());
+    other.handle(NOW, Input::ExchangeAnswered(answer));
+    assert_eq!(state(&other, "n1"), Some(MemberState::Alive));
+}
+
+#[test]
+fn a_restarted_node_takes_a_higher_generation_than_its_previous_process() {
+    let same_address = Record::alive(node("n1", 9));
+    let elsewhere = node("n1", 9).revised(|parts| parts.peer = "other:7101".into());
+    for (accepted, former) in [
+        (true, same_address),
+        (true, Record::down(elsewhere.clone())),
+        (false, Record::alive(elsewhere)),
+    ] {
+        let mut membership = membership("n1", 5);
+        if accepted {
+            hear(&mut membership, "n2", Vec::new());
+        }
+        hear(&mut membership, "n2", vec![former]);
+        assert_eq!(membership.identity().generation, Generation(10));
+        assert_eq!(replaced_by(&mut membership), None);
+    }
+}
+
+#[test]
+fn a_later_process_with_the_same_name_ends_this_one_silently() {
+    let mut membership = membership("n1", 5);
+    hear(&mut membership, "n2", Vec::new());
+    let rival = node("n1", 9).revised(|parts| parts.peer = "other:7101".into());
+    hear_from(&mut membership, rival, Vec::new());
+    assert_eq!(replaced_by(&mut membership), Some(Generation(9)));
+    let mut rest = std::iter::from_fn(|| membership.poll_output());
+    assert!(rest.all(|output| matches!(output, Output::ViewChanged(_))));
+    assert_eq!(membership.next_deadline(), None);
+}
+
+#[test]
+fn the_last_generation_cannot_be_exceeded() {
+    let mut membership = membership("n1", 5);
+    hear(&mut membership, "n2", Vec::new());
+    let last = Generation::END - 1;
+    hear(
+        &mut membership,
+        "n2",
+        vec![Record::alive(node("n1", last - 1))],
+    );
+    assert_eq!(membership.identity().generation, Generation(last));
+    hear(&mut membership, "n2", vec![Record::alive(node("n1", last))]);
+    assert_eq!(
+        replaced_by(&mut membership),
+        None,
+        "the record is the node's own"
+    );
+
+    let mut membership = self::membership("n1", 5);
+    hear_from(&mut membership, node("n1", last), Vec::new());
+    assert_eq!(replaced_by(&mut membership), Some(Generation(last)));
+    let answer = membership.exchange_asked(
+        NOW,
+        Exchange {
+            opinion: Opinion::default(),
+            from: Record::alive(node("n2", 1)),
+            digest: 0,
+            members: Vec::new(),
+        },
+    );
+    let wire = crate::protocol::wire::proto::MemberList::from(answer);
+    assert!(
+        Exchange::try_from(wire).is_ok(),
+        "other nodes can decode the answer"
+    );
+}
+
+#[test]
+fn one_packet_reveals_another_process_with_the_same_name() {
+    let mut membership = membership("n1", 5);
+    hear(&mut membership, "n2", Vec::new());
+    let rival = node("n1", 9).revised(|parts| parts.peer = "other:7101".into());
+    let header = foca::Header {
+        src: rival,
+        src_incarnation: 0,
+        dst: membership.identity().clone(),
+        message: foca::Message::Announce,
+    };
+    let mut packet = Vec::new();
+    foca::Codec::encode_header(&mut GossipCodec, &header, &mut packet).unwrap();
+    membership.handle(NOW, Input::Packet(packet.into()));
+    assert_eq!(replaced_by(&mut membership), Some(Generation(9)));
+}
+
+#[test]
+fn an_earlier_process_with_the_same_name_is_ignored() {
+    let mut membership = membership("n1", 5);
+    hear(&mut membership, "n2", Vec::new());
+    let earlier = node("n1", 3).revised(|parts| parts.peer = "other:7101".into());
+    hear(&mut membership, "n2", vec![Record::alive(earlier)]);
+    assert_eq!(replaced_by(&mut membership), None);
+    assert_eq!(*membership.identity(), node("n1", 5));
+}
+
+/// Encodes a gossip packet with these members.
+fn packet(from: Identity, to: &Membership<GossipCodec>, members: &[Record]) -> Bytes {
+    let header = foca::Header {
+        src: from,
+        src_incarnation: 0,
+        dst: to.identity().clone(),
+        message: foca::Message::Gossip,
+    };
+    let mut packet = Vec::new();
+    foca::Codec::encode_header(&mut GossipCodec, &header, &mut packet).unwrap();
+    if !members.is_empty() {
+        let count = u16::try_from(members.len()).unwrap();
+        packet.extend_from_slice(&count.to_be_bytes());
+    }
+    for member in members {
+        foca::Codec::encode_member(&mut GossipCodec, member, &mut packet).unwrap();
+    }
+    packet.into()
+}
+
+#[test]
+fn invalid_records_are_refused() {
+    let elsewhere = |id: &str| node(id, 1).revised(|parts| parts.peer = "192.168.0.1:1".into());
+    let networks = || vec!["10.0.0.0/8".parse().unwrap()];
+    let told = vec![
+        Record::alive(elsewhere("n3")),
+        Record::alive(node("n4", 1)),
+        Record::alive(node("n5", u64::MAX >> 11)),
+    ];
+    let mut by_exchange = membership("n1", 1).with_networks(networks());
+    by_exchange.set_wall_clock(1_732_350_000_123);
+    hear(&mut by_exchange, "n2", told.clone());
+    let mut by_packet = membership("n1", 1).with_networks(networks());
+    by_packet.set_wall_clock(1_732_350_000_123);
+    let gossip = packet(node("n2", 1), &by_packet, &told);
+    by_packet.handle(NOW, Input::Packet(gossip));
+    for membership in [&mut by_exchange, &mut by_packet] {
+        assert_eq!(state(membership, "n2"), Some(MemberState::Alive));
+        assert_eq!(state(membership, "n4"), Some(MemberState::Alive));
+        assert_eq!(
+            state(membership, "n3"),
+            None,
+            "n3 is not in the networks of the cluster"
+        );
+        assert_eq!(
+            state(membership, "n5"),
+            None,
+            "the generation of n5 is in the future"
+        );
+        let refused = membership.take_refused().unwrap();
+        assert_eq!((refused.count, refused.node.as_str()), (2, "n5"));
+        assert!(refused.reason.contains("a day ahead"), "{refused:?}");
+        assert_eq!(membership.take_refused(), None);
+    }
+}
+
+#[test]
+fn senders_with_invalid_records_are_ignored() {
+    let stranger = node("n2", 1).revised(|parts| parts.url = "http://n2".into());
+    let mut membership = membership("n1", 1);
+    let members = [Record::alive(node("n3", 1))];
+    let gossip = packet(stranger.clone(), &membership, &members);
+    membership.handle(NOW, Input::Packet(gossip));
+    let exchange = Exchange {
+        opinion: Opinion::default(),
+        from: Record::alive(stranger.clone()),
+        digest: 0,
+        members: members.to_vec(),
+    };
+    membership.exchange_asked(NOW, exchange);
+    hear_from(&mut membership, stranger, members.to_vec());
+    assert_eq!(membership.view().members.len(), 1);
+    assert!(!membership.view().accepted);
+    assert_eq!(
+        membership.take_refused().map(|refused| refused.count),
+        Some(3)
+    );
+}
+
+#[test]
+fn an_impossible_generation_of_the_own_name_is_ignored() {
+    let mut membership = membership("n1", 5);
+    membership.set_wall_clock(1_732_350_000_123);
+    hear(&mut membership, "n2", Vec::new());
+    let absurd = Record::alive(node("n1", (1 << 53) - 1));
+    hear(&mut membership, "n2", vec![absurd]);
+    assert_eq!(*membership.identity(), node("n1", 5));
+    assert_eq!(replaced_by(&mut membership), None);
+}
+
+#[test]
+fn a_later_process_with_the_same_name_must_confirm_itself() {
+    let mut membership = membership("n1", 5);
+    hear(&mut membership, "n2", Vec::new());
+    let twin = node("n1", 9).revised(|parts| parts.peer = "other:7101".into());
+    let rumour = || vec![Record::alive(twin.clone())];
+    hear(&mut membership, "n2", rumour());
+    hear(&mut membership, "n2", rumour());
+    let outputs: Vec<Output> = std::iter::from_fn(|| membership.poll_output()).collect();
+    let asked = outputs.iter().filter(|output| {
+        let target = Target::Peer(Arc::clone(&twin.peer));
+        matches!(output, Output::Exchange(asked, _) if *asked == target)
+    });
+    assert_eq!(
+        asked.count(),
+        1,
+        "one exchange with the other process: {outputs:?}"
+    );
+    assert!(
+        !outputs
+            .iter()
+            .any(|output| matches!(output, Output::Replaced { .. }))
+    );
+    hear_from(&mut membership, twin, Vec::new());
+    assert_eq!(replaced_by(&mut membership), Some(Generation(9)));
+}
+
+#[test]
+fn a_renewed_identity_replaces_the_old_one_of_the_same_process() {
+    let before = node("n1", 7);
+    let after = before.renew().unwrap();
+    assert_eq!(after.generation, before.generation);
+    assert!(after.win_addr_conflict(&before));
+    assert!(!before.win_addr_conflict(&after));
+    assert!(!after.supersedes(&before), "both are the same process");
+}
+
+#[test]
+fn two_identities_with_the_same_name_have_one_winner() {
+    let elsewhere = node("n1", 7).revised(|parts| parts.peer = "other:7101".into());
+    let all = [
+        node("n1", 7),
+        node("n1", 7).revised(|_| {}).revised(|_| {}),
+        node("n1", 8),
+        elsewhere.clone(),
+        elsewhere.revised(|_| {}),
+    ];
+    for (at, one) in all.iter().enumerate() {
+        for other in &all[at + 1..] {
+            let wins = [one.win_addr_conflict(other), other.win_addr_conflict(one)];
+            assert_ne!(wins[0], wins[1], "{one:?} {other:?}");
+        }
+    }
+}
+
+const MS: Duration = Duration::from_millis(1);
+
+fn after(runtime: &mut FocaRuntime, after: Duration, timer: Timer<Identity>) {
+    let mut runtime = runtime;
+    Runtime::submit_after(&mut runtime, timer, after);
+}
+
+fn due(runtime: &mut FocaRuntime, now: Duration) -> Vec<Timer<Identity>> {
+    runtime.set_now(now);
+    std::iter::from_fn(|| runtime.due_timer()).collect()
+}
+
+#[test]
+fn timers_fire_when_they_are_due_and_the_earliest_first() {
+    let mut runtime = FocaRuntime::default();
+    after(&mut runtime, 30 * MS, Timer::PeriodicGossip(1));
+    after(&mut runtime, 10 * MS, Timer::PeriodicGossip(2));
+    after(&mut runtime, 20 * MS, Timer::PeriodicGossip(3));
+    assert_eq!(runtime.next_timer(), Some(10 * MS));
+    assert_eq!(due(&mut runtime, 9 * MS), []);
+    let both = [Timer::PeriodicGossip(2), Timer::PeriodicGossip(3)];
+    assert_eq!(due(&mut runtime, 29 * MS), both);
+    assert_eq!(runtime.next_timer(), Some(30 * MS));
+}
+
+#[test]
+fn an_indirect_probe_comes_before_the_next_probe_at_the_same_time() {
+    let mut runtime = FocaRuntime::default();
+    let probed_id = node("n1", 1);
+    let indirect = Timer::SendIndirectProbe {
+        probed_id,
+        token: 0,
+    };
+    after(&mut runtime, MS, Timer::ProbeRandomMember(0));
+    after(&mut runtime, MS, indirect.clone());
+    let both = [indirect, Timer::ProbeRandomMember(0)];
+    assert_eq!(due(&mut runtime, MS), both);
+}
+
+#[test]
+fn after_a_long_pause_all_timers_are_postponed_by_its_length() {
+    let mut runtime = FocaRuntime::default();
+    after(&mut runtime, 100 * MS, Timer::PeriodicGossip(1));
+    after(&mut runtime, 300 * MS, Timer::PeriodicGossip(2));
+    runtime.set_now(1100 * MS);
+    runtime.postpone_late_timers();
+    assert_eq!(due(&mut runtime, 1100 * MS), [Timer::PeriodicGossip(1)]);
+    assert_eq!(runtime.next_timer(), Some(1300 * MS));
+}
+
+#[test]
+fn after_a_short_delay_timers_keep_their_times() {
+    let mut runtime = FocaRuntime::default();
+    after(&mut runtime, 100 * MS, Timer::PeriodicGossip(1));
+    after(&mut runtime, 300 * MS, Timer::PeriodicGossip(2));
+    runtime.set_now(200 * MS);
+    runtime.postpone_late_timers();
+    assert_eq!(due(&mut runtime, 300 * MS).len(), 2);
+}
+
+#[test]
+fn the_clock_never_goes_backwards() {
+    let mut runtime = FocaRuntime::default();
+    runtime.set_now(5 * MS);
+    runtime.set_now(3 * MS);
+    after(&mut runtime, MS, Timer::PeriodicGossip(1));
+    assert_eq!(runtime.next_timer(), Some(6 * MS));
+}
+
+// Checks of records.
+
+const CLOCK: u64 = 1_732_350_000_123;
+
+fn record_filter() -> RecordFilter {
+    RecordFilter {
+        networks: vec!["10.0.0.0/8".parse().unwrap(), "fd00::/8".parse().unwrap()],
+        unix_ms: Some(CLOCK),
+        ..RecordFilter::new(node("me", CLOCK))
+    }
+}
+
+/// Checks a valid record after a change.
+fn check(change: impl FnOnce(&mut Member)) -> Result<(), InvalidRecord> {
+    record_filter().check(&node("n1", CLOCK).revised(change))
+}
+
+#[test]
+fn valid_records_are_accepted() {
+    assert_eq!(check(|_| {}), Ok(()));
+    for peer in [
+        "10.1.2.3:7101",
+        "[fd00::1]:7101",
+        "[::ffff:10.0.0.1]:1",
+        "n1.svc:7101",
+    ] {
+        assert_eq!(check(|member| member.peer = peer.into()), Ok(()), "{peer}");
+    }
+    assert_eq!(
+        check(|member| member.url = "wss://n1.example/ring".into()),
+        Ok(())
+    );
+}
+
+#[test]
+fn a_generation_may_be_a_day_ahead() {
+    let of = |generation| check(|member| member.generation = Generation(generation));
+    assert_eq!(of(1), Ok(()));
+    assert_eq!(of(CLOCK + DAY_MS), Ok(()));
+    assert!(
+        of(CLOCK + DAY_MS + 1)
+            .unwrap_err()
+            .to_string()
+            .contains("ahead")
+    );
+    assert!(of(0).unwrap_err().to_string().contains("1 to 2^53"));
+    assert!(of(1 << 53).unwrap_err().to_string().contains("1 to 2^53"));
+    let without_a_clock = RecordFilter::new(node("me", 1));
+    assert_eq!(without_a_clock.check(&node("n1", (1 << 53) - 1)), Ok(()));
+}
+
+#[test]
+fn a_clock_that_is_set_back_is_ignored() {
+    let mut record_filter = record_filter();
+    record_filter.set_clock(CLOCK - 10 * DAY_MS);
+    assert_eq!(record_filter.check(&node("n1", CLOCK)), Ok(()));
+    record_filter.set_clock(CLOCK + DAY_MS);
+    assert_eq!(record_filter.check(&node("n1", CLOCK + 2 * DAY_MS)), Ok(()));
+}
+
+#[test]
+fn clocks_may_differ_by_a_day() {
+    let [n1, n2] = ["n1", "n2"].map(|id| NodeId::new(id).unwrap());
+    let differ = |caller_ms| clocks_differ(&n1, caller_ms, &n2, CLOCK);
+    assert_eq!(differ(CLOCK - DAY_MS), None);
+    assert_eq!(differ(CLOCK + DAY_MS), None);
+    let behind = differ(CLOCK - DAY_MS - 1).unwrap();
+    assert!(behind.contains("n1 is more than a day behind that of n2"));
+    let ahead = differ(CLOCK + DAY_MS + 1).unwrap();
+    assert!(ahead.contains("ahead of that of n2"), "{ahead}");
+}
+
+#[test]
+fn addresses_must_be_valid_and_in_the_peer_networks() {
+    for (peer, reason) in [
+        ("", "peer address is invalid"),
+        ("n1", "peer address is invalid"),
+        ("n1:0", "peer address is invalid"),
+        ("0.0.0.0:7101", "peer address is invalid"),
+        ("http://n1:7101", "peer address is invalid"),
+        ("n1/x:1", "peer address is invalid"),
+        ("u@n1:1", "peer address is invalid"),
+        ("192.168.0.1:7101", "--peer-networks"),
+        ("[fe80::1]:7101", "--peer-networks"),
+        ("[::ffff:11.0.0.1]:7101", "--peer-networks"),
+    ] {
+        let refused = check(|member| member.peer = peer.into())
+            .unwrap_err()
+            .to_string();
+        assert!(refused.contains(reason), "{peer}: {refused}");
+    }
+    for url in [
+        "",
+        "http://n1:7001",
+        "ws://",
+        "ws://n1/?x",
+        "ws://u@n1",
+        "ws://n1\r\nx",
+    ] {
+        let refused = check(|member| member.url = url.into())
+            .unwrap_err()
+            .to_string();
+        assert!(refused.contains("URL is invalid"), "{url}: {refused}");
+    }
+    let anywhere = RecordFilter::new(node("me", 1));
+    let node = node("n1", 1).revised(|member| member.peer = "192.168.0.1:1".into());
+    assert_eq!(anywhere.check(&node), Ok(()));
+}
+
+#[test]
+fn a_young_node_exchanges_often_only_while_it_misses_a_seed_or_its_members_change() {
+    let pause = |membership: &mut Membership<GossipCodec>| {
+        membership.exchange();
+        membership.exchange_at.saturating_sub(NOW)
+    };
+    let eager = EAGER_INTERVAL.mul_f64(1.2);
+    let mut membership = membership("a", 1);
+    hear(&mut membership, "b", Vec::new());
+    assert!(pause(&mut membership) <= eager);
+    assert!(pause(&mut membership) <= eager, "the seed is missing");
+    hear(&mut membership, "seed", Vec::new());
+    assert!(pause(&mut membership) <= eager, "the members have changed");
+    assert!(pause(&mut membership) > eager);
+}

@@ -1,0 +1,501 @@
+//! Carries out steps at the owners of rooms and users.
+
+use super::repair::Task;
+use super::reservations::Reservations;
+use crate::base::error::Outcome;
+use crate::base::id::{RoomName, UserId};
+use crate::chat::{Grant, IndexChange, Rights};
+use crate::cluster::ring::PartitionId;
+use crate::messaging::subsystem::{Context, Effects, Response};
+use crate::protocol::client::StoredMessage;
+use crate::protocol::client::conversation::{
+    ENTRIES_MAX, LIST_BYTES, Member, MemberPage, MembersQuery, Recency,
+};
+use crate::protocol::link::conversations::{IndexWrite, RoomSummary, Step, StepAnswer, StepResult};
+use crate::protocol::link::{Announcement, Answer};
+use crate::replication::{Conversation, MemberUpdate, PartitionSet, ReadError};
+
+/// The owner's part in conversations, for the rooms and users of one shard.
+#[derive(Debug)]
+pub(crate) struct Owner<C> {
+    reservations: Reservations,
+    effects: Effects<Effect<C>>,
+}
+
+/// What an owner wants from others.
+#[derive(Debug)]
+pub(crate) enum Effect<C> {
+    Answer(C, Response),
+    /// Give this to [`Conversations::propagate`](super::Conversations::propagate).
+    Propagate(Propagation<C>),
+    /// Tell the sessions of a user of a committed change of its index, and then answer `Done`.
+    Announce(Announcement, C),
+}
+
+/// Steps that wait for the replicas of their partition.
+#[derive(Debug)]
+pub(crate) enum Awaited<C> {
+    Step(Written, C),
+    Indexes(Vec<(IndexWrite, C)>),
+}
+
+/// What a step has done, and what follows when that is committed.
+#[derive(Debug)]
+pub(crate) enum Written {
+    /// Nothing. No commit stands behind such a result, so the replicas have to confirm that this node is still the owner.
+    Nothing(StepResult),
+    Members(RoomName, Vec<IndexChange>),
+    /// The mark that erases a room with so many messages.
+    RoomErased(RoomName, u64),
+    /// The mark "all rooms" in an index, which covers these memberships.
+    IndexErased(Vec<IndexChange>),
+    ReadPosition,
+}
+
+/// Committed changes that other owners need, and the step that waits for that.
+#[derive(Debug)]
+pub(crate) struct Propagation<C> {
+    pub(super) changes: Changes,
+    pub(super) reply_to: C,
+    pub(super) result: StepResult,
+    /// The result is unknown unless all owners have answered. Otherwise it waits for them only briefly.
+    pub(super) needs_all: bool,
+}
+
+/// Changes of members, each with the step that carries it to another owner.
+#[derive(Debug)]
+pub(super) struct Changes {
+    pub task: Task,
+    pub all: Vec<IndexChange>,
+    pub steps: Vec<Step>,
+}
+
+impl Changes {
+    /// Returns the steps that bring committed changes in the rooms of `streams` to the indexes of their users.
+    pub fn for_indexes<W>(
+        ctx: &Context<'_>,
+        streams: &PartitionSet<W>,
+        all: Vec<IndexChange>,
+    ) -> Self {
+        let mut steps = Vec::with_capacity(all.len());
+        for of_room in all.chunk_by(|one, next| one.room == next.room) {
+            let conversation = streams.live_conversation(ctx, &of_room[0].room);
+            steps.extend(of_room.iter().map(|change| {
+                let member = conversation
+                    .as_ref()
+                    .and_then(|room| room.member(&change.user));
+                // If the membership has changed again, sessions must not take more from this write than the least.
+                let member = member.filter(|member| member.version == change.version);
+                let rights = member.map_or(Rights::Read, |member| member.rights);
+                Step::Index(IndexWrite {
+                    user: change.user.clone(),
+                    room: change.room.clone(),
+                    rights: change.is_member.then_some(rights),
+                    version: change.version,
+                })
+            }));
+        }
+        let task = Task::Index;
+        Self { task, all, steps }
+    }
+
+    /// Returns the steps that remove erased users from their rooms.
+    pub fn for_rooms(all: Vec<IndexChange>) -> Self {
+        let expel = |covered: &IndexChange| Step::Expel {
+            room: covered.room.clone(),
+            user: covered.user.clone(),
+            through: covered.version,
+        };
+        let (task, steps) = (Task::Expel, all.iter().map(expel).collect());
+        Self { task, all, steps }
+    }
+}
+
+impl<C> Default for Owner<C> {
+    fn default() -> Self {
+        Self {
+            reservations: Reservations::default(),
+            effects: Effects::default(),
+        }
+    }
+}
+
+impl<C> Owner<C> {
+    pub fn next_effect(&mut self) -> Option<Effect<C>> {
+        self.effects.pop()
+    }
+
+    /// Frees the reserved places whose calls are over.
+    pub fn tick(&mut self, ctx: &Context<'_>) {
+        self.reservations.expire(ctx.now);
+    }
+
+    /// Carries out a step, unless it takes a new version and the wall clock is past `not_after_ms`. `waiter` turns what waits
+    /// for the replicas into a waiter of `streams`.
+    pub fn take_step<W>(
+        &mut self,
+        ctx: &Context<'_>,
+        streams: &mut PartitionSet<W>,
+        (step, not_after_ms): (Step, u64),
+        reply_to: C,
+        waiter: impl Fn(Awaited<C>) -> W,
+    ) {
+        let (stream, needs_no_copy) = (step.stream(), matches!(step, Step::Release { .. }));
+        let mut reply_to = Some(reply_to);
+        let mut wait = |written| {
+            waiter(Awaited::Step(
+                written,
+                reply_to.take().expect("a step waits once"),
+            ))
+        };
+        // The version would come from this same reading of the clock.
+        let result = if step.takes_new_version() && ctx.unix_ms() > not_after_ms {
+            ctx.counters.member_steps_late.add();
+            Err(Outcome::Busy)
+        } else {
+            self.begin(ctx, streams, step, &mut wait)
+        };
+        match result.transpose() {
+            None => {}
+            Some(result @ (Ok(_) | Err(Outcome::TooMany))) if !needs_no_copy => {
+                streams.confirm(ctx, &stream, wait(Written::Nothing(result)));
+            }
+            Some(result) => {
+                (self.effects).extend(reply_to.map(|to| Effect::Answer(to, response(result))));
+            }
+        }
+    }
+
+    /// Begins a step. Returns its answer, or `None` if it has written something, and has called `wait`.
+    #[expect(clippy::too_many_lines, reason = "one arm for each kind of step")]
+    fn begin<W>(
+        &mut self,
+        ctx: &Context<'_>,
+        streams: &mut PartitionSet<W>,
+        step: Step,
+        wait: impl FnOnce(Written) -> W,
+    ) -> Result<Option<StepAnswer>, Outcome> {
+        match step {
+            Step::Update {
+                room,
+                update,
+                above,
+            } => {
+                let options = update.options();
+                let update = MemberUpdate {
+                    add: update.added().to_vec(),
+                    grant: Grant {
+                        rights: options.rights,
+                        hides_history: options.history.map(|shows| !shows),
+                        data: options.data.clone(),
+                    },
+                    remove: update.removed().to_vec(),
+                    above,
+                    only_up_to: None,
+                };
+                let waiter = |changes| wait(Written::Members(room.clone(), changes));
+                streams
+                    .change_members(ctx, &room, &update, waiter)
+                    .map(|()| None)
+            }
+            Step::Expel {
+                room,
+                user,
+                through,
+            } => {
+                let update = MemberUpdate {
+                    remove: vec![user],
+                    only_up_to: Some(through),
+                    ..MemberUpdate::default()
+                };
+                let waiter = |changes| wait(Written::Members(room.clone(), changes));
+                streams
+                    .change_members(ctx, &room, &update, waiter)
+                    .map(|()| None)
+            }
+            Step::EraseRoom { room, id } => {
+                let waiter = |messages, _| wait(Written::RoomErased(room.clone(), messages));
+                streams.erase_room(ctx, &room, id, waiter).map(|()| None)
+            }
+            Step::EraseUser { user, id } => {
+                let waiter = |covered| wait(Written::IndexErased(covered));
+                streams.erase_index(ctx, &user, id, waiter).map(|()| None)
+            }
+            Step::Read {
+                room,
+                user,
+                position: Some(position),
+            } => {
+                match streams
+                    .mark_read(ctx, &room, &user, position, |_| wait(Written::ReadPosition))
+                {
+                    Ok(()) => Ok(None),
+                    Err(ReadError::NotMember) => Ok(Some(StepAnswer::NotMember)),
+                    Err(ReadError::UnknownPosition) => Ok(Some(StepAnswer::UnknownPosition)),
+                    Err(ReadError::Refused(outcome)) => Err(outcome),
+                }
+            }
+            Step::Read {
+                room,
+                user,
+                position: None,
+            } => {
+                let member = streams.conversation(ctx, &room)?.member(&user);
+                Ok(Some(member.map_or(StepAnswer::NotMember, |_| {
+                    StepAnswer::UnknownPosition
+                })))
+            }
+            Step::Members { room, asker, query } => {
+                let conversation = streams.conversation(ctx, &room)?;
+                if asker.is_some_and(|asker| conversation.member(&asker).is_none()) {
+                    return Ok(Some(StepAnswer::NotMember));
+                }
+                Ok(Some(StepAnswer::Members(page_of(&conversation, &query))))
+            }
+            Step::Summary {
+                room,
+                user,
+                wants_last,
+                wants_data,
+            } => {
+                let summary = summary_of(
+                    &streams.conversation(ctx, &room)?,
+                    &user,
+                    wants_last,
+                    wants_data,
+                );
+                let answer = summary.map(|summary| StepAnswer::Summary(Box::new(summary)));
+                Ok(Some(answer.unwrap_or(StepAnswer::NotMember)))
+            }
+            Step::Data(room) => {
+                let conversation = streams.conversation(ctx, &room)?;
+                let data = (conversation.count() > 0).then(|| conversation.data());
+                Ok(Some(data.map_or(StepAnswer::NotMember, StepAnswer::Data)))
+            }
+            Step::Rooms(user) => {
+                let rooms = streams.user_index(ctx, &user)?.rooms();
+                Ok(Some(StepAnswer::Rooms(
+                    rooms.map(|(room, _)| room.clone()).collect(),
+                )))
+            }
+            Step::Reserve { user, room } => self.reserve(ctx, streams, &user, room).map(Some),
+            Step::Release { user, room } => {
+                self.reservations.release(&user, &room);
+                Ok(Some(StepAnswer::Done))
+            }
+            Step::Index(_) => unreachable!("`write_indexes` takes these"),
+        }
+    }
+
+    fn reserve<W>(
+        &mut self,
+        ctx: &Context<'_>,
+        streams: &PartitionSet<W>,
+        user: &UserId,
+        room: RoomName,
+    ) -> StepResult {
+        let index = streams.user_index(ctx, user)?;
+        let version = index.version(&room);
+        if !index.has(&room) {
+            if index.count() + self.reservations.others(user, &room)
+                >= ctx.settings.room.per_user_max
+            {
+                return Err(Outcome::TooMany);
+            }
+            if !index.has_space_for(&room) {
+                return Err(Outcome::NodeFull);
+            }
+            self.reservations.hold(user, room, ctx.deadline());
+        }
+        Ok(StepAnswer::Version(version))
+    }
+
+    /// Writes the indexes of users in one partition. Each write is answered when the user's sessions know. `waiter` is as in
+    /// [`Self::take_step`].
+    pub fn write_indexes<W>(
+        &mut self,
+        ctx: &Context<'_>,
+        streams: &mut PartitionSet<W>,
+        (partition, mut writes): (PartitionId, Vec<(IndexWrite, C)>),
+        waiter: impl FnOnce(Awaited<C>) -> W,
+    ) {
+        let changes = writes.iter().map(|(write, _)| IndexChange {
+            room: write.room.clone(),
+            user: write.user.clone(),
+            version: write.version,
+            is_member: write.rights.is_some(),
+        });
+        let changes: Vec<_> = changes.collect();
+        let wait = || waiter(Awaited::Indexes(std::mem::take(&mut writes)));
+        match streams.write_index(ctx, partition, &changes, wait) {
+            Ok(()) => {
+                for added in changes.iter().filter(|change| change.is_member) {
+                    self.reservations.end(&added.user, &added.room);
+                }
+            }
+            Err(outcome) => self.fail(writes, outcome),
+        }
+    }
+
+    /// Goes on with steps whose operations are committed, or have failed.
+    pub fn resume<W>(
+        &mut self,
+        ctx: &Context<'_>,
+        streams: &PartitionSet<W>,
+        awaited: Awaited<C>,
+        committed: &Response,
+    ) {
+        let is_done = committed.outcome == Outcome::Done;
+        let (written, reply_to) = match awaited {
+            Awaited::Indexes(writes) if is_done => return self.announce(ctx, streams, writes),
+            Awaited::Indexes(writes) => return self.fail(writes, Outcome::Unknown),
+            Awaited::Step(written, reply_to) => (written, reply_to),
+        };
+        let (changes, result, needs_all) = match (written, &committed.answer) {
+            (Written::Nothing(result), _) => {
+                return self.answer(
+                    reply_to,
+                    if is_done {
+                        result
+                    } else {
+                        Err(committed.outcome)
+                    },
+                );
+            }
+            (Written::ReadPosition, &Answer::Appended { copies, .. }) if is_done => {
+                return self.answer(reply_to, Ok(StepAnswer::Count(copies.into())));
+            }
+            (Written::Members(room, changes), _) if is_done => {
+                let count = streams
+                    .live_conversation(ctx, &room)
+                    .map(|room| room.count() as u64);
+                let result = count.map(StepAnswer::Count).ok_or(Outcome::Unknown);
+                (Changes::for_indexes(ctx, streams, changes), result, true)
+            }
+            // The memberships have ended with the mark, so the result does not depend on the indexes. It waits briefly for those
+            // of a small room, and the repair does the rest.
+            (Written::RoomErased(room, messages), _) if is_done => {
+                let first = streams.pending_changes().take(ENTRIES_MAX as usize);
+                let changes = first.filter(|change| change.room == room).collect();
+                (
+                    Changes::for_indexes(ctx, streams, changes),
+                    Ok(StepAnswer::Count(messages)),
+                    false,
+                )
+            }
+            (Written::IndexErased(covered), _) if is_done => {
+                (Changes::for_rooms(covered), Ok(StepAnswer::Done), true)
+            }
+            _ => return self.answer(reply_to, Err(Outcome::Unknown)),
+        };
+        self.effects.push(Effect::Propagate(Propagation {
+            changes,
+            reply_to,
+            result,
+            needs_all,
+        }));
+    }
+
+    /// Tells the sessions of users what their indexes have now, which may be later than these committed writes.
+    fn announce<W>(
+        &mut self,
+        ctx: &Context<'_>,
+        streams: &PartitionSet<W>,
+        writes: Vec<(IndexWrite, C)>,
+    ) {
+        for (write, reply_to) in writes {
+            let index = streams.user_index(ctx, &write.user);
+            let (is_member, version) = match index {
+                Ok(index) => (index.has(&write.room), index.version(&write.room)),
+                Err(outcome) => {
+                    self.answer(reply_to, Err(outcome));
+                    continue;
+                }
+            };
+            // The index has no rights. Those of a later change come with its own write.
+            let rights = write.rights.filter(|_| write.version == version);
+            let announcement = Announcement {
+                user: write.user,
+                room: write.room,
+                rights: is_member.then_some(rights.unwrap_or(Rights::Read)),
+                version,
+            };
+            self.effects.push(Effect::Announce(announcement, reply_to));
+        }
+    }
+
+    fn fail(&mut self, writes: Vec<(IndexWrite, C)>, outcome: Outcome) {
+        for (_, reply_to) in writes {
+            self.answer(reply_to, Err(outcome));
+        }
+    }
+
+    fn answer(&mut self, to: C, result: StepResult) {
+        self.effects.push(Effect::Answer(to, response(result)));
+    }
+}
+
+/// Returns the response that carries the result of one step.
+pub(super) fn response(result: StepResult) -> Response {
+    Response::done(Answer::Steps(vec![result]))
+}
+
+fn page_of(conversation: &Conversation<'_>, query: &MembersQuery) -> MemberPage {
+    let mut all = conversation.members(query.after.as_ref());
+    let (mut members, mut bytes) = (Vec::new(), 0);
+    while members.len() < query.limit as usize
+        && bytes < LIST_BYTES
+        && let Some((user, member)) = all.next()
+    {
+        let data = conversation
+            .details(user)
+            .map(|details| details.data.clone())
+            .unwrap_or_default();
+        bytes += data.size();
+        members.push(Member {
+            user: user.clone(),
+            rights: member.rights,
+            read: conversation.position(member.read),
+            data,
+        });
+    }
+    MemberPage {
+        count: conversation.count() as u64,
+        members,
+        more: all.next().is_some(),
+    }
+}
+
+fn summary_of(
+    conversation: &Conversation<'_>,
+    user: &UserId,
+    wants_last: bool,
+    wants_data: bool,
+) -> Option<RoomSummary> {
+    let mut summary = conversation.summary(user)?;
+    let data_bytes = summary.data.size() + summary.prefs.data.size();
+    if !wants_data {
+        (summary.data, summary.prefs.data) = Default::default();
+    }
+    let last = summary.last.as_ref();
+    Some(RoomSummary {
+        rights: summary.rights,
+        unread: summary.unread,
+        mentions: summary.mentions,
+        data: summary.data,
+        prefs: summary.prefs,
+        data_bytes: u32::try_from(data_bytes).unwrap_or(u32::MAX),
+        read: summary.read,
+        top: summary.top,
+        since: summary.since,
+        recency: last.map(|(position, message)| Recency {
+            ts_ms: message.ts_ms,
+            version: conversation.version_at(position.offset),
+        }),
+        last_bytes: last.map_or(0, |(_, message)| {
+            u32::try_from(message.size()).unwrap_or(u32::MAX)
+        }),
+        last: (summary.last.filter(|_| wants_last))
+            .map(|(position, message)| StoredMessage { position, message }),
+    })
+}

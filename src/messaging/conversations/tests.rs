@@ -1,0 +1,148 @@
+use std::sync::mpsc;
+
+use super::*;
+use crate::base::error::{ErrorCode, Refusal};
+use crate::base::id::RoomName;
+use crate::chat::Version;
+use crate::messaging::subsystem::Caller;
+use crate::messaging::subsystem::testing::TestNode;
+use crate::protocol::client::conversation::{MemberOptions, MemberUpdate};
+
+/// A call that adds a user of each node to a room of `n2`.
+struct Addition {
+    node: TestNode,
+    conversations: Conversations<()>,
+    result: mpsc::Receiver<Result<u64, Refusal>>,
+}
+
+impl Addition {
+    fn begin() -> Self {
+        let (node, mut conversations) = (TestNode::among(&["n1", "n2"]), Conversations::default());
+        let (sender, result) = mpsc::channel();
+        let users = vec![node.user_at("n1"), node.user_at("n2")];
+        let update = MemberUpdate::new(users, Vec::new(), MemberOptions::default()).unwrap();
+        let caller = Caller::new(move |result| sender.send(result).unwrap());
+        let call = Call::UpdateMembers(node.room_at("n2"), update, caller);
+        conversations.go_on(&node.ctx(), call.begin(&node.ctx()).unwrap());
+        Self {
+            node,
+            conversations,
+            result,
+        }
+    }
+
+    /// Answers all requests, until there are none. `owner` gives the result of a step, or `None` if the request gets lost.
+    /// Returns the kinds of the steps.
+    fn answer(&mut self, owner: impl Fn(&NodeId, &Step) -> Option<StepResult>) -> Vec<String> {
+        let mut kinds = Vec::new();
+        while let Some(request) = self.next_request() {
+            let response = match &request.request {
+                Request::Steps(steps) => {
+                    let kind = |step| format!("{step:?}").split(' ').next().unwrap().to_owned();
+                    kinds.extend(steps.all.iter().map(kind));
+                    let results: Option<_> = steps
+                        .all
+                        .iter()
+                        .map(|step| owner(&request.to, step))
+                        .collect();
+                    results.map(Answer::Steps).ok_or(Outcome::Unknown).into()
+                }
+                _ => Response::done(Answer::Count(0)),
+            };
+            (self.conversations).resume(&self.node.ctx(), request.then.unwrap(), response);
+        }
+        kinds
+    }
+
+    /// Returns the next request, and lets the call advance until it has one.
+    fn next_request(&mut self) -> Option<PeerRequest<Awaited>> {
+        loop {
+            match self.conversations.next_effect()? {
+                Effect::Request(request) => return Some(request),
+                Effect::Advance(stage, results) => {
+                    let round = stage.advance(&self.node.ctx(), results)?;
+                    self.conversations.go_on(&self.node.ctx(), round);
+                }
+                other => panic!("a call has no such effect: {other:?}"),
+            }
+        }
+    }
+
+    fn wait(&mut self, time: Duration) {
+        self.node.now += time;
+        self.conversations.tick(&self.node.ctx());
+    }
+}
+
+#[expect(clippy::unnecessary_wraps, reason = "it stands for an owner")]
+fn agrees(_: &NodeId, step: &Step) -> Option<StepResult> {
+    Some(Ok(match step {
+        Step::Reserve { .. } => StepAnswer::Version(Version(7)),
+        Step::Update {
+            above: Version(7), ..
+        } => StepAnswer::Count(2),
+        _ => StepAnswer::Done,
+    }))
+}
+
+#[test]
+fn a_room_is_updated_when_each_added_user_has_a_place() {
+    let mut call = Addition::begin();
+    assert_eq!(call.answer(agrees), ["Reserve", "Reserve", "Update"]);
+    assert_eq!(call.result.try_recv(), Ok(Ok(2)));
+}
+
+#[test]
+fn if_one_user_has_no_place_the_others_give_theirs_back_and_the_room_stays_as_it_is() {
+    let mut call = Addition::begin();
+    let n2_is_full = |node: &NodeId, step: &Step| match node.as_str() {
+        "n2" => Some(Err(Outcome::TooMany)),
+        _ => agrees(node, step),
+    };
+    assert_eq!(call.answer(n2_is_full), ["Reserve", "Reserve", "Release"]);
+    assert_eq!(
+        call.result.try_recv().unwrap().unwrap_err().code,
+        ErrorCode::TooLarge
+    );
+}
+
+#[test]
+fn an_update_without_an_answer_is_repeated_only_when_it_can_no_longer_arrive() {
+    let mut call = Addition::begin();
+    call.answer(|node, step| agrees(node, step).filter(|_| !step.takes_new_version()));
+    call.wait(DELAY_MAX / 2);
+    assert_eq!(call.answer(agrees), [""; 0]);
+    call.wait(DELAY_MAX / 2);
+    assert_eq!(call.answer(agrees), ["Update"]);
+    assert_eq!(call.result.try_recv(), Ok(Ok(2)));
+}
+
+#[test]
+fn a_request_with_steps_is_answered_when_all_have_ended_or_its_sender_has_given_up() {
+    let (mut node, mut conversations) = (TestNode::among(&["n1"]), Conversations::default());
+    let erase = |name| Step::EraseRoom {
+        room: RoomName::new(name).unwrap(),
+        id: None,
+    };
+    let steps = Steps {
+        all: vec![erase("a"), erase("b")],
+        not_after_ms: 0,
+    };
+    conversations.take_steps(&node.ctx(), steps, 'r');
+    let effects: Vec<_> = std::iter::from_fn(|| conversations.next_effect()).collect();
+    let Ok([Effect::Step { .. }, Effect::Step { then, .. }]) = <[_; 2]>::try_from(effects) else {
+        panic!("each step goes to its shard");
+    };
+    conversations.resume(&node.ctx(), then, owner::response(Ok(StepAnswer::Count(3))));
+    assert!(conversations.next_effect().is_none());
+
+    node.now += 2 * node.settings.limits.request_timeout;
+    conversations.tick(&node.ctx());
+    let Some(Effect::Answer('r', response)) = conversations.next_effect() else {
+        panic!("the request has no answer");
+    };
+    assert_eq!(
+        response.answer,
+        Answer::Steps(vec![Err(Outcome::Unknown), Ok(StepAnswer::Count(3))])
+    );
+}

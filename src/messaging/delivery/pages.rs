@@ -1,0 +1,205 @@
+//! Pages of history: a client's request for one, and what an owner reads for one client.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use crate::base::error::{ErrorCode, Outcome, Refusal};
+use crate::base::id::{RoomName, StreamKey, UserId};
+use crate::chat::{
+    ArchivePage, Coverage, MessageName, PageQuery, Position, Resume, Version, Viewer,
+};
+use crate::messaging::limits::work;
+use crate::messaging::subsystem::{Caller, Context, OpenRequest, Response, SessionHandle};
+use crate::protocol::client::room::PAGE_BYTES;
+use crate::protocol::client::{Messages, PAGE_MESSAGES_MAX, Page, Reply};
+use crate::protocol::link::{Answer, ChangedData, IndexPage, MemberCheck, MemberGrant, PageReader};
+use crate::replication::PartitionSet;
+
+/// The size that a request for a page books. A page has at least one message, which may have grown
+/// to the default of `--max-open-message-bytes`.
+const LARGE_PAGE_BYTES: usize = 512 * 1024;
+/// Maximum number of rooms in a page of a user's index.
+const INDEX_PAGE_ROOMS: usize = 500;
+
+/// What a [`Question::History`](crate::protocol::link::Question::History) asks for. The fields mean the same as there.
+#[derive(Debug)]
+pub struct Wanted {
+    pub at: Option<Position>,
+    pub around: Option<MessageName>,
+    pub latest: u32,
+}
+
+/// Begins a client's request for a page of a stream. Returns the caller that passes the owner's response on to the client.
+pub fn request_of<S: SessionHandle>(
+    session: &Arc<S>,
+    id: &str,
+    (key, page): (StreamKey, Page),
+) -> Caller<Response> {
+    // After a position the owner sends a whole page, whatever the limit is.
+    let messages = page.latest().unwrap_or(PAGE_MESSAGES_MAX);
+    let request = OpenRequest::begin(
+        session,
+        id,
+        work::of_stored(messages as usize, LARGE_PAGE_BYTES),
+    );
+    Caller::new(move |Response { outcome, answer }| {
+        let Some(page) = answer.page(&page) else {
+            return match (answer, key) {
+                (Answer::Membership(check), StreamKey::Room(room)) => match *check {
+                    MemberCheck::Removed => request.fail(no_member(&room)),
+                    _ => request.unanswered("the membership has just changed"),
+                },
+                _ if outcome == Outcome::NotFound => request.fail(ErrorCode::NotFound.into()),
+                _ if outcome == Outcome::Done => request.unanswered("the archive did not answer"),
+                _ => request.unanswered("the node that owns the messages did not answer"),
+            };
+        };
+        let (id, stream) = (request.id.clone(), key);
+        let reply = Reply::History { id, stream, page };
+        // A link carries the pages of all users together, so its work cannot be measured per user.
+        request.session.charge(work::of_stored(0, reply.size()));
+        request.answer(reply);
+    })
+}
+
+/// Returns the refusal for a user who has lost a membership.
+pub(super) fn no_member(room: &RoomName) -> Refusal {
+    let message = format!("the user is no longer a member of the room {room}");
+    Refusal::new(ErrorCode::NotAllowed, message)
+}
+
+/// Returns the messages after a position, the `latest` ones before it or those around a message, without those that are hidden from `reader`. Returns
+/// a [`MemberCheck`] instead if the reader relies on a membership that has changed.
+pub fn read<W>(
+    ctx: &Context<'_>,
+    streams: &PartitionSet<W>,
+    key: &StreamKey,
+    Wanted { at, around, latest }: Wanted,
+    reader: Option<&PageReader>,
+) -> Result<Answer, Outcome> {
+    let visible_from = match visible_from(ctx, streams, key, reader)? {
+        ControlFlow::Continue(version) => version,
+        ControlFlow::Break(check) => return Ok(check),
+    };
+    let user = reader.map(|reader| &reader.user);
+    let viewer = Viewer { visible_from, user };
+    let page = if latest == 0 {
+        let resume = at.map_or(Resume::Unknown, Resume::After);
+        streams.history(ctx, key, resume, PAGE_BYTES, viewer)
+    } else if let Some(name) = &around {
+        streams.around(ctx, key, name, (latest as usize, PAGE_BYTES), viewer)
+    } else {
+        streams.latest(ctx, key, at, (latest as usize, PAGE_BYTES), viewer)
+    };
+    Ok(Answer::History(Box::new(page?)))
+}
+
+/// Like [`read`], for a page that the archive may complete. Continues with the page, and with how much of it the stream has had.
+pub fn begin_archive_page<W>(
+    ctx: &Context<'_>,
+    streams: &PartitionSet<W>,
+    key: &StreamKey,
+    Wanted { at, around, latest }: Wanted,
+    reader: Option<&PageReader>,
+) -> Result<ControlFlow<Answer, (Box<ArchivePage>, Coverage)>, Outcome> {
+    let served = streams.served_or_refusal(ctx, key)?;
+    let begin = |visible_from| {
+        let query = PageQuery {
+            stream: key.clone(),
+            before: at,
+            around,
+            count: latest.min(PAGE_MESSAGES_MAX) as usize,
+            bytes_max: PAGE_BYTES,
+            visible_from,
+            user: reader.map(|reader| reader.user.clone()),
+            dedupe_ms: ctx.config.ids_ms,
+        };
+        let mut page = Box::new(ArchivePage::new(query, &served));
+        let coverage = page.read_stream(&served);
+        (page, coverage)
+    };
+    Ok(visible_from(ctx, streams, key, reader)?.map_continue(begin))
+}
+
+/// Returns the answer for such a page as it is. [`Answer::None`] with [`Outcome::Done`] says that only the archive is missing.
+///
+/// # Errors
+/// [`Outcome::NotFound`] if the page lacks the message that it should be around.
+pub fn archive_answer(page: &ArchivePage, coverage: Coverage) -> Result<Answer, Outcome> {
+    if coverage == Coverage::Lacking {
+        return Ok(Answer::None);
+    }
+    if page.lacks_target() {
+        return Err(Outcome::NotFound);
+    }
+    let mut messages = Box::new(Messages::from(page));
+    messages.more |= coverage == Coverage::Usable;
+    Ok(Answer::Page(messages))
+}
+
+/// Returns the lowest version that a reader may see, or the answer for a reader that is wrong about its membership.
+fn visible_from<W>(
+    ctx: &Context<'_>,
+    streams: &PartitionSet<W>,
+    key: &StreamKey,
+    reader: Option<&PageReader>,
+) -> Result<ControlFlow<Answer, Version>, Outcome> {
+    let mut version = Version::default();
+    if let (StreamKey::Room(room), Some(reader)) = (key, reader)
+        && let Some(conversation) = streams.live_conversation(ctx, room)
+    {
+        let known = conversation.member(&reader.user).map(MemberGrant::from);
+        let knows_better = known.is_some() || conversation.is_removed(&reader.user);
+        if knows_better && reader.grant.is_some() && reader.grant != known {
+            return check_member(ctx, streams, room, &reader.user, version).map(ControlFlow::Break);
+        }
+        version = (known.or(reader.grant)).map_or(version, |grant| grant.hidden_before());
+    }
+    Ok(ControlFlow::Continue(version))
+}
+
+/// Returns whether a user is a member, and from where a session reads that wants no message up to `not_before`.
+pub fn check_member<W>(
+    ctx: &Context<'_>,
+    streams: &PartitionSet<W>,
+    room: &RoomName,
+    user: &UserId,
+    not_before: Version,
+) -> Result<Answer, Outcome> {
+    let conversation = streams.conversation(ctx, room)?;
+    let check = match conversation.member(user) {
+        Some(member) => {
+            let from = member.since.max(not_before);
+            MemberCheck::Member {
+                grant: member.into(),
+                start: conversation.start_after(from),
+                has_gap: conversation.may_have_dropped_after(from),
+                now: conversation.position(conversation.committed),
+                changed: ChangedData {
+                    room: conversation.data_after(from),
+                    prefs: (conversation
+                        .details(user)
+                        .filter(|details| details.prefs_version > from))
+                    .map(|details| details.prefs.clone()),
+                },
+            }
+        }
+        None if conversation.is_removed(user) => MemberCheck::Removed,
+        None => MemberCheck::Unknown,
+    };
+    Ok(Answer::Membership(Box::new(check)))
+}
+
+/// Returns the rooms of a user's index that follow `after`.
+pub fn index_names<W>(
+    ctx: &Context<'_>,
+    streams: &PartitionSet<W>,
+    user: &UserId,
+    after: Option<&RoomName>,
+) -> Result<Answer, Outcome> {
+    let all = streams.user_index(ctx, user)?.rooms();
+    let mut later = all.map(|(room, _)| room).filter(|room| Some(*room) > after);
+    let rooms = later.by_ref().take(INDEX_PAGE_ROOMS).cloned().collect();
+    let more = later.next().is_some();
+    Ok(Answer::IndexNames(IndexPage { rooms, more }))
+}

@@ -1,0 +1,384 @@
+//! Compares what readers make of changes with a model, through resumes, cut pages, folds and new owners.
+//!
+//! The readers are naive: a message sets its text, a replacement replaces it, and an append adds to it.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+
+use crate::base::error::Outcome;
+use crate::base::id::{NodeId, RoomName, SessionId, StreamKey};
+use crate::chat::{
+    Budget, ChangeKind, Chunk, Count, EpochId, Message, MessageChange, MessageState, Meta, Offset,
+    Operation, PartitionLog, Position, Resume, Resumed, Served, Version, next_messages,
+};
+use crate::messaging::delivery::subscriber::{Progress, Subscriber};
+use crate::protocol::wire::Wire;
+
+const STEPS: usize = 250;
+
+fn room() -> StreamKey {
+    StreamKey::Room(RoomName::new("r").unwrap())
+}
+
+/// A message as a client shows it. The body is JSON.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Shown {
+    state: Option<MessageState>,
+    body: String,
+}
+
+impl Shown {
+    fn of(message: &Message) -> Self {
+        let (state, body) = (message.state(), message.body().to_owned());
+        Self { state, body }
+    }
+
+    fn append(&mut self, text: &str) {
+        self.body.pop();
+        self.body.push_str(&text[1..]);
+    }
+}
+
+/// Gives a copy the state of another one, as a replica gets it.
+fn fetch(copy: &mut PartitionLog, from: &PartitionLog) {
+    if copy.end() < from.end() {
+        copy.skip_to(from.history(), from.end());
+    }
+    copy.continue_with(1, from.history(), &[]);
+    let chunk = Chunk {
+        feed: Vec::new(),
+        streams: from.state_of(1, &room()).into_iter().collect(),
+        keyed: from.keyed_entries(None).collect(),
+        ids: from.first_ids(usize::MAX, |_| true),
+        meta: Some(from.snapshot_meta()),
+    };
+    copy.add(1, Chunk::from_proto(chunk.into_proto()).unwrap());
+    copy.fill();
+}
+
+fn clone(from: &PartitionLog) -> PartitionLog {
+    let mut copy = PartitionLog::new(&from.budget);
+    fetch(&mut copy, from);
+    copy
+}
+
+/// An owner and its replica, which has exactly what is committed.
+struct Side {
+    copy: PartitionLog,
+    replica: PartitionLog,
+    unacked: VecDeque<Operation>,
+    /// The model: the states of each message, by the offset from which they hold.
+    states: BTreeMap<String, BTreeMap<Offset, Shown>>,
+    /// Changes whenever readers have to register again.
+    round: u32,
+}
+
+impl Side {
+    fn new(
+        copy: PartitionLog,
+        states: BTreeMap<String, BTreeMap<Offset, Shown>>,
+        round: u32,
+    ) -> Self {
+        Self {
+            replica: clone(&copy),
+            copy,
+            unacked: VecDeque::new(),
+            states,
+            round,
+        }
+    }
+
+    fn served(&self) -> Served<'_> {
+        Served {
+            amendments: None,
+            copy: &self.copy,
+            stream: self.copy.stream(&room()),
+            committed: self.replica.end(),
+            viewer: crate::chat::Viewer::default(),
+        }
+    }
+
+    fn resume(&self, position: Position) -> Resumed {
+        let from = Resume::After(position);
+        self.copy.resume(&room(), from, self.replica.end(), false)
+    }
+
+    fn expected(&self, id: &str, at: Offset) -> Option<&Shown> {
+        Some(self.states.get(id)?.range(..=at).next_back()?.1)
+    }
+
+    fn latest(&self) -> BTreeMap<String, Shown> {
+        let latest = |id: &String| Some((id.clone(), self.expected(id, Offset::MAX)?.clone()));
+        self.states.keys().filter_map(latest).collect()
+    }
+
+    fn stored(copy: &PartitionLog) -> BTreeMap<String, Shown> {
+        let messages = copy.messages(&room()).map(|entry| entry.as_of(Offset::MAX));
+        messages
+            .map(|message| (message.id().to_owned(), Shown::of(&message)))
+            .collect()
+    }
+
+    fn apply(&mut self, operation: Operation) -> Offset {
+        let offset = self.copy.apply(1, &operation);
+        (self.unacked).push_back(Operation::from_proto(operation.into_proto()).unwrap());
+        offset
+    }
+
+    fn commit(&mut self, count: usize) {
+        for operation in self.unacked.drain(..count.min(self.unacked.len())) {
+            self.replica.apply(1, &operation);
+        }
+    }
+
+    /// Sends a message or tries a change. `time` is its id and its version.
+    fn write(&mut self, rng: &mut StdRng, time: u64) {
+        use ChangeKind::{Append, Cancel, Delete, Edit, Finish};
+        // Long texts cut deliveries.
+        let padding = "x".repeat(if rng.random_ratio(1, 12) { 17_000 } else { 0 });
+        let (id, text) = (time.to_string(), format!("\"{time}\\n{padding}\""));
+        let (latest, version) = (self.latest(), Version(time));
+        let nth = rng.random_range(0..5);
+        let Some((target, before)) = latest
+            .iter()
+            .nth(nth * latest.len() / 4)
+            .filter(|_| rng.random_ratio(9, 10))
+        else {
+            let state = rng.random_ratio(3, 4).then_some(MessageState::Open);
+            let message = Message::joined(
+                "ann",
+                &id,
+                Meta {
+                    state,
+                    ..Meta::default()
+                },
+                &text,
+                0,
+                false,
+            );
+            let shown = Shown::of(&message);
+            let offset = self.apply(Operation::Append {
+                reactions: crate::chat::Reactions::default(),
+                stream: room(),
+                key: message.key(&room()),
+                message,
+                version,
+                age_ms: 0,
+                count: Count::default(),
+                is_restored: false,
+            });
+            self.states.insert(id, [(offset, shown)].into());
+            return;
+        };
+        let kind = *[Edit, Delete, Finish, Cancel]
+            .get(rng.random_range(0..40))
+            .unwrap_or(&Append);
+        let change = Some(MessageChange::new(kind, target));
+        let change = Message::joined(
+            "ann",
+            &id,
+            Meta {
+                change,
+                ..Meta::default()
+            },
+            &text,
+            0,
+            false,
+        );
+        let found = self.copy.stream(&room()).unwrap().target_of(
+            &change,
+            Version::default(),
+            usize::MAX,
+            usize::MAX,
+        );
+        let refusal = match kind {
+            Edit | Delete => {
+                (before.state == Some(MessageState::Deleted)).then_some(Outcome::NotFound)
+            }
+            _ => {
+                (before.state != Some(MessageState::Open)).then_some(Outcome::Closed(before.state))
+            }
+        };
+        assert_eq!(found.err(), refusal);
+        let Ok(entry) = found else { return };
+        let mut shown = before.clone();
+        match kind {
+            Edit => (shown.state, shown.body) = (Some(MessageState::Edited), text),
+            Delete => (shown.state, shown.body) = (Some(MessageState::Deleted), "null".into()),
+            Cancel => shown.state = Some(MessageState::Cancelled),
+            _ => {
+                shown.append(&text);
+                shown.state = shown.state.filter(|_| kind == Append);
+            }
+        }
+        let offset = self.apply(Operation::Change {
+            stream: room(),
+            key: Some(change.key(&room())),
+            target: entry.offset,
+            after: entry.last_change(),
+            change,
+            version,
+        });
+        self.states.get_mut(target).unwrap().insert(offset, shown);
+    }
+
+    fn fold(&mut self, rng: &mut StdRng) {
+        let through = self.replica.end().saturating_sub(rng.random_range(0..8));
+        let changing = self
+            .copy
+            .changing_streams()
+            .flat_map(|(_, stream)| stream.changing());
+        let targets: Vec<_> = changing
+            .map(|change| change.offset)
+            .filter(|_| rng.random())
+            .collect();
+        for target in targets {
+            let stream = room();
+            self.apply(Operation::Fold {
+                stream,
+                target,
+                through,
+            });
+        }
+    }
+
+    /// Returns a side that goes on from what is committed. `copy` is an earlier state of the replica, and fetches the rest.
+    fn successor(&self, mut copy: PartitionLog, round: u32) -> Self {
+        fetch(&mut copy, &self.replica);
+        let mut states = self.states.clone();
+        for states in states.values_mut() {
+            states.retain(|offset, _| *offset <= copy.end());
+        }
+        copy.open(EpochId::numbered(round + 1), false);
+        Self::new(copy, states, round)
+    }
+}
+
+/// A naive client.
+struct Reader {
+    shown: BTreeMap<String, Shown>,
+    position: Position,
+    /// Its subscription, with the round of the owner that knows it.
+    live: Option<(u32, Subscriber)>,
+    appends: usize,
+}
+
+impl Reader {
+    /// Takes what is after its position, and checks each text against the model.
+    fn take(&mut self, side: &Side, messages: &[(Offset, Message)], after: Offset) {
+        for (offset, message) in messages.iter().filter(|(offset, _)| *offset > after) {
+            let change = message.change();
+            let id = change.map_or(message.id(), |change| change.target);
+            if change.is_some_and(|change| change.kind == ChangeKind::Append) {
+                self.shown.get_mut(id).unwrap().append(message.body());
+                self.appends += 1;
+            } else {
+                self.shown.insert(id.to_owned(), Shown::of(message));
+            }
+            let is_as_of = |at| side.expected(id, at) == Some(&self.shown[id]);
+            let is_current = change.is_none() && is_as_of(side.replica.end());
+            assert!(is_as_of(*offset) || is_current, "{id} at {offset}");
+            self.position = side.served().position(*offset);
+        }
+    }
+
+    /// Reads one page, as a session does that catches up.
+    fn read_page(&mut self, side: &Side, bytes_max: usize) {
+        let (served, resumed) = (side.served(), side.resume(self.position));
+        let (page, upto) = next_messages(&served, resumed.cursor, None, bytes_max, |_| ());
+        self.take(side, &page, 0);
+        (self.position, self.live) = (served.position(upto), None);
+    }
+
+    /// Gets one delivery, and answers with `outcome`. After `Unknown` it has taken the delivery, but the owner repeats it.
+    /// After `NotOwner` it has taken a part, and has lost its connection. Returns false if there was none.
+    fn read_live(&mut self, side: &Side, outcome: Outcome) -> bool {
+        let served = side.served();
+        let known = self.live.take().filter(|(round, _)| *round == side.round);
+        let (_, mut subscriber) = known.unwrap_or_else(|| {
+            let resumed = side.resume(self.position);
+            self.position = served.position(resumed.cursor);
+            let subscriber = Subscriber {
+                node: NodeId::new("n").unwrap(),
+                session: SessionId(1),
+                nonce: 1,
+                since_ms: 0,
+                leaving_until: Duration::ZERO,
+                progress: Some(Progress::new(resumed, &served, &room())),
+            };
+            (side.round, subscriber)
+        });
+        let delivery = subscriber.next_delivery(&served, &room(), None);
+        if let Some(delivery) = &delivery {
+            let count = match outcome {
+                Outcome::Busy => 0,
+                Outcome::NotOwner => delivery.messages.len() / 2,
+                _ => delivery.messages.len(),
+            };
+            self.take(side, &delivery.messages[..count], self.position.offset);
+            let progress = subscriber.progress.as_mut().unwrap();
+            progress.answered(Duration::ZERO, delivery.position, outcome);
+        }
+        self.live = (outcome != Outcome::NotOwner).then_some((side.round, subscriber));
+        delivery.is_some()
+    }
+}
+
+/// Plays one history. Returns the number of appends that readers have got as such.
+fn play(seed: u64) -> usize {
+    let (mut rng, budget) = (StdRng::seed_from_u64(seed), Arc::new(Budget::default()));
+    let mut copy = PartitionLog::new(&budget);
+    copy.open(EpochId::numbered(1), false);
+    let mut readers = [(); 3].map(|()| Reader {
+        shown: BTreeMap::new(),
+        position: Position::START,
+        live: None,
+        appends: 0,
+    });
+    let mut side = Side::new(copy, BTreeMap::new(), 0);
+    // A replica that has stopped following.
+    let mut old = None;
+    for round in (1..).take(STEPS) {
+        let reader = &mut readers[rng.random_range(0..3)];
+        match rng.random_range(0..97) {
+            0..35 => side.write(&mut rng, round.into()),
+            35..53 => side.commit(rng.random_range(1..6)),
+            53..57 => side.fold(&mut rng),
+            57..78 => _ = reader.read_live(&side, Outcome::Done),
+            78..88 => {
+                let outcomes = [Outcome::Busy, Outcome::Unknown, Outcome::NotOwner];
+                reader.read_live(&side, outcomes[rng.random_range(0..3)]);
+            }
+            88..93 => reader.read_page(&side, rng.random_range(1..200)),
+            93..95 => old = Some(clone(&side.replica)),
+            _ => {
+                let copy = old.take().unwrap_or_else(|| clone(&side.replica));
+                side = side.successor(copy, round);
+            }
+        }
+    }
+    side.commit(usize::MAX);
+    assert!(Side::stored(&side.replica) == side.latest());
+    for reader in &mut readers {
+        while reader.read_live(&side, Outcome::Done) {}
+        assert!(reader.shown == side.latest());
+    }
+    drop((side, old));
+    assert_eq!(budget.usage().total(), 0);
+    readers.iter().map(|reader| reader.appends).sum()
+}
+
+#[test]
+fn a_naive_client_never_sees_a_wrong_text_and_ends_with_the_right_one() {
+    let runs = std::env::var("RINGPOST_SIM_RUNS").map_or(200, |runs| runs.parse().unwrap());
+    let appends = (0..runs).map(|seed| {
+        let played = std::panic::catch_unwind(|| play(seed));
+        played.unwrap_or_else(|_| panic!("seed {seed}"))
+    });
+    // Whole texts alone would be right, too, but cost too much.
+    assert!(appends.sum::<usize>() as u64 > 5 * runs);
+}

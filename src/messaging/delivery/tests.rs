@@ -1,0 +1,568 @@
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::member_sessions::{CHECK_TIME, Hint, HintSource};
+use super::readers::{Departure, Readers};
+use super::rooms::LISTENERS;
+use super::*;
+use crate::base::config::AtSessionLimit;
+use crate::base::error::{CloseCode, Outcome, Refusal};
+use crate::base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
+use crate::chat::{Message, Position, Resume, Rights, StreamHistory, Version};
+use crate::messaging::subsystem::testing::{TestNode, TestSession};
+use crate::messaging::subsystem::{PeerRequest, Response, SessionHandle as _};
+use crate::protocol::client::room::Start;
+use crate::protocol::link::{
+    Answer, Delivery, IndexPage, MemberCheck, MemberEvent, MemberGrant, MemberNews, Registration,
+    Request, UpdateKind,
+};
+
+const GENERATION: Generation = Generation(1_732_350_000_123);
+
+fn node_id(name: &str) -> NodeId {
+    NodeId::new(name).unwrap()
+}
+
+fn at(offset: u64) -> Position {
+    Position {
+        offset,
+        ..Position::START
+    }
+}
+
+fn registered_at(offset: u64, checks_members: bool) -> Response {
+    Response::done(Answer::Registered {
+        position: at(offset),
+        recovered: None,
+        checks_members,
+    })
+}
+
+fn registration_in<A>(request: &PeerRequest<A>) -> &Registration {
+    let Request::Register(registration) = &request.request else {
+        panic!("no registration: {:?}", request.request);
+    };
+    registration
+}
+
+/// Returns the delivery of the messages after an offset, up to another. Their ids are their offsets.
+fn delivery(registration: &Registration, after: u64, last: u64) -> Delivery {
+    let from = UserId::new("sender").unwrap();
+    let message = |offset: u64| {
+        (
+            offset,
+            Message::new(&from, &offset.to_string(), "1", 0, false),
+        )
+    };
+    Delivery {
+        key: registration.key.clone(),
+        session: registration.session,
+        nonce: registration.nonce,
+        after: at(after),
+        position: at(last),
+        messages: (after + 1..=last).map(message).collect(),
+        members: None,
+    }
+}
+
+// ---- readers ------------------------------------------------------------------------------------
+
+/// Returns a reader of a user whom `n2` owns.
+fn one_reader(node: &TestNode, generation: Generation) -> (Readers<()>, StreamKey) {
+    let (mut readers, key) = (
+        Readers::new(generation),
+        StreamKey::from(&node.user_at("n2")),
+    );
+    readers.open(
+        &node.ctx(),
+        (key.clone(), SessionId(1)),
+        (),
+        Some(Resume::Unread),
+    );
+    (readers, key)
+}
+
+#[test]
+fn a_reader_is_registered_again_when_its_owner_changes_and_leaves_the_former_one() {
+    let (pair, alone) = (TestNode::among(&["n1", "n2"]), TestNode::among(&["n1"]));
+    let (mut readers, key) = one_reader(&pair, GENERATION);
+    let (mut nonce, mut former) = (0, None);
+    for (node, owner) in [(&pair, "n2"), (&alone, "n1"), (&pair, "n2")] {
+        assert_eq!(
+            readers.with_new_owner(&node.ctx()),
+            [(key.clone(), SessionId(1))]
+        );
+        let requests = readers.register(&node.ctx(), &key, SessionId(1)).unwrap();
+        assert_eq!(
+            requests.unregister.map(|request| request.to),
+            former.replace(node_id(owner))
+        );
+        assert!(std::mem::replace(&mut nonce, registration_in(&requests.register).nonce) < nonce);
+        assert_eq!(readers.with_new_owner(&node.ctx()), []);
+    }
+    assert!(
+        readers
+            .register(&pair.ctx(), &key, SessionId(1))
+            .unwrap()
+            .unregister
+            .is_none()
+    );
+}
+
+#[test]
+fn a_moving_session_is_registered_again_with_the_time_for_its_move() {
+    let node = TestNode::among(&["n1", "n2"]);
+    let (mut readers, key) = one_reader(&node, GENERATION);
+    let first = readers
+        .register(&node.ctx(), &key, SessionId(1))
+        .unwrap()
+        .register;
+    assert!(registration_in(&first).new && registration_in(&first).leaving_ms == 0);
+    readers.answered(&node.ctx(), &first.then.unwrap(), &registered_at(0, false));
+    readers.get_mut(&key, SessionId(1)).unwrap().departure = Departure::Planned;
+    let again = readers
+        .register(&node.ctx(), &key, SessionId(1))
+        .unwrap()
+        .register;
+    assert!(!registration_in(&again).new && registration_in(&again).leaving_ms > 1000);
+}
+
+#[test]
+fn a_restarted_node_does_not_repeat_the_nonces_of_its_earlier_process() {
+    let node = TestNode::among(&["n1", "n2"]);
+    let first_nonce = |generation| {
+        let (mut readers, key) = one_reader(&node, generation);
+        registration_in(
+            &readers
+                .register(&node.ctx(), &key, SessionId(1))
+                .unwrap()
+                .register,
+        )
+        .nonce
+    };
+    assert!(first_nonce(Generation(GENERATION.0 + 1000)) > first_nonce(GENERATION));
+}
+
+#[test]
+fn quiet_readers_are_returned_once_in_each_period_and_a_few_at_a_time() {
+    let (mut node, mut readers) = (TestNode::among(&["n1"]), Readers::new(GENERATION));
+    readers.next_quiet(&node.ctx(), |_| true);
+    let mut registrations = Vec::new();
+    for (number, handle) in "aaaaaaaaab".chars().enumerate() {
+        let key = StreamKey::from(&UserId::new(&format!("u{number}")).unwrap());
+        readers.open(
+            &node.ctx(),
+            (key.clone(), SessionId(1)),
+            handle,
+            Some(Resume::Unread),
+        );
+        let request = readers
+            .register(&node.ctx(), &key, SessionId(1))
+            .unwrap()
+            .register;
+        registrations.push(registration_in(&request).clone());
+        readers.answered(
+            &node.ctx(),
+            &request.then.unwrap(),
+            &registered_at(0, false),
+        );
+    }
+    // A position is valid for an hour here, so a period has 225 s.
+    let mut period = |readers: &mut Readers<char>| {
+        [(); 10].map(|()| {
+            node.now += Duration::from_millis(22_500);
+            readers
+                .next_quiet(&node.ctx(), |handle| *handle == 'a')
+                .len()
+        })
+    };
+    assert_eq!(period(&mut readers), [0; 10]);
+    assert!(
+        readers
+            .take_delivery(&delivery(&registrations[2], 0, 1), |_| true)
+            .is_ok()
+    );
+    assert_eq!(period(&mut readers), [1, 1, 0, 1, 1, 1, 1, 1, 1, 0]);
+    assert_eq!(period(&mut readers), [1, 1, 1, 1, 1, 1, 1, 1, 1, 0]);
+}
+
+// ---- subscribers --------------------------------------------------------------------------------
+
+/// A node that owns all streams, and serves none.
+struct Owner {
+    node: TestNode,
+    subscribers: Subscribers<()>,
+}
+
+impl Owner {
+    fn new() -> Self {
+        let subscribers = Subscribers::new(node_id("n1"));
+        Self {
+            node: TestNode::among(&["n1"]),
+            subscribers,
+        }
+    }
+
+    /// Registers an open session that wants only transient messages. Returns what follows.
+    fn register(
+        &mut self,
+        key: &StreamKey,
+        (node, session): (&str, u64),
+        nonce: u64,
+    ) -> Vec<subscribers::Effect<()>> {
+        let registration = Registration {
+            key: key.clone(),
+            session: SessionId(session),
+            nonce,
+            since_ms: nonce,
+            resume: None,
+            new: true,
+            is_admitted: true,
+            leaving_ms: 0,
+        };
+        let (ctx, streams) = (self.node.ctx(), &mut self.node.streams());
+        (self.subscribers).register(
+            &ctx,
+            streams,
+            (&node_id(node), registration),
+            |_, _| true,
+            (),
+        );
+        std::iter::from_fn(|| self.subscribers.next_effect()).collect()
+    }
+}
+
+fn inbox(name: &str) -> StreamKey {
+    StreamKey::from(&UserId::new(name).unwrap())
+}
+
+#[test]
+fn a_user_is_online_from_the_first_subscriber_to_the_last() {
+    let (mut owner, bob) = (Owner::new(), inbox("bob"));
+    for reader in [("n1", 1), ("n2", 1), ("n2", 1), ("n2", 9)] {
+        owner.register(&bob, reader, 1);
+    }
+    let subscribers = &mut owner.subscribers;
+    assert_eq!(
+        (subscribers.other_nodes(&bob), subscribers.guest_count()),
+        (vec![node_id("n2")], 2)
+    );
+    for (node, session) in [("n1", 1), ("n2", 1), ("n2", 9)] {
+        assert!(subscribers.is_read(&bob));
+        assert!(subscribers.take_changed_users().contains(&bob));
+        subscribers.unregister(&node_id(node), bob.clone(), SessionId(session));
+    }
+    assert!(!subscribers.is_read(&bob) && subscribers.guest_count() == 0);
+}
+
+#[test]
+fn an_outdated_registration_changes_nothing() {
+    let (mut owner, bob) = (Owner::new(), inbox("bob"));
+    for nonce in [1, 3, 2] {
+        owner.register(&bob, ("n2", 1), nonce);
+    }
+    let report =
+        (owner.subscribers)
+            .user_report(&owner.node.ctx(), &owner.node.streams(), &bob, |_, _| true);
+    assert_eq!(
+        report
+            .sessions
+            .iter()
+            .map(|session| session.since_ms)
+            .collect::<Vec<_>>(),
+        [3]
+    );
+}
+
+#[test]
+fn only_the_subscribers_of_a_dead_node_are_removed() {
+    let (mut owner, room) = (Owner::new(), StreamKey::Room(RoomName::new("r").unwrap()));
+    for (key, node) in [
+        (inbox("a"), "n2"),
+        (inbox("a"), "n3"),
+        (inbox("b"), "n2"),
+        (inbox("c"), "n1"),
+        (room.clone(), "n2"),
+    ] {
+        owner.register(&key, (node, 1), 1);
+    }
+    let lost = (owner.subscribers).forget_dead_nodes(&TestNode::among(&["n1", "n3"]).ctx());
+    assert_eq!(
+        lost.iter()
+            .map(|(user, _)| user.as_str())
+            .collect::<Vec<_>>(),
+        ["a", "b"]
+    );
+    let is_read =
+        [inbox("a"), inbox("b"), inbox("c"), room].map(|key| owner.subscribers.is_read(&key));
+    assert_eq!(
+        (is_read, owner.subscribers.guest_count()),
+        ([true, false, true, false], 1)
+    );
+}
+
+#[test]
+fn a_replaced_session_stays_a_subscriber_if_the_request_may_not_reach_its_node() {
+    for is_connected in [true, false] {
+        let (mut owner, bob) = (Owner::new(), inbox("bob"));
+        owner.node.is_connected = is_connected;
+        owner.node.settings.limits.sessions_per_user_max = 1;
+        owner.node.settings.limits.at_session_limit = AtSessionLimit::ReplaceOldest;
+        owner.register(&bob, ("n2", 1), 1);
+        let effects = owner.register(&bob, ("n1", 2), 2);
+        let subscribers::Effect::Request(first) = &effects[0] else {
+            panic!("the session's node must be asked in either case");
+        };
+        assert!(matches!(first.request, Request::Replace(..)));
+        assert_eq!(owner.subscribers.guest_count(), usize::from(!is_connected));
+    }
+}
+
+// ---- inboxes, and the sessions of members -------------------------------------------------------
+
+/// Opens a session of a user whom `n2` owns, and returns its registration.
+fn open(
+    node: &TestNode,
+) -> (
+    Inboxes<TestSession>,
+    Arc<TestSession>,
+    PeerRequest<inboxes::Awaited>,
+) {
+    let (mut inboxes, session) = (
+        Inboxes::new(GENERATION),
+        TestSession::new(1, &node.user_at("n2")),
+    );
+    inboxes.open(&node.ctx(), &session, Some(Resume::Unread));
+    let Some(inboxes::Effect::Request(request)) = inboxes.next_effect() else {
+        panic!("the session does not register");
+    };
+    assert!(matches!(
+        inboxes.next_effect(),
+        Some(inboxes::Effect::Guest(_))
+    ));
+    (inboxes, session, request)
+}
+
+#[test]
+fn a_session_gets_each_message_once_and_registers_again_after_a_gap() {
+    let node = TestNode::among(&["n1", "n2"]);
+    let (mut inboxes, session, request) = open(&node);
+    let (ctx, registration) = (node.ctx(), registration_in(&request).clone());
+    assert_eq!(
+        inboxes.take_delivery(&ctx, &delivery(&registration, 0, 2)),
+        Outcome::Busy
+    );
+    inboxes.resume(&ctx, &request.then.unwrap(), &registered_at(0, false));
+    assert!(matches!(
+        inboxes.next_effect(),
+        Some(inboxes::Effect::Registered(_))
+    ));
+
+    let outcomes = [(0, 2), (0, 3), (5, 6)]
+        .map(|(after, last)| inboxes.take_delivery(&ctx, &delivery(&registration, after, last)));
+    assert_eq!(
+        outcomes,
+        [Outcome::Done, Outcome::Done, Outcome::OutOfOrder]
+    );
+    assert_eq!(session.read("id"), ["1", "2", "3"]);
+    inboxes.tick(&ctx, false);
+    let Some(inboxes::Effect::Request(again)) = inboxes.next_effect() else {
+        panic!("the session does not register again");
+    };
+    assert_eq!(registration_in(&again).resume, Some(Resume::After(at(3))));
+}
+
+#[test]
+fn a_session_beyond_the_limit_of_its_user_is_closed_and_forgotten() {
+    let node = TestNode::among(&["n1", "n2"]);
+    let (mut inboxes, session, request) = open(&node);
+    inboxes.resume(
+        &node.ctx(),
+        &request.then.unwrap(),
+        &Outcome::TooMany.into(),
+    );
+    assert_eq!(
+        session.close_code(),
+        Some(CloseCode::TooManySessions.number())
+    );
+    assert!(inboxes.all().next().is_none() && inboxes.next_effect().is_none());
+}
+
+#[test]
+fn the_welcome_of_a_member_waits_for_the_owners_of_its_rooms_but_not_for_long() {
+    use member_sessions::Effect;
+    for is_answered in [true, false] {
+        let mut node = TestNode::among(&["n1", "n2"]);
+        let (mut inboxes, session, request) = open(&node);
+        inboxes.resume(&node.ctx(), &request.then.unwrap(), &registered_at(0, true));
+        let Some(inboxes::Effect::Registered(registered)) = inboxes.next_effect() else {
+            panic!("the session is not registered");
+        };
+        let mut members = MemberSessions::<_, ()>::new(Arc::default());
+        members.registered(&node.ctx(), &inboxes, registered);
+        let (Some(Effect::Began(_)), Some(Effect::Request(read))) =
+            (members.next_effect(), members.next_effect())
+        else {
+            panic!("the index is not read");
+        };
+        let index = IndexPage {
+            rooms: vec![node.room_at("n2")],
+            more: false,
+        };
+        members.resume(
+            &node.ctx(),
+            &inboxes,
+            read.then.unwrap(),
+            Answer::IndexNames(index),
+        );
+        let Some(Effect::Hints(hints)) = members.next_effect() else {
+            panic!("the room gets no hint");
+        };
+        let of_room = hints.part().unwrap();
+        members.resume(&node.ctx(), &inboxes, hints.finish().unwrap(), Answer::None);
+        assert!(!session.is_welcomed());
+        if is_answered {
+            members.resume(&node.ctx(), &inboxes, of_room, Answer::None);
+        } else {
+            node.now += CHECK_TIME;
+            members.tick(&node.ctx(), &inboxes);
+        }
+        assert!(session.is_welcomed() && members.is_idle());
+        assert_eq!(
+            node.counters.member_waits_expired.get(),
+            u64::from(!is_answered)
+        );
+    }
+}
+
+// ---- rooms --------------------------------------------------------------------------------------
+
+/// The sessions of these tests listen only as those of members.
+#[derive(Debug)]
+enum NoJoin {}
+
+impl JoinTicket for NoJoin {
+    fn take_over(&mut self, _: Self) {}
+    fn refuse(self, _: Refusal) {}
+    fn let_in(&self, _: Option<Start>) -> bool {
+        match *self {}
+    }
+    fn give_up(&self, _: Duration, _: bool) -> bool {
+        match *self {}
+    }
+    fn is_claimed(&self) -> bool {
+        match *self {}
+    }
+    fn add_missed(&self, _: &StreamHistory) -> bool {
+        match *self {}
+    }
+}
+
+/// A session that has got a hint at a room of `n2`, and whose node has registered there.
+struct Member {
+    node: TestNode,
+    rooms: Rooms<TestSession, NoJoin, char>,
+    session: Arc<TestSession>,
+    room: RoomName,
+    registration: Registration,
+}
+
+impl Member {
+    fn new() -> Self {
+        let node = TestNode::among(&["n1", "n2"]);
+        let (session, room) = (TestSession::new(1, &node.user_at("n1")), node.room_at("n2"));
+        let mut rooms = Rooms::new(GENERATION, FAN_OUT_WORK, Arc::default(), Arc::default());
+        let hint = Hint {
+            not_before: Version::default(),
+            source: HintSource::Index,
+        };
+        rooms.take_hint(&node.ctx(), (&session, &room), hint, Some('w'));
+        let Some(rooms::Effect::Request(request)) = rooms.next_effect(&node.ctx()) else {
+            panic!("the node does not register");
+        };
+        let registration = registration_in(&request).clone();
+        assert_eq!(registration.session, LISTENERS);
+        rooms.resume(&node.ctx(), request.then.unwrap(), registered_at(0, false));
+        Self {
+            node,
+            rooms,
+            session,
+            room,
+            registration,
+        }
+    }
+
+    /// Answers the check that the session needs now. Returns whether the sender of the hint gets its answer.
+    fn check(&mut self, answer: MemberCheck) -> bool {
+        let ctx = self.node.ctx();
+        let Some(rooms::Effect::Request(request)) = self.rooms.next_effect(&ctx) else {
+            panic!("the owner is not asked");
+        };
+        let answer = Response::done(Answer::Membership(Box::new(answer)));
+        self.rooms.resume(&ctx, request.then.unwrap(), answer);
+        let effects: Vec<_> = std::iter::from_fn(|| self.rooms.next_effect(&ctx)).collect();
+        effects
+            .iter()
+            .any(|effect| matches!(effect, rooms::Effect::MembershipApplied('w')))
+    }
+
+    /// Delivers the messages after an offset up to another, and a change of the membership at the offset `changed_at`.
+    fn deliver(&mut self, (after, last): (u64, u64), changed_at: u64, kind: UpdateKind) {
+        let mut delivery = delivery(&self.registration, after, last);
+        delivery.members = Some(Box::new(MemberNews {
+            changes: vec![MemberEvent {
+                offset: changed_at,
+                user: self.session.user().clone(),
+                kind,
+            }],
+            is_for_all: false,
+            versions: vec![Version(9); delivery.messages.len()],
+        }));
+        assert_eq!(
+            self.rooms
+                .take_delivery(&self.node.ctx(), &self.room, &delivery),
+            Outcome::Done
+        );
+    }
+
+    fn member_since(&self) -> Option<u64> {
+        Some(self.session.member_status(&self.room).grant()?.since.0)
+    }
+}
+
+fn member_since(version: u64) -> MemberCheck {
+    let grant = MemberGrant {
+        rights: Rights::ReadWrite,
+        since: Version(version),
+        hides_history: false,
+    };
+    MemberCheck::Member {
+        changed: crate::protocol::link::ChangedData::default(),
+        grant,
+        start: at(0),
+        has_gap: false,
+        now: at(0),
+    }
+}
+
+#[test]
+fn a_member_gets_the_messages_up_to_its_removal_and_none_after_it() {
+    let mut member = Member::new();
+    assert!(member.check(member_since(1)));
+    member.deliver((0, 4), 2, UpdateKind::Removed);
+    member.check(MemberCheck::Removed);
+    assert_eq!(member.session.read("id"), ["1", "2"]);
+    assert!(member.member_since().is_none() && member.rooms.all().next().is_none());
+}
+
+#[test]
+fn a_session_takes_a_new_membership_after_its_room_has_lost_the_old_one() {
+    let mut member = Member::new();
+    member.check(member_since(1));
+    member.deliver((0, 1), 1, UpdateKind::Terms);
+    member.check(MemberCheck::Unknown);
+    assert_eq!(member.member_since(), Some(1));
+    member.deliver((1, 2), 2, UpdateKind::Added);
+    member.check(member_since(5));
+    assert_eq!(member.member_since(), Some(5));
+}

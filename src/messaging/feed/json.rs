@@ -1,0 +1,229 @@
+//! The JSON of the feed's events, and their ids. Each event here is a single [part](FeedEvent::part).
+
+use std::sync::Arc;
+
+use ring::digest::{SHA256, digest};
+use serde::Serialize;
+
+use crate::base::id::{NodeId, StreamKey};
+use crate::base::util::json::{self, AsText, Verbatim};
+use crate::chat::{
+    ChangeKind, EpochId, EventKind, FeedEvent, Mentions, MessageName, MessageRecord, MessageState,
+    Millis,
+};
+use crate::protocol::client::conversation::name_of;
+
+/// Returns the id of an event, which is the same on all nodes and at any position: 32 hexadecimal digits.
+///
+/// A message is identified by its stream, its sender and its id. After `dedupe_ms` the same id may name a new
+/// message, so the hash also covers the period of that length in which the message was accepted. It cannot use
+/// the message's version: after a loss of data, a repeat of the same message is accepted with a new version.
+pub fn event_id(event: &FeedEvent, dedupe_ms: Millis) -> String {
+    let message = event.record().map(|record| {
+        let period = record.version.unix_ms() / dedupe_ms.max(1);
+        (record.message.from(), record.message.id(), period)
+    });
+    let (user, numbers) = match &event.kind {
+        EventKind::Message(_) | EventKind::Reacted(_) => (None, [0; 2]),
+        EventKind::Changed(record) => (None, [record.revision.0, 0]),
+        EventKind::Unread { users, .. } => (Some(users[0].user.as_str()), [0; 2]),
+        EventKind::Member {
+            user,
+            rights,
+            version,
+        } => (Some(user.as_str()), [version.0, rights.is_some().into()]),
+        // The time alone is not unique: the owner's clock may not advance between two reads.
+        EventKind::Read { user, position } => (Some(user.as_str()), [event.at.0, position.offset]),
+        EventKind::Removed { version, .. } => (
+            event.removed_sender(),
+            [version.0, event.only_stream().is_some().into()],
+        ),
+        EventKind::Gap(gap) => (None, [event.at.0, gap.count]),
+    };
+    let all = (
+        event.name().as_str(),
+        event.stream.full_name(),
+        message,
+        user,
+        numbers,
+    );
+    let hash = digest(&SHA256, &json::to_vec(&all));
+    let first = hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes");
+    format!("{:032x}", u128::from_be_bytes(*first))
+}
+
+/// An event as the receiver gets it.
+#[derive(Serialize)]
+struct EventJson<'a> {
+    r#type: &'static str,
+    id: String,
+    ts: u64,
+    node: &'a str,
+    /// `None` if the event is about many streams.
+    stream: Option<String>,
+    #[serde(flatten)]
+    message: Option<MessageJson<'a>>,
+    #[serde(flatten)]
+    details: Details<'a>,
+}
+
+#[derive(Serialize)]
+struct MessageJson<'a> {
+    epoch: AsText<EpochId>,
+    offset: u64,
+    from: &'a str,
+    message_id: &'a str,
+    body: Verbatim<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    state: Option<&'static str>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    truncated: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mentions: Option<Mentions<'a>>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    silent: bool,
+}
+
+impl<'a> From<&'a MessageRecord> for MessageJson<'a> {
+    fn from(record: &'a MessageRecord) -> Self {
+        Self {
+            epoch: AsText(record.position.epoch),
+            offset: record.position.offset,
+            from: record.message.from(),
+            message_id: record.message.id(),
+            body: Verbatim(record.message.body()),
+            state: record.message.state().map(MessageState::as_str),
+            truncated: record.message.meta_and_body().0.is_truncated,
+            mentions: record.message.mentions(),
+            silent: record.message.is_silent(),
+        }
+    }
+}
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Details<'a> {
+    Message {
+        version: u64,
+    },
+    Unread {
+        user: &'a str,
+        count: u32,
+        mentioned: bool,
+    },
+    Reacted {
+        epoch: AsText<EpochId>,
+        offset: u64,
+        from: &'a str,
+        author: &'a str,
+        target: &'a str,
+        name: Verbatim<'a>,
+        on: bool,
+        count: u32,
+        version: u64,
+    },
+    Member {
+        room: &'a str,
+        user: &'a str,
+        member: bool,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        rights: Option<&'static str>,
+        version: u64,
+    },
+    Read {
+        room: &'a str,
+        user: &'a str,
+        epoch: AsText<EpochId>,
+        offset: u64,
+    },
+    Removed {
+        from: Option<&'a str>,
+        version: u64,
+    },
+    Gap {
+        count: u64,
+        until: u64,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        from: Option<&'a str>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        message_id: Option<&'a str>,
+    },
+}
+
+fn details(event: &FeedEvent) -> Details<'_> {
+    let room = event.stream.as_str();
+    match &event.kind {
+        EventKind::Message(record) | EventKind::Changed(record) => Details::Message {
+            version: record.version.max(record.revision).0,
+        },
+        EventKind::Unread { users, .. } => Details::Unread {
+            user: users[0].user.as_str(),
+            count: users[0].count,
+            mentioned: users[0].is_mentioned,
+        },
+        EventKind::Reacted(record) => {
+            let change = record.message.change();
+            Details::Reacted {
+                epoch: AsText(record.position.epoch),
+                offset: record.position.offset,
+                from: record.message.from(),
+                author: change.map_or("", |change| change.author),
+                target: change.map_or("", |change| change.target),
+                name: Verbatim(record.message.body()),
+                on: change.is_some_and(|change| change.kind == ChangeKind::React),
+                count: change.map_or(0, |change| change.count),
+                version: record.version.0,
+            }
+        }
+        EventKind::Member {
+            user,
+            rights,
+            version,
+        } => Details::Member {
+            room,
+            user: user.as_str(),
+            member: rights.is_some(),
+            rights: rights.map(name_of),
+            version: version.0,
+        },
+        EventKind::Read { user, position } => Details::Read {
+            room,
+            user: user.as_str(),
+            epoch: AsText(position.epoch),
+            offset: position.offset,
+        },
+        EventKind::Removed { version, .. } => Details::Removed {
+            from: event.removed_sender(),
+            version: version.0,
+        },
+        EventKind::Gap(gap) => Details::Gap {
+            count: gap.count,
+            until: gap.until.unix_ms(),
+            from: gap.message.as_ref().map(MessageName::sender),
+            message_id: gap.message.as_ref().map(MessageName::id),
+        },
+    }
+}
+
+/// Returns the JSON body of a request of this node with these events. `dedupe_ms` is for [`event_id`].
+pub fn feed_body(node: &NodeId, events: &[Arc<FeedEvent>], dedupe_ms: Millis) -> Vec<u8> {
+    #[derive(Serialize)]
+    struct Body<'a> {
+        events: Vec<EventJson<'a>>,
+    }
+    let events = events.iter().map(|event| EventJson {
+        r#type: event.name().as_str(),
+        id: event_id(event, dedupe_ms),
+        ts: match &event.kind {
+            EventKind::Message(record) => record.message.ts_ms,
+            _ => event.at.unix_ms(),
+        },
+        node: node.as_str(),
+        stream: event.only_stream().map(StreamKey::full_name),
+        message: (event.record().filter(|record| !record.message.is_change()))
+            .map(MessageJson::from),
+        details: details(event),
+    });
+    let events = events.collect();
+    json::to_vec(&Body { events })
+}

@@ -1,0 +1,281 @@
+//! Takes the events of one consumer from the partitions that this node owns, and removes them when the consumer has them.
+//!
+//! The reader's queue has only the places of events. Each attempt reads them again, so it has no text that was deleted
+//! meanwhile, and nothing of a partition that has another owner now.
+//!
+//! An event for many users is sent in [parts](FeedEvent::part), and leaves the feed with its last one. Only the reader knows
+//! which of them the consumer has, so the next owner sends them all again.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::queue::{EventQueue, Health, Next, QueueConfig, Queueable, Response, Settled};
+use super::turns::RoundRobin;
+use crate::base::id::{StreamKey, UserId};
+use crate::base::util::map::Map;
+use crate::chat::{Consumer, EventKind, FeedEvent, Position};
+use crate::replication::{Context, PartitionSet};
+
+/// Maximum number of events in the queue. It is reached only while events fail; further streams wait then.
+const QUEUED_MAX: usize = 10_000;
+
+/// Stands for one part of an event in the queue.
+#[derive(Debug)]
+struct EventRef {
+    stream: StreamKey,
+    at: Position,
+    part: usize,
+    /// Number of the event's parts.
+    parts: usize,
+    sender: UserId,
+    size: usize,
+}
+
+impl EventRef {
+    fn new(at: Position, event: &Arc<FeedEvent>, part: usize) -> Self {
+        let sender = match (event.record(), &event.kind) {
+            (Some(record), _) => record.message.sender(),
+            (_, EventKind::Member { user, .. } | EventKind::Read { user, .. }) => user.clone(),
+            // No user has chosen the content, so only the stream can be suspect.
+            _ => UserId::new(event.stream.as_str()).expect("every room name is a valid user id"),
+        };
+        Self {
+            stream: event.stream.clone(),
+            at,
+            part,
+            parts: event.parts(),
+            sender,
+            size: event.part(part).size(),
+        }
+    }
+}
+
+impl Queueable for EventRef {
+    type Lane = StreamKey;
+
+    fn lane(&self) -> &StreamKey {
+        &self.stream
+    }
+
+    fn sender(&self) -> UserId {
+        self.sender.clone()
+    }
+
+    fn size(&self) -> usize {
+        self.size
+    }
+}
+
+/// The events of which some parts are done, and others are not. It takes a byte for each part.
+#[derive(Debug, Default)]
+struct PartsDone(Map<(StreamKey, Position), Vec<bool>>);
+
+impl PartsDone {
+    /// Returns the parts of an event that are still to be sent.
+    fn left(&self, at: Position, event: &FeedEvent) -> impl Iterator<Item = usize> + use<'_> {
+        let done = (event.parts() > 1)
+            .then(|| self.0.get(&(event.stream.clone(), at)))
+            .flatten();
+        (0..event.parts()).filter(move |part| done.is_none_or(|done| !done[*part]))
+    }
+
+    /// Records that a part is taken or given up. Returns true if it was the last one of its event.
+    fn finish(&mut self, part: &EventRef) -> bool {
+        if part.parts == 1 {
+            return true;
+        }
+        let key = (part.stream.clone(), part.at);
+        let done = (self.0.entry(key.clone())).or_insert_with(|| vec![false; part.parts]);
+        done[part.part] = true;
+        !done.contains(&false) && self.0.swap_remove(&key).is_some()
+    }
+}
+
+/// The shards of a node that one [`Reader`] reads.
+pub(crate) trait Shards {
+    /// What waits for the operations of their streams.
+    type Waiter;
+
+    /// Calls `work` with the partitions of the shard that has a stream.
+    fn with_stream<R>(
+        &self,
+        stream: &StreamKey,
+        work: impl FnOnce(&mut PartitionSet<Self::Waiter>, &Context<'_>) -> R,
+    ) -> R;
+
+    /// Calls `look` with the partitions of each shard.
+    fn look_at_each(&self, look: impl FnMut(&PartitionSet<Self::Waiter>));
+}
+
+/// Reads some shards of a node's feed for one consumer, with one batch at a time.
+#[derive(Debug)]
+pub(crate) struct Reader {
+    consumer: Consumer,
+    config: QueueConfig,
+    queue: EventQueue<EventRef>,
+    turns: RoundRobin,
+    done: PartsDone,
+    in_flight: Vec<Arc<EventRef>>,
+}
+
+impl Reader {
+    /// Creates a reader. `config` must have no limit that drops events.
+    pub fn new(consumer: Consumer, config: QueueConfig) -> Self {
+        Self {
+            consumer,
+            config,
+            queue: EventQueue::new(config),
+            turns: RoundRobin::default(),
+            done: PartsDone::default(),
+            in_flight: Vec::new(),
+        }
+    }
+
+    /// Returns true if the reader has had all events that it knew of.
+    pub fn is_idle(&self) -> bool {
+        self.queue.len() == 0 && self.turns.is_empty()
+    }
+
+    /// Returns the next batch, if one is due. [`Self::settle`] has to follow.
+    pub fn next_batch(
+        &mut self,
+        now: Instant,
+        shards: &impl Shards,
+    ) -> Option<Vec<Arc<FeedEvent>>> {
+        self.refill(now, shards);
+        while let Next::Send(batch) = self.queue.next(now) {
+            let (mut events, mut outdated) = (Vec::with_capacity(batch.len()), HashMap::new());
+            for run in batch.chunk_by(|one, next| one.stream == next.stream) {
+                let (stream, before) = (&run[0].stream, events.len());
+                shards.with_stream(stream, |partitions, ctx| {
+                    let read = |queued: &Arc<EventRef>| {
+                        let event = partitions.event(ctx, self.consumer, stream, queued.at)?;
+                        Some(event.part(queued.part))
+                    };
+                    events.extend(run.iter().map_while(read));
+                    if let Some(&EventRef { at, .. }) =
+                        run.get(events.len() - before).map(Arc::as_ref)
+                    {
+                        let is_settled = partitions.owns_since(ctx, stream, at.epoch)
+                            && !partitions.has_event(ctx, self.consumer, stream, at);
+                        outdated.insert(stream.clone(), is_settled.then_some(at));
+                    }
+                });
+            }
+            if outdated.is_empty() {
+                self.in_flight = batch;
+                return Some(events);
+            }
+            // An event that is only held up takes the others of its stream with it, which would overtake it. One that was replaced
+            // or given up goes alone, so that the queue keeps what it knows about failures of the others.
+            self.queue.withdraw(|event| {
+                (outdated.get(&event.stream))
+                    .is_some_and(|settled| settled.is_none_or(|at| at == event.at))
+            });
+        }
+        None
+    }
+
+    /// Adds about a batch of events to the queue.
+    fn refill(&mut self, now: Instant, shards: &impl Shards) {
+        if self.queue.len() >= QUEUED_MAX / 2 {
+            self.queue.shed_blocked();
+        }
+        let (queued, queued_bytes) = (self.queue.len(), self.queue.bytes());
+        let (batch, batch_bytes) = (self.config.batch_events_max, self.config.batch_bytes_max);
+        // The queue keeps its order. So it is kept short, and the turns decide whose events are next.
+        let has_batch = queued >= batch || queued_bytes > batch_bytes;
+        if queued >= QUEUED_MAX || has_batch && !self.queue.has_suspects() {
+            return;
+        }
+        if self.turns.wants_streams(now) {
+            self.find_streams(now, shards);
+        }
+        let mut lanes = HashMap::<_, HashSet<_>>::new();
+        for event in self.queue.events() {
+            (lanes.entry(event.stream.clone()).or_default()).insert((event.at, event.part));
+        }
+        let has_space = |queue: &EventQueue<_>| queue.bytes() <= queued_bytes + batch_bytes;
+        let mut served = HashSet::new();
+        while self.queue.len() < queued + batch
+            && has_space(&self.queue)
+            && let Some(stream) = self.turns.take()
+        {
+            // A stream that is held up needs later events, too: only they can show that the consumer takes others.
+            let known = lanes.remove(&stream).unwrap_or_default();
+            let has_enough = known.len() >= batch || !known.is_empty() && queued >= QUEUED_MAX / 4;
+            // A stream waits twice if its first event has another payer than at the last search.
+            if has_enough || !served.insert(stream.clone()) {
+                continue;
+            }
+            shards.with_stream(&stream, |partitions, ctx| {
+                let waiting = partitions.waiting_events(ctx, self.consumer, &stream);
+                let parts = waiting.into_iter().flatten().flat_map(|(at, event)| {
+                    (self.done.left(at, event)).map(move |part| (at, event, part))
+                });
+                for (at, event, part) in parts.take(batch) {
+                    if !has_space(&self.queue) {
+                        break;
+                    }
+                    if !known.contains(&(at, part)) {
+                        self.queue.push(now, EventRef::new(at, event, part));
+                    }
+                }
+            });
+        }
+    }
+
+    /// Gives the streams with events their turns, and forgets the parts of events that are gone.
+    fn find_streams(&mut self, now: Instant, shards: &impl Shards) {
+        let mut streams = Vec::new();
+        shards.look_at_each(|partitions| {
+            let lanes = partitions.lanes(self.consumer);
+            streams.extend(lanes.filter_map(|(stream, lane)| {
+                Some((lane.values().next()?.payer(), stream.clone()))
+            }));
+        });
+        self.turns.add(now, streams);
+        self.done.0.retain(|(stream, at), _| {
+            shards.with_stream(stream, |partitions, ctx| {
+                partitions.has_event(ctx, self.consumer, stream, *at)
+            })
+        });
+    }
+
+    /// Handles the consumer's answer to the last batch. The readers of one consumer share `health`. `random` is uniform
+    /// over all `u32`.
+    pub fn settle(
+        &mut self,
+        now: Instant,
+        shards: &impl Shards,
+        response: Response,
+        health: &mut Health,
+        random: u32,
+    ) -> Settled {
+        let settled = self.queue.settle(now, response, health, random);
+        let batch = std::mem::take(&mut self.in_flight);
+        if settled.again {
+            return settled;
+        }
+        for run in batch.chunk_by(|one, next| one.stream == next.stream) {
+            let (stream, done) = (&run[0].stream, &mut self.done);
+            shards.with_stream(stream, |partitions, ctx| {
+                if !partitions.owns_since(ctx, stream, run[0].at.epoch) {
+                    // The next owner sends them again.
+                } else if response == Response::Taken {
+                    let whole = run.iter().filter(|part| done.finish(part));
+                    let offsets = whole.map(|part| part.at.offset).collect();
+                    partitions.settle(ctx, self.consumer, stream, offsets);
+                } else {
+                    for refused in run {
+                        let (part, is_last) =
+                            ((refused.at.offset, refused.part), done.finish(refused));
+                        partitions.give_up_part(ctx, self.consumer, stream, part, is_last);
+                    }
+                }
+            });
+        }
+        settled
+    }
+}

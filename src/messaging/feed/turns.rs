@@ -1,0 +1,89 @@
+//! The order in which the streams of the feed give events to their consumer.
+//!
+//! A *payer* is the user who has caused an event. The payers take turns, and so do the streams of each payer.
+//! So a user who floods thousands of streams delays the events of another user no more than by flooding one.
+
+use std::collections::{HashSet, VecDeque};
+use std::time::{Duration, Instant};
+
+use crate::base::id::StreamKey;
+use crate::base::util::map::Map;
+use crate::chat::Payer;
+
+/// Time after which the feed is searched for new payers although streams still wait for their turn.
+const SEARCH_PAUSE: Duration = Duration::from_millis(100);
+/// Each stream that the last search found extends that time by this much. It is about 30 times the cost of searching one stream.
+const STREAM_PAUSE: Duration = Duration::from_micros(5);
+
+/// The streams that wait for their turn. A stream is among them at most once for each payer.
+#[derive(Debug, Default)]
+pub struct RoundRobin {
+    /// Each payer has at least one stream.
+    waiting: VecDeque<(Payer, VecDeque<StreamKey>)>,
+    search_at: Option<Instant>,
+}
+
+impl RoundRobin {
+    /// Returns true if all streams have had their turn.
+    pub fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// Returns true if it is time for [`Self::add`].
+    pub fn wants_streams(&self, now: Instant) -> bool {
+        self.is_empty() || Some(now) >= self.search_at
+    }
+
+    /// Adds the streams that have events, each with the payer of its first event. Skips the payers who still have streams waiting.
+    pub fn add(&mut self, now: Instant, streams: Vec<(Payer, StreamKey)>) {
+        let count = u32::try_from(streams.len()).unwrap_or(u32::MAX);
+        self.search_at = Some(now + SEARCH_PAUSE + count * STREAM_PAUSE);
+        let known: HashSet<Payer> = self.waiting.iter().map(|(payer, _)| *payer).collect();
+        let mut new = Map::<_, VecDeque<_>>::default();
+        for (payer, stream) in streams {
+            if !known.contains(&payer) {
+                new.entry(payer).or_default().push_back(stream);
+            }
+        }
+        self.waiting.extend(new);
+    }
+
+    /// Returns the stream whose turn it is.
+    pub fn take(&mut self) -> Option<StreamKey> {
+        let (payer, mut streams) = self.waiting.pop_front()?;
+        let stream = streams.pop_front();
+        if !streams.is_empty() {
+            self.waiting.push_back((payer, streams));
+        }
+        stream
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::id::UserId;
+    use crate::chat::Message;
+
+    fn stream(payer: &str, number: usize) -> (Payer, StreamKey) {
+        let user = |name: &str| UserId::new(name).unwrap();
+        let (author, _) = Message::new(&user(payer), "m", "1", 0, false).charge();
+        let inbox = StreamKey::Inbox(user(&format!("{payer}{number}")));
+        (Payer::Client(author), inbox)
+    }
+
+    #[test]
+    fn a_new_payer_does_not_wait_for_the_many_streams_of_another() {
+        let (mut turns, start) = (RoundRobin::default(), Instant::now());
+        let flood = || (0..1000).map(|number| stream("eve", number));
+        turns.add(start, flood().collect());
+        assert_eq!(turns.take().unwrap().as_str(), "eve0");
+        assert!(!turns.wants_streams(start));
+        let later = start + 2 * SEARCH_PAUSE;
+        assert!(turns.wants_streams(later));
+        turns.add(later, flood().chain([stream("ann", 0)]).collect());
+        let rest: Vec<_> = std::iter::from_fn(|| turns.take()).collect();
+        assert_eq!((rest[1].as_str(), rest.len()), ("ann0", 1000));
+        assert!(turns.wants_streams(later));
+    }
+}

@@ -1,0 +1,87 @@
+use std::time::Duration;
+
+use super::*;
+use crate::base::error::ErrorCode;
+use crate::base::id::SessionId;
+use crate::messaging::subsystem::testing::TestNode;
+
+impl Sender for char {
+    fn is_gone(&self) -> bool {
+        false
+    }
+
+    fn read_at(&self) -> Option<Duration> {
+        None
+    }
+
+    fn payer(&self) -> Option<&CpuCounter> {
+        None
+    }
+}
+
+/// Queues messages with these ids for a user of the node `n2`.
+fn sending(node: &TestNode, ids: &[&str]) -> Sending<char> {
+    let (mut sending, user) = (Sending::default(), node.user_at("n2"));
+    let messages = ids
+        .iter()
+        .map(|id| ('s', Message::new(&user, id, "1", 0, false)));
+    let queue = (StreamKey::from(&user), Source::Session(SessionId(1)));
+    sending.send(&node.ctx(), queue, messages, SendCondition::Always, None);
+    sending
+}
+
+/// Takes all receipts, each with its number of messages.
+fn receipts(sending: &mut Sending<char>) -> Vec<(usize, Receipt)> {
+    let all = std::iter::from_fn(|| sending.next_receipts());
+    all.map(|receipts| (receipts.messages.len(), receipts.receipt))
+        .collect()
+}
+
+#[test]
+fn messages_go_to_their_owner_together_and_those_with_the_same_outcome_share_a_receipt() {
+    let node = TestNode::among(&["n1", "n2"]);
+    let mut sending = sending(&node, &["a", "b", "c"]);
+    let request = sending.next_request(&node.ctx()).unwrap();
+    assert_eq!(
+        (request.to.as_str(), request.request.forwarded()),
+        ("n2", Some((3, 3)))
+    );
+    assert!(sending.next_request(&node.ctx()).is_none());
+
+    let answer = Answer::Appended {
+        copies: 2,
+        outcomes: vec![Outcome::Done, Outcome::Done, Outcome::Repeated],
+        positions: Vec::new(),
+    };
+    sending.resume(&node.ctx(), &request.then.unwrap(), &Response::done(answer));
+    let accepted = |duplicate| Receipt::Accepted {
+        copies: 2,
+        duplicate,
+    };
+    assert_eq!(
+        receipts(&mut sending),
+        [(2, accepted(false)), (1, accepted(true))]
+    );
+    assert_eq!(
+        (node.counters.accepted.get(), node.counters.repeats.get()),
+        (2, 1)
+    );
+    assert!(sending.is_idle());
+}
+
+#[test]
+fn a_message_that_no_link_takes_is_repeated_until_its_deadline() {
+    let mut node = TestNode::among(&["n1", "n2"]);
+    let (mut sending, deadline, mut attempts) = (sending(&node, &["a"]), node.ctx().deadline(), 0);
+    while node.now < deadline {
+        if let Some(request) = sending.next_request(&node.ctx()) {
+            sending.resume(&node.ctx(), &request.then.unwrap(), &Outcome::Busy.into());
+            attempts += 1;
+        }
+        assert_eq!(receipts(&mut sending), []);
+        node.now += Duration::from_millis(50);
+        sending.tick(&node.ctx(), false);
+    }
+    assert!(attempts > 10, "{attempts}");
+    assert_eq!(receipts(&mut sending), [(1, ErrorCode::Unreachable.into())]);
+}

@@ -1,0 +1,327 @@
+//! A node and sessions for the tests of subjects, without a router.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use serde_json::Value;
+
+use super::{Context, Links, ProtocolNeeds, Queued, Recovery, SessionHandle, Subscriptions};
+use crate::base::config::{Config, MinCopies, Shares};
+use crate::base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
+use crate::base::metrics::counters::Counters;
+use crate::base::metrics::timings::Timings;
+use crate::base::util::lock::locked;
+use crate::chat::{Budget, Position, Process, SentMarks, StreamLimits};
+use crate::cluster::map::{Standing, fixture};
+use crate::cluster::ring::view::{Member, MemberState, View};
+use crate::cluster::ring::{Partitions, Seed};
+use crate::messaging::auth::access::{Access, Rules};
+use crate::messaging::auth::login::SessionClaims;
+use crate::messaging::limits::user_work::UserBudget;
+use crate::protocol::client::{Close, Event, Outgoing, Shared, json};
+use crate::protocol::link::Contents;
+use crate::protocol::websocket::frame;
+use crate::replication::{self, LocalDisk, Owners, PartitionConfig, PartitionSet, Placement};
+
+const LIMITS: StreamLimits = StreamLimits {
+    waiting_max: 100,
+    waiting_bytes_max: 1 << 20,
+    read_max: 100,
+    read_bytes_max: 1 << 20,
+    age_max_ms: 3_600_000,
+    ids_max: 1000,
+    when_full: crate::chat::WhenFull::Refuse,
+};
+
+/// Returns the view that the node `me` has of these members.
+pub fn view_of(me: &str, names: &[&str]) -> Arc<View> {
+    let members = names.iter().map(|name| Member {
+        id: NodeId::new(name).unwrap(),
+        generation: Generation(1),
+        revision: 0,
+        peer: "127.0.0.1:1".into(),
+        url: format!("ws://{name}:2").into(),
+        weight: 1,
+        zone: None,
+        replicas: 2,
+        draining: false,
+        leaving: false,
+        restarts: false,
+        unsteady: None,
+        disk: None,
+        state: MemberState::Alive,
+    });
+    let me = NodeId::new(me).unwrap();
+    let mut view = View::new(me, Seed(7), Partitions(10), members.collect());
+    view.accepted = names.len() > 1;
+    Arc::new(view)
+}
+
+/// Returns small limits.
+pub fn partition_config() -> PartitionConfig {
+    PartitionConfig {
+        feed: crate::replication::FeedConfig::default(),
+        min_copies: MinCopies::Fixed(1),
+        repair_after_ms: Some(0),
+        inboxes: LIMITS,
+        rooms: LIMITS,
+        conversations: LIMITS,
+        room_members_max: 100,
+        ids_ms: 600_000,
+        absence_ms: 30 * 24 * 3_600_000,
+        node_bytes_max: 1 << 24,
+        message_bytes_max: 64 * 1024,
+        open_bytes_max: 512 * 1024,
+        shares: Shares {
+            user_of_node: 100,
+            user_of_inbox: 100,
+        },
+    }
+}
+
+/// The node `n1`. It has no copies, so the ring decides who owns a stream.
+pub struct TestNode {
+    pub now: Duration,
+    pub settings: Config,
+    pub counters: Counters,
+    pub timings: Timings,
+    /// Whether the other nodes can be reached.
+    pub is_connected: bool,
+    view: Arc<View>,
+    standing: Standing,
+    placement: Placement,
+    owners: Owners,
+    config: PartitionConfig,
+    access: ArcSwap<Access>,
+    rules: Rules,
+    sent: SentMarks,
+}
+
+impl Links for TestNode {
+    fn is_connected(&self, node: &NodeId) -> bool {
+        self.is_connected || *node == self.view.me
+    }
+
+    fn has_room(&self, node: &NodeId) -> bool {
+        Links::is_connected(self, node)
+    }
+}
+
+impl TestNode {
+    /// Creates the node in a cluster with these members.
+    pub fn among(names: &[&str]) -> Self {
+        let view = view_of("n1", names);
+        let standing = fixture::standing(&Arc::new(fixture::elected(&view)), &view.me);
+        Self {
+            now: Duration::from_secs(1_000_000),
+            settings: Config::new(view.me.clone()),
+            counters: Counters::default(),
+            timings: Timings::default(),
+            is_connected: true,
+            placement: Placement::new(&view, &standing),
+            owners: Owners::new(view.partitions),
+            config: partition_config(),
+            access: ArcSwap::default(),
+            rules: Rules::default(),
+            sent: SentMarks::default(),
+            standing,
+            view,
+        }
+    }
+
+    pub fn ctx(&self) -> Context<'_> {
+        Context {
+            cluster: replication::Context {
+                now: self.now,
+                unix_us: 1_732_350_000_000_000,
+                sent: &self.sent,
+                view: &self.view,
+                map: &self.standing.map,
+                has_majority: true,
+                is_cut_off: false,
+                placement: &self.placement,
+                owners: &self.owners,
+                config: &self.config,
+                rules: &self.rules,
+                disk: LocalDisk::Usual,
+            },
+            links: self,
+            settings: &self.settings,
+            access: &self.access,
+            counters: &self.counters,
+            timings: &self.timings,
+            is_stale: &|_| false,
+            backlog_of: &|_| Arc::default(),
+        }
+    }
+
+    /// Returns all partitions, of which none is served.
+    pub fn streams(&self) -> PartitionSet<()> {
+        let (me, budget) = (
+            Process::new(&self.view.me, Generation(1)),
+            Arc::new(Budget::new(1 << 24, 100)),
+        );
+        PartitionSet::new(me, (0, 1), &budget, self.view.partitions)
+    }
+
+    /// Returns a user whom this node, or another one, owns.
+    pub fn user_at(&self, owner: &str) -> UserId {
+        let mut users = (0..1000).map(|number| UserId::new(&format!("u{number}")).unwrap());
+        let is_owned = |user: &UserId| self.ctx().owner_of(&user.into()).as_str() == owner;
+        users.find(is_owned).unwrap()
+    }
+
+    /// Like [`Self::user_at`], for a room.
+    pub fn room_at(&self, owner: &str) -> RoomName {
+        RoomName::new(self.user_at(owner).as_str()).unwrap()
+    }
+}
+
+/// A session whose client reads everything at once, and whose user never has to wait.
+#[derive(Debug)]
+pub struct TestSession {
+    id: SessionId,
+    user: UserId,
+    inbox: StreamKey,
+    needs: ProtocolNeeds,
+    budget: UserBudget,
+    subscriptions: Mutex<Subscriptions>,
+    queued: Mutex<Vec<Outgoing>>,
+    is_welcomed: AtomicBool,
+    end: Mutex<Option<Close>>,
+}
+
+impl TestSession {
+    pub fn new(id: u64, user: &UserId) -> Arc<Self> {
+        Arc::new(Self {
+            id: SessionId(id),
+            user: user.clone(),
+            inbox: user.into(),
+            needs: ProtocolNeeds {
+                sees_clients: false,
+                needs_subscriptions: false,
+                recovery: Recovery::Partial,
+            },
+            budget: UserBudget::default(),
+            subscriptions: Mutex::default(),
+            queued: Mutex::default(),
+            is_welcomed: AtomicBool::new(false),
+            end: Mutex::default(),
+        })
+    }
+
+    /// Takes what was queued, in Ringpost's own protocol, and returns one field of each frame.
+    pub fn read(&self, field: &str) -> Vec<Value> {
+        let mut values = Vec::new();
+        for frames in locked(&self.queued)
+            .drain(..)
+            .map(|outgoing| json::encode(&outgoing))
+        {
+            let texts = frame::each(&frames).map(|one| frame::parts(one).1);
+            let parsed = texts.map(|text| serde_json::from_slice::<Value>(text).unwrap());
+            values.extend(parsed.map(|frame| frame[field].clone()));
+        }
+        values
+    }
+
+    pub fn close_code(&self) -> Option<u16> {
+        locked(&self.end).as_ref()?.code
+    }
+}
+
+impl SessionHandle for TestSession {
+    fn id(&self) -> SessionId {
+        self.id
+    }
+    fn user(&self) -> &UserId {
+        &self.user
+    }
+    fn inbox(&self) -> &StreamKey {
+        &self.inbox
+    }
+    fn needs(&self) -> ProtocolNeeds {
+        self.needs
+    }
+    fn claims(&self) -> Option<Arc<SessionClaims>> {
+        None
+    }
+    fn info(&self) -> Option<Arc<str>> {
+        None
+    }
+    fn renews_at(&self) -> Option<u64> {
+        None
+    }
+    fn welcome(&self, welcome: Outgoing) -> bool {
+        locked(&self.queued).insert(0, welcome);
+        !self.is_welcomed.swap(true, Ordering::Relaxed)
+    }
+    fn is_welcomed(&self) -> bool {
+        self.is_welcomed.load(Ordering::Relaxed)
+    }
+    fn close(&self, close: Close) -> bool {
+        locked(&self.end).replace(close).is_none()
+    }
+    fn is_closing(&self) -> bool {
+        locked(&self.end).is_some()
+    }
+    fn is_gone(&self) -> bool {
+        false
+    }
+    fn push(&self, outgoing: Outgoing) -> bool {
+        locked(&self.queued).push(outgoing);
+        true
+    }
+    fn push_paced(&self, outgoing: Outgoing) -> bool {
+        self.push(outgoing)
+    }
+    fn offer(&self, contents: &Contents) -> Queued {
+        if let Contents::Messages(messages) = contents {
+            self.push(Outgoing::Transient(messages.clone()));
+        }
+        Queued::Yes
+    }
+    fn offer_event(&self, event: Shared<Event>) -> Queued {
+        self.push(Outgoing::Event(event));
+        Queued::Yes
+    }
+    fn queued_bytes(&self) -> usize {
+        0
+    }
+    fn pending_bytes(&self) -> usize {
+        0
+    }
+    fn is_lagging(&self) -> bool {
+        false
+    }
+    fn has_space_for_inbox(&self) -> bool {
+        true
+    }
+    fn pause_delivery(&self) {}
+    fn let_inbox_go_next(&self) {}
+    fn budget(&self) -> &UserBudget {
+        &self.budget
+    }
+    fn charge(&self, _: u32) -> Duration {
+        Duration::ZERO
+    }
+    fn book(&self, _: u32, _: Duration) -> Option<Duration> {
+        Some(Duration::ZERO)
+    }
+    fn begin_page(&self, estimate: u32) -> u32 {
+        estimate
+    }
+    fn end_page(&self, _: u32) {}
+    fn subscriptions<T>(&self, read: impl FnOnce(&Subscriptions) -> T) -> T {
+        read(&locked(&self.subscriptions))
+    }
+    fn change_subscriptions<T>(&self, change: impl FnOnce(&mut Subscriptions) -> T) -> T {
+        change(&mut locked(&self.subscriptions))
+    }
+    fn note_index_read(&self) {}
+    fn offer_membership(&self, _: &RoomName, _: bool) -> bool {
+        false
+    }
+    fn note_acknowledged(&self, _: &StreamKey, _: Option<Position>) {}
+}

@@ -1,0 +1,116 @@
+//! Limits for the JSON of a body, so that common libraries can parse the message that contains it.
+//!
+//! Without them one message could block an inbox: a recipient that cannot parse it
+//! never acknowledges it, and gets it first on every connection.
+
+use serde_json::value::RawValue;
+
+use crate::base::error::{ErrorCode, Refusal};
+use crate::base::util::json_text::string_end;
+
+/// Maximum nesting of arrays and objects in a body. `serde_json` reads 127 levels with the message around the body.
+pub const BODY_DEPTH_MAX: usize = 126;
+/// Maximum number of digits in a number, with its fraction and exponent. Jackson refuses more, Python more than 4,300.
+const NUMBER_DIGITS_MAX: usize = 1000;
+/// Maximum length of a field's name as it is written, in bytes. Jackson refuses more.
+const NAME_BYTES_MAX: usize = 50_000;
+
+/// Why a text cannot be a body. A retry with the same text fails again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum BodyError {
+    #[error("the body is not JSON")]
+    NotJson,
+    #[error("the body has a number of more than {NUMBER_DIGITS_MAX} digits")]
+    LongNumber,
+    #[error("the body is nested deeper than {BODY_DEPTH_MAX} levels")]
+    TooDeep,
+    #[error("the body has a field name of more than {NAME_BYTES_MAX} bytes")]
+    LongName,
+}
+
+impl From<BodyError> for Refusal {
+    fn from(error: BodyError) -> Self {
+        Self::new(ErrorCode::BadRequest, error.to_string())
+    }
+}
+
+/// Checks that a text is one JSON value that common libraries can parse. Returns it without the white space around it.
+pub fn check_body(body: &str) -> Result<&str, BodyError> {
+    let value: &RawValue = serde_json::from_str(body).map_err(|_| BodyError::NotJson)?;
+    within_limits(value.get())
+}
+
+/// Checks a valid JSON value against the limits.
+pub(crate) fn within_limits(body: &str) -> Result<&str, BodyError> {
+    // Each level has two brackets, so a short body need not be searched.
+    if body.len() <= 2 * BODY_DEPTH_MAX {
+        return Ok(body);
+    }
+    let (mut rest, mut depth, mut digits, mut string_bytes) = (body.as_bytes(), 0_usize, 0, 0);
+    while let Some((&byte, after)) = rest.split_first() {
+        rest = after;
+        match byte {
+            b'0'..=b'9' if digits == NUMBER_DIGITS_MAX => return Err(BodyError::LongNumber),
+            b'0'..=b'9' => digits += 1,
+            // Two numbers are always separated by a comma, so only a comma needs to reset the count.
+            b',' => digits = 0,
+            b'[' | b'{' if depth == BODY_DEPTH_MAX => return Err(BodyError::TooDeep),
+            b'[' | b'{' => depth += 1,
+            b']' | b'}' => depth = depth.saturating_sub(1),
+            b'"' => {
+                let end = string_end(rest, 0);
+                (string_bytes, rest) = (end.saturating_sub(1), &rest[end..]);
+            }
+            b':' if string_bytes > NAME_BYTES_MAX => return Err(BodyError::LongName),
+            _ => {}
+        }
+    }
+    Ok(body)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_number_has_at_most_1000_digits_in_all_its_parts() {
+        let forms = ["#", "-#", "[1,#,2]", r#"{"a":#,"b":2}"#];
+        for (form, others) in forms
+            .map(|form| (form, 0))
+            .into_iter()
+            .chain([("0.#", 1), ("1.5e-#", 2)])
+        {
+            let body = |digits: usize| form.replace('#', &"7".repeat(digits - others));
+            assert!(within_limits(&body(1000)).is_ok(), "{form}");
+            assert!(within_limits(&body(1001)).is_err(), "{form}");
+        }
+    }
+
+    #[test]
+    fn digits_and_brackets_in_strings_do_not_count() {
+        let text = "7".repeat(2000) + &"[".repeat(200);
+        for form in [
+            r##""#""##,
+            r##"["\"#"]"##,
+            r##"["\\","#"]"##,
+            r##"{"\\\"#":1}"##,
+        ] {
+            assert!(within_limits(&form.replace('#', &text)).is_ok(), "{form}");
+        }
+        let after_a_backslash = format!(r#"["\\",{}]"#, "7".repeat(1001));
+        assert!(within_limits(&after_a_backslash).is_err());
+    }
+
+    #[test]
+    fn values_side_by_side_add_no_depth() {
+        assert!(within_limits(&format!("[{}1]", "[{}],".repeat(500))).is_ok());
+    }
+
+    #[test]
+    fn a_name_is_limited_and_a_string_value_is_not() {
+        let object =
+            |name, value| format!(r#"{{"{}" : "{}"}}"#, "n".repeat(name), "v".repeat(value));
+        assert!(within_limits(&object(50_000, 60_000)).is_ok());
+        assert!(within_limits(&object(50_001, 1)).is_err());
+    }
+}

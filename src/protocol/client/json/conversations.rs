@@ -1,0 +1,281 @@
+//! The JSON of conversations, which clients and backends share: the lists of members and of rooms, and changes of members.
+
+use serde::{Serialize, Serializer};
+use utoipa::ToSchema;
+
+use super::fields::{Fields, Text};
+use super::objects::{CheckedJson, MessageObject, PositionFields, PrefsFields};
+use super::schemas;
+use crate::base::error::{ErrorCode, Refusal};
+use crate::base::id::{RoomName, StreamKey, UserId};
+use crate::base::util::json::AsText;
+use crate::chat::{Data, PrefsPatch, Rights};
+use crate::protocol::client::body::check_body;
+use crate::protocol::client::conversation::{
+    Conversation, Conversations, MemberOptions, MemberPage, MemberUpdate, RoomCursor, name_of,
+};
+use crate::protocol::client::request::{bad, checked_user};
+
+/// The reply to `members` or `rooms`: a page with the type and the id of the request.
+#[derive(Serialize)]
+pub struct PageReply<'a, P> {
+    #[serde(rename = "type")]
+    pub kind: &'static str,
+    pub id: &'a str,
+    #[serde(flatten)]
+    pub page: P,
+}
+
+/// The fields of a page of the members of a room.
+#[derive(Serialize, ToSchema)]
+#[schema(as = RoomMembers)]
+pub struct MemberList<'a> {
+    room: &'a str,
+    /// Number of members on all pages.
+    count: u64,
+    /// The members of this page.
+    #[schema(inline)]
+    members: Vec<MemberObject<'a>>,
+    /// The `after` of the next page. Absent on the last page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next: Option<&'a str>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct MemberObject<'a> {
+    user: &'a str,
+    #[schema(value_type = schemas::Rights)]
+    rights: &'static str,
+    read: PositionFields,
+    #[schema(value_type = schemas::Data)]
+    data: CheckedJson<'a>,
+}
+
+impl<'a> MemberList<'a> {
+    /// Describes a page of this room.
+    pub fn new(room: &'a RoomName, page: &'a MemberPage) -> Self {
+        let members = page.members.iter().map(|member| MemberObject {
+            user: member.user.as_str(),
+            rights: name_of(member.rights),
+            read: member.read.into(),
+            data: CheckedJson(member.data.as_str()),
+        });
+        Self {
+            room: room.as_str(),
+            count: page.count,
+            members: members.collect(),
+            next: page.next().map(UserId::as_str),
+        }
+    }
+}
+
+/// The fields of a page of the rooms of a user.
+#[derive(Serialize, ToSchema)]
+#[schema(as = UserRooms)]
+pub struct RoomList<'a> {
+    /// Number of unread messages in the rooms of all pages, as far as the `alerts` of each room count them.
+    unread: u64,
+    /// Rooms without `last` come last.
+    #[schema(value_type = Vec<UserRoom>)]
+    rooms: Vec<RoomObject<'a>>,
+    /// The `after` of the next page. Absent on the last page.
+    #[schema(value_type = Option<String>)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next: Option<AsText<&'a RoomCursor>>,
+    /// Rooms that wait for absent nodes, or whose owners did not answer within 5 s. They are on no page, and do not count in
+    /// `unread`. Absent if there are none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    unavailable: Vec<&'a str>,
+}
+
+impl<'a> From<&'a Conversations> for RoomList<'a> {
+    fn from(page: &'a Conversations) -> Self {
+        Self {
+            unread: page.unread,
+            rooms: page.rooms.iter().map(RoomObject).collect(),
+            next: page.next.as_ref().map(AsText),
+            unavailable: page.unavailable.iter().map(RoomName::as_str).collect(),
+        }
+    }
+}
+
+#[derive(Serialize, ToSchema)]
+struct UserRoom<'a> {
+    room: &'a str,
+    #[schema(value_type = schemas::Rights)]
+    rights: &'static str,
+    /// Number of others' messages after `read`, also those that are no longer stored. One that grows counts from its end.
+    unread: u64,
+    /// Number of those that mention the user.
+    mentions: u64,
+    read: PositionFields,
+    /// The position for which the other fields are true.
+    top: PositionFields,
+    /// Only for clients.
+    #[schema(ignore)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    start: Option<PositionFields>,
+    #[schema(value_type = schemas::Data)]
+    data: CheckedJson<'a>,
+    prefs: PrefsFields<'a>,
+    /// When the user became a member, in milliseconds since the Unix epoch.
+    added_ts: u64,
+    /// The last message that is not silent, with a body of at most 512 bytes. Absent if the member
+    /// may see none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    last: Option<MessageObject<'a>>,
+}
+
+struct RoomObject<'a>(&'a Conversation);
+
+impl Serialize for RoomObject<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self(conversation) = self;
+        let stream = StreamKey::Room(conversation.room.clone());
+        let room = UserRoom {
+            room: conversation.room.as_str(),
+            rights: name_of(conversation.rights),
+            unread: conversation.unread,
+            mentions: conversation.mentions,
+            data: CheckedJson(conversation.data.as_str()),
+            prefs: (&conversation.prefs).into(),
+            read: conversation.read.into(),
+            top: conversation.top.into(),
+            start: conversation.start.map(Into::into),
+            added_ts: conversation.added_ts_ms,
+            last: conversation
+                .last
+                .as_ref()
+                .map(|last| last.view(&stream).into()),
+        };
+        room.serialize(serializer)
+    }
+}
+
+/// Parses the body of a backend's call that adds one member. It may be empty. Unknown fields are refused.
+pub(crate) fn parse_member_options(body: &[u8]) -> Result<MemberOptions, Refusal> {
+    if body.is_empty() {
+        return Ok(MemberOptions::default());
+    }
+    let fields = object(body)?;
+    fields.allow_only(&["rights", "history", "data"])?;
+    options(&fields)
+}
+
+/// Parses the body of a backend's call that adds and removes members. Unknown fields are refused.
+pub(crate) fn parse_member_update(body: &[u8]) -> Result<MemberUpdate, Refusal> {
+    let fields = object(body)?;
+    fields.allow_only(&["add", "remove", "rights", "history", "data"])?;
+    if fields.get("add")?.or(fields.get("remove")?).is_none() {
+        return Err(bad("`add` or `remove` is needed"));
+    }
+    let users = |name| -> Result<Vec<UserId>, Refusal> {
+        let names = serde_json::from_str::<Vec<Text<'_>>>(fields.get(name)?.unwrap_or("[]"));
+        let names = names.map_err(|_| bad(format!("`{name}` must be a list of strings")))?;
+        names.iter().map(|name| checked_user(&name.0)).collect()
+    };
+    MemberUpdate::new(users("add")?, users("remove")?, options(&fields)?)
+}
+
+/// Parses the body of a backend's call that patches the data of a room.
+pub(crate) fn parse_data(body: &[u8]) -> Result<Data, Refusal> {
+    let text = std::str::from_utf8(body).map_err(|_| bad("the body is not UTF-8"))?;
+    data(text, "the body")
+}
+
+/// Parses the body of a backend's call that patches the settings of a member. Unknown fields are refused.
+pub(crate) fn parse_prefs_patch(body: &[u8]) -> Result<PrefsPatch, Refusal> {
+    let fields = object(body)?;
+    fields.allow_only(&["alerts", "data"])?;
+    prefs_patch(&fields)
+}
+
+/// Reads the fields `alerts` and `data`.
+pub(super) fn prefs_patch(fields: &Fields<'_>) -> Result<PrefsPatch, Refusal> {
+    let wrong = |_| bad(r#"`alerts` must be "all", "mentions" or "none""#);
+    let alerts = fields.get("alerts")?.map(|_| {
+        let name = serde_json::Value::from(fields.string("alerts")?);
+        serde_json::from_value(name).map_err(wrong)
+    });
+    Ok(PrefsPatch {
+        alerts: alerts.transpose()?,
+        data: data_field(fields)?.unwrap_or_default(),
+    })
+}
+
+fn data_field(fields: &Fields<'_>) -> Result<Option<Data>, Refusal> {
+    (fields.get("data")?.map(|json| data(json, "`data`"))).transpose()
+}
+
+/// Reads data, or a patch of it. The owner parses a patch under a lock, so even one that only removes keys is bounded.
+fn data(json: &str, what: &str) -> Result<Data, Refusal> {
+    const PATCH_BYTES_MAX: usize = 32 * 1024;
+    let data = Data::parse(check_body(json)?);
+    let data = data.ok_or_else(|| bad(format!("{what} must be a JSON object")))?;
+    if data.size() > PATCH_BYTES_MAX {
+        let message =
+            "the data of a room may have 8 KiB, and that of a member or of settings 1 KiB";
+        return Err(Refusal::new(ErrorCode::TooLarge, message));
+    }
+    Ok(data)
+}
+
+fn object(body: &[u8]) -> Result<Fields<'_>, Refusal> {
+    let text = std::str::from_utf8(body).ok();
+    let fields = text.and_then(|text| Fields::of(text).ok());
+    fields.ok_or_else(|| bad("the body must be a JSON object"))
+}
+
+fn options(fields: &Fields<'_>) -> Result<MemberOptions, Refusal> {
+    let mut options = MemberOptions::default();
+    if fields.get("rights")?.is_some() {
+        let name = fields.string("rights")?;
+        let mut all = [Rights::ReadWrite, Rights::Read].into_iter();
+        let rights = all.find(|rights| name_of(*rights) == name);
+        options.rights = Some(rights.ok_or_else(|| bad("`rights` must be \"rw\" or \"r\""))?);
+    }
+    options.history = fields.flag("history")?;
+    options.data = data_field(fields)?;
+    Ok(options)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn options_have_defaults_and_nothing_in_them_is_ignored() {
+        let parse = |text: &str| parse_member_options(text.as_bytes());
+        assert_eq!(parse(""), Ok(MemberOptions::default()));
+        let (rights, history) = (Some(Rights::Read), Some(false));
+        let given = parse(r#"{"rights":"r","history":false}"#);
+        assert_eq!(
+            given,
+            Ok(MemberOptions {
+                rights,
+                history,
+                data: None
+            })
+        );
+        for wrong in [
+            "[]",
+            r#"{"rights":"w"}"#,
+            r#"{"rights":null}"#,
+            r#"{"history":0}"#,
+            r#"{"data":[]}"#,
+            r#"{"add":[]}"#,
+        ] {
+            assert!(parse(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn an_update_needs_a_list_of_users() {
+        let parse = |text: &str| parse_member_update(text.as_bytes());
+        let update = parse(r#"{"add":["a","b"],"remove":["c"]}"#).unwrap();
+        assert_eq!((update.added().len(), update.removed().len()), (2, 1));
+        for wrong in ["", "{}", r#"{"add":"a"}"#, r#"{"add":["a",""]}"#] {
+            assert!(parse(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,253 @@
+//! Turns what a node has for a client into JSON objects, each in a WebSocket frame.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde::Serialize;
+
+use super::conversations::{MemberList, PageReply, RoomList};
+use super::objects::{
+    self, CheckedJson, ErrorFields, ErrorSubject, History, Object, ReceiptObject, Roster, Status,
+    StreamObject,
+};
+use crate::base::error::ErrorCode;
+use crate::base::util::json::AsText;
+use crate::protocol::client::event::{EVENTS_DROPPED, Event, UNSUBSCRIBED, Welcome};
+use crate::protocol::client::message::Message;
+use crate::protocol::client::outgoing::Outgoing;
+use crate::protocol::client::reply::Reply;
+use crate::protocol::websocket::frame;
+
+/// The name of this format in a [`Shared`](crate::protocol::client::Shared) value.
+const FORMAT: &str = "json";
+
+/// Returns the frames for a client, one after the other. The result is empty for things that only other protocols express.
+pub fn encode(outgoing: &Outgoing) -> Bytes {
+    match outgoing {
+        Outgoing::Stored(stored) => {
+            stored.encoded(FORMAT, |batch| messages(batch.messages(), batch.size()))
+        }
+        Outgoing::Transient(transient) => {
+            transient.encoded(FORMAT, |batch| messages(batch.messages(), batch.size()))
+        }
+        Outgoing::Reply(answer) => reply(answer),
+        Outgoing::Event(shared) => shared.encoded(FORMAT, event),
+        Outgoing::Raw(_) => Bytes::new(),
+        Outgoing::Ping => frame::ping(b""),
+        Outgoing::Pong(payload) => frame::pong(payload),
+        Outgoing::Close(close) => {
+            let error = close
+                .error
+                .map(|code| error(ErrorFields::new(code, &close.reason), None));
+            [frames(error, 0), close.frame()].concat().into()
+        }
+    }
+}
+
+/// Returns a text frame for each object. `size` is about their size together, in bytes.
+fn frames(objects: impl IntoIterator<Item = impl Serialize>, size: usize) -> Bytes {
+    // With some spare space, so that the buffer seldom has to grow.
+    let mut frames = Vec::with_capacity(size + size / 8);
+    for object in objects {
+        frame::append_text(&mut frames, |json| objects::write(json, &object));
+    }
+    frames.into()
+}
+
+fn messages<'a>(messages: impl Iterator<Item = Message<'a>>, size: usize) -> Bytes {
+    frames(messages.map(StreamObject::from), size)
+}
+
+fn reply(reply: &Reply) -> Bytes {
+    let size = reply.size();
+    let receipt = |id, status| {
+        frames(
+            [ReceiptObject {
+                id: Some(id),
+                status,
+            }],
+            size,
+        )
+    };
+    let object = |object: Object<'_>| frames([object], size);
+    match reply {
+        Reply::Receipts { ids, receipt } => {
+            let receipts = ids.iter().map(|id| ReceiptObject {
+                id: Some(id),
+                status: receipt.into(),
+            });
+            frames(receipts, size)
+        }
+        Reply::Failed { id, refusal }
+        | Reply::TokenExpired { id, refusal }
+        | Reply::TurnedOff { id, refusal }
+        | Reply::OverLimit { id, refusal } => {
+            let error = refusal.into();
+            receipt(id.as_str(), Status::Failed { error })
+        }
+        Reply::CallFailed { id, refusal } => {
+            let mut error = ErrorFields::from(refusal);
+            error.retry &= refusal.code != ErrorCode::Unknown;
+            receipt(id, Status::Failed { error })
+        }
+        Reply::Joined { id, start } => receipt(id, Status::Joined((*start).into())),
+        Reply::JoinedAll { id, rooms, .. } => {
+            let rooms = rooms.iter().map(Into::into).collect();
+            receipt(id, Status::JoinedAll { rooms })
+        }
+        Reply::Left { id } => receipt(id, Status::Left),
+        Reply::Renewed { id, .. } => receipt(id, Status::Renewed),
+        Reply::Presence { id, online: all } => {
+            let mut online = BTreeMap::new();
+            for (user, is_online) in all {
+                online.entry(user.as_str()).or_insert(*is_online);
+            }
+            object(Object::Presence { id, online })
+        }
+        // This protocol has no request for clients, so it never gets this reply.
+        Reply::Clients { .. } => Bytes::new(),
+        Reply::RoomPresence { id, room, page } => {
+            let page = Roster::new(room, page);
+            object(Object::RoomPresence { id, page })
+        }
+        Reply::History { id, stream, page } => {
+            let page = History::new(stream, page);
+            object(Object::History { id, page })
+        }
+        Reply::Rooms { id, page } => {
+            let (kind, page) = ("rooms", RoomList::from(page));
+            frames([PageReply { kind, id, page }], size)
+        }
+        Reply::Members { id, room, page } => {
+            let (kind, page) = ("members", MemberList::new(room, page));
+            frames([PageReply { kind, id, page }], size)
+        }
+        Reply::Result { id, body } => {
+            let body = CheckedJson(body);
+            object(Object::Result { id, body })
+        }
+        Reply::Pong { id } => object(Object::Pong { id: id.as_deref() }),
+    }
+}
+
+#[expect(clippy::too_many_lines, reason = "one arm for each kind of event")]
+fn event(event: &Event) -> Bytes {
+    let object = |object: Object<'_>| frames([object], event.size());
+    match event {
+        Event::Welcome(welcome) => object(welcome_object(welcome)),
+        Event::Member { room, user, joined } => {
+            let (room, user) = (room.as_str(), user.as_str());
+            object(if *joined {
+                Object::Joined { room, user }
+            } else {
+                Object::Left { room, user }
+            })
+        }
+        Event::Membership {
+            room,
+            user,
+            is_member,
+            start,
+        } => object(Object::Member {
+            room: room.as_str(),
+            user: user.as_str(),
+            member: *is_member,
+            start: start.map(Into::into),
+        }),
+        Event::Read {
+            room,
+            user,
+            position,
+        } => object(Object::Read {
+            room: room.as_str(),
+            user: user.as_str(),
+            position: (*position).into(),
+        }),
+        Event::RoomData { room, data } => object(Object::Room {
+            room: room.as_str(),
+            data: CheckedJson(data.as_str()),
+        }),
+        Event::Prefs { room, prefs } => object(Object::Prefs {
+            room: room.as_str(),
+            prefs: prefs.into(),
+        }),
+        Event::UserChanged { user, online } => object(Object::UserChanged {
+            user: user.as_str(),
+            online: *online,
+        }),
+        Event::RoomChanged { room, count, who } => {
+            let name = |wanted| {
+                let who = who.as_ref().filter(|(_, joined)| *joined == wanted);
+                who.map(|(user, _)| user.as_str())
+            };
+            object(Object::RoomChanged {
+                room: room.as_str(),
+                count: *count,
+                joined: name(true).as_slice(),
+                left: name(false).as_slice(),
+            })
+        }
+        Event::Subscribed(subscribed) => object(Object::Subscribed {
+            room: subscribed.terms.room.as_str(),
+            start: subscribed.start.into(),
+            data: subscribed.terms.data.as_deref().map(CheckedJson),
+        }),
+        Event::Unsubscribed { room, user } => {
+            let (room, user) = (room.as_str(), user.as_str());
+            let why = ErrorFields::new(ErrorCode::NotAllowed, UNSUBSCRIBED);
+            let both = [
+                Object::Left { room, user },
+                error(why, Some(ErrorSubject::Room(room))),
+            ];
+            frames(both, event.size())
+        }
+        Event::Delivered { id, user } => object(Object::Delivered {
+            id,
+            user: user.as_str(),
+        }),
+        &Event::TokenExpiring { in_ms } => object(Object::TokenExpiring { in_ms }),
+        Event::Redirect {
+            url,
+            reason,
+            after_ms,
+        } => object(Object::Redirect {
+            url,
+            reason: *reason,
+            after_ms: *after_ms,
+        }),
+        Event::Error(refusal) => object(error(refusal.into(), None)),
+        Event::RoomError { room, refusal } => object(error(
+            refusal.into(),
+            Some(ErrorSubject::Room(room.as_str())),
+        )),
+        Event::PresenceError { key, refusal } => object(error(
+            refusal.into(),
+            Some(ErrorSubject::Presence(key.into())),
+        )),
+        // This protocol has no form for these.
+        Event::Clients(_)
+        | Event::ExpiryChanged { .. }
+        | Event::KeptAsMember(_)
+        | Event::Position { .. } => Bytes::new(),
+        Event::EventsDropped => object(error(
+            ErrorFields::new(ErrorCode::Unknown, EVENTS_DROPPED),
+            None,
+        )),
+    }
+}
+
+fn error<'a>(error: ErrorFields<'a>, about: Option<ErrorSubject<'a>>) -> Object<'a> {
+    Object::Error { error, about }
+}
+
+fn welcome_object(welcome: &Welcome) -> Object<'_> {
+    Object::Welcome {
+        user: welcome.user.as_str(),
+        session: AsText(welcome.session),
+        node: welcome.node.as_str(),
+        start: welcome.start.map(Into::into),
+        heartbeat_ms: welcome.heartbeat_ms,
+        max_message_bytes: welcome.message_bytes_max,
+        dedupe_window_ms: welcome.dedupe_window_ms,
+    }
+}

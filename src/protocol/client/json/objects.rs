@@ -1,0 +1,630 @@
+//! The JSON objects that a node writes. serde derives their encoding, with the fields in the order of their declaration.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use serde::{Serialize, Serializer};
+use utoipa::ToSchema;
+
+use super::schemas;
+use crate::base::error::{ErrorCode, Refusal};
+use crate::base::id::{RoomName, SessionId, StreamKey, UserId};
+use crate::base::util::json::AsText;
+use crate::chat::{
+    Addition, Alerts, ChangeKind, EpochId, Mentions, MessageChange, MessageState, Position, Prefs,
+};
+use crate::protocol::client::event::Reason;
+use crate::protocol::client::message::Message;
+use crate::protocol::client::page::Messages;
+use crate::protocol::client::reply::{JoinedRoom, Receipt};
+use crate::protocol::client::room::{RosterPage, Start};
+
+/// Appends an object in compact JSON.
+pub fn write(out: &mut Vec<u8>, object: &impl Serialize) {
+    let mut serializer = serde_json::Serializer::with_formatter(out, BytesVerbatim);
+    (object.serialize(&mut serializer)).expect("writing to a Vec cannot fail");
+}
+
+/// A formatter for compact JSON that writes byte arrays unchanged, which is how
+/// [`CheckedJson`] gets into the output. `RawValue` would parse each body again.
+struct BytesVerbatim;
+
+impl serde_json::ser::Formatter for BytesVerbatim {
+    fn write_byte_array<W: ?Sized + io::Write>(
+        &mut self,
+        out: &mut W,
+        json: &[u8],
+    ) -> io::Result<()> {
+        out.write_all(json)
+    }
+}
+
+/// A checked JSON value, which [`write()`] passes on byte for byte. It must not be given to another serializer.
+pub struct CheckedJson<'a>(pub &'a str);
+
+impl Serialize for CheckedJson<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(self.0.as_bytes())
+    }
+}
+
+/// An object for a client, other than a message or a receipt.
+#[derive(Serialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+pub enum Object<'a> {
+    Welcome {
+        user: &'a str,
+        session: AsText<SessionId>,
+        node: &'a str,
+        #[serde(flatten)]
+        start: Option<StartFields>,
+        heartbeat_ms: u64,
+        max_message_bytes: usize,
+        dedupe_window_ms: u64,
+    },
+    Joined {
+        room: &'a str,
+        user: &'a str,
+    },
+    Left {
+        room: &'a str,
+        user: &'a str,
+    },
+    Member {
+        room: &'a str,
+        user: &'a str,
+        member: bool,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        start: Option<PositionFields>,
+    },
+    Read {
+        room: &'a str,
+        user: &'a str,
+        #[serde(flatten)]
+        position: PositionFields,
+    },
+    Room {
+        room: &'a str,
+        data: CheckedJson<'a>,
+    },
+    Prefs {
+        room: &'a str,
+        #[serde(flatten)]
+        prefs: PrefsFields<'a>,
+    },
+    Subscribed {
+        room: &'a str,
+        #[serde(flatten)]
+        start: StartFields,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        data: Option<CheckedJson<'a>>,
+    },
+    Presence {
+        id: &'a str,
+        online: BTreeMap<&'a str, bool>,
+    },
+    #[serde(rename = "presence")]
+    RoomPresence {
+        id: &'a str,
+        #[serde(flatten)]
+        page: Roster<'a>,
+    },
+    #[serde(rename = "presence_change")]
+    UserChanged {
+        user: &'a str,
+        online: bool,
+    },
+    #[serde(rename = "presence_change")]
+    RoomChanged {
+        room: &'a str,
+        count: u64,
+        joined: &'a [&'a str],
+        left: &'a [&'a str],
+    },
+    History {
+        id: &'a str,
+        #[serde(flatten)]
+        page: History<'a>,
+    },
+    Result {
+        id: &'a str,
+        body: CheckedJson<'a>,
+    },
+    Delivered {
+        id: &'a str,
+        user: &'a str,
+    },
+    TokenExpiring {
+        in_ms: u64,
+    },
+    Redirect {
+        url: &'a str,
+        reason: Reason,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        after_ms: Option<u64>,
+    },
+    Error {
+        #[serde(flatten)]
+        error: ErrorFields<'a>,
+        #[serde(flatten)]
+        about: Option<ErrorSubject<'a>>,
+    },
+    Pong {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        id: Option<&'a str>,
+    },
+}
+
+/// The subject of an `error`.
+#[derive(Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ErrorSubject<'a> {
+    /// A room that the session has joined.
+    Room(&'a str),
+    Presence(Address<'a>),
+}
+
+/// `{"user":…}`, `{"room":…}` or `"everyone"`.
+#[derive(Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Address<'a> {
+    User(&'a str),
+    Room(&'a str),
+    Everyone,
+}
+
+impl<'a> From<&'a StreamKey> for Address<'a> {
+    fn from(key: &'a StreamKey) -> Self {
+        match key {
+            StreamKey::Inbox(user) => Self::User(user.as_str()),
+            StreamKey::Room(room) => Self::Room(room.as_str()),
+        }
+    }
+}
+
+/// A `message`, in the form in which clients get it. A stored one is shown as it is now.
+#[derive(Serialize, ToSchema)]
+#[schema(as = StoredMessage)]
+pub struct MessageObject<'a> {
+    #[schema(inline)]
+    r#type: MessageTag,
+    /// `inbox` or `room:NAME`.
+    #[schema(value_type = String)]
+    stream: StreamName<'a>,
+    #[schema(value_type = PositionFields, inline)]
+    #[serde(flatten)]
+    position: Option<PositionFields>,
+    id: &'a str,
+    from: &'a str,
+    #[schema(value_type = schemas::Recipient)]
+    to: Address<'a>,
+    /// Any JSON value. `null` if the message is deleted.
+    #[schema(value_type = Value)]
+    body: CheckedJson<'a>,
+    /// Present if a backend has given some.
+    #[schema(value_type = Option<BTreeMap<String, String>>)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tags: Option<CheckedJson<'a>>,
+    /// Absent if the message is complete, and as it was sent.
+    #[schema(value_type = Option<schemas::MessageState>, inline)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    state: Option<&'static str>,
+    /// Only in `last`: the body exceeds 512 bytes, and `body` is a preview of it.
+    #[schema(value_type = Option<bool>)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    truncated: bool,
+    /// The users that it mentions, if there are any.
+    #[schema(value_type = Option<Vec<String>>)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mentions: Option<Mentions<'a>>,
+    /// It is never unread, and causes no push.
+    #[schema(value_type = Option<bool>)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    silent: bool,
+    /// Its reactions by their names, if there are any.
+    #[schema(value_type = Option<BTreeMap<String, schemas::Reaction>>)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reactions: Option<CheckedJson<'a>>,
+    /// When it was accepted, in milliseconds since the Unix epoch.
+    ts: u64,
+}
+
+// A field of its own, because the derived schema would lack the `tag` of a struct.
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+enum MessageTag {
+    Message,
+}
+
+impl<'a> From<Message<'a>> for MessageObject<'a> {
+    fn from(message: Message<'a>) -> Self {
+        let (tags, reactions) = (message.meta.tags, message.meta.reactions);
+        Self {
+            r#type: MessageTag::Message,
+            stream: StreamName(message.to),
+            position: message.position.map(PositionFields::from),
+            id: message.id,
+            from: message.from,
+            to: message.to.map_or(Address::Everyone, Address::from),
+            body: CheckedJson(message.body),
+            tags: (!tags.is_empty()).then_some(CheckedJson(tags)),
+            state: message.meta.state.map(MessageState::as_str),
+            truncated: message.meta.is_truncated,
+            mentions: message.meta.mentions,
+            silent: message.meta.is_silent,
+            reactions: (!reactions.is_empty()).then_some(CheckedJson(reactions)),
+            ts: message.ts_ms,
+        }
+    }
+}
+
+/// What a stream has for a client: a `message`, a `changed`, an `appended` or a `reacted`.
+#[derive(Serialize)]
+#[serde(untagged)]
+pub enum StreamObject<'a> {
+    Message(MessageObject<'a>),
+    Changed(Changed<'a>),
+    Appended(Appended<'a>),
+    Reacted(Reacted<'a>),
+}
+
+/// A `reacted`.
+#[derive(Serialize)]
+#[serde(tag = "type", rename = "reacted")]
+pub struct Reacted<'a> {
+    stream: StreamName<'a>,
+    #[serde(flatten)]
+    position: Option<PositionFields>,
+    #[serde(flatten)]
+    reaction: ReactionFields<'a>,
+}
+
+/// Says who has turned which reaction on or off.
+#[derive(Serialize)]
+pub struct ReactionFields<'a> {
+    author: &'a str,
+    target: &'a str,
+    from: &'a str,
+    name: CheckedJson<'a>,
+    on: bool,
+    count: u32,
+}
+
+impl<'a> ReactionFields<'a> {
+    /// Describes a message whose change is a reaction.
+    pub fn new(message: &Message<'a>, change: MessageChange<'a>) -> Self {
+        Self {
+            author: change.author,
+            target: change.target,
+            from: message.from,
+            name: CheckedJson(message.body),
+            on: change.kind == ChangeKind::React,
+            count: change.count,
+        }
+    }
+}
+
+/// A `changed`.
+#[derive(Serialize)]
+#[serde(tag = "type", rename = "changed")]
+pub struct Changed<'a> {
+    stream: StreamName<'a>,
+    #[serde(flatten)]
+    position: Option<PositionFields>,
+    message: MessageObject<'a>,
+}
+
+/// An `appended`.
+#[derive(Serialize)]
+#[serde(tag = "type", rename = "appended")]
+pub struct Appended<'a> {
+    stream: StreamName<'a>,
+    #[serde(flatten)]
+    position: Option<PositionFields>,
+    from: &'a str,
+    target: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    parts: Option<CheckedJson<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    text: Option<CheckedJson<'a>>,
+}
+
+impl<'a> From<Message<'a>> for StreamObject<'a> {
+    fn from(message: Message<'a>) -> Self {
+        let Some(change) = message.meta.change else {
+            return Self::Message(message.into());
+        };
+        let (stream, position) = (
+            StreamName(message.to),
+            message.position.map(PositionFields::from),
+        );
+        if change.kind.is_reaction() {
+            let reaction = ReactionFields::new(&message, change);
+            return Self::Reacted(Reacted {
+                stream,
+                position,
+                reaction,
+            });
+        }
+        if change.kind == ChangeKind::Append {
+            let addition = Addition::of(message.body);
+            return Self::Appended(Appended {
+                stream,
+                position,
+                from: message.from,
+                target: change.target,
+                parts: addition.parts.map(CheckedJson),
+                text: addition.text.map(CheckedJson),
+            });
+        }
+        // The change has its own position. The message inside it gets the position at which it was first stored.
+        let offset = change.offset;
+        let target = Message {
+            position: message.position.map(|at| Position { offset, ..at }),
+            id: change.target,
+            ..message
+        };
+        Self::Changed(Changed {
+            stream,
+            position,
+            message: target.into(),
+        })
+    }
+}
+
+/// The name of a recipient's stream. `None` stands for everyone.
+struct StreamName<'a>(Option<&'a StreamKey>);
+
+impl Serialize for StreamName<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self.0 {
+            Some(StreamKey::Inbox(_)) => serializer.serialize_str("inbox"),
+            Some(StreamKey::Room(room)) => serializer.collect_str(&format_args!("room:{room}")),
+            None => serializer.serialize_str("everyone"),
+        }
+    }
+}
+
+/// A `receipt`. Only a backend's message without a usable id gets one without an id.
+#[derive(Serialize)]
+#[serde(tag = "type", rename = "receipt")]
+pub struct ReceiptObject<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub id: Option<&'a str>,
+    #[serde(flatten)]
+    pub status: Status<'a>,
+}
+
+/// The `status` of a receipt, with the fields that belong to it.
+#[derive(Serialize)]
+#[serde(tag = "status", rename_all = "snake_case")]
+pub enum Status<'a> {
+    Sent,
+    Accepted {
+        copies: u8,
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        duplicate: bool,
+    },
+    #[serde(rename = "accepted")]
+    Renewed,
+    Joined(StartFields),
+    #[serde(rename = "joined")]
+    JoinedAll {
+        rooms: Vec<RoomEntry<'a>>,
+    },
+    Left,
+    Failed {
+        error: ErrorFields<'a>,
+    },
+}
+
+impl<'a> From<&'a Receipt> for Status<'a> {
+    fn from(receipt: &'a Receipt) -> Self {
+        match *receipt {
+            Receipt::Sent => Self::Sent,
+            Receipt::Accepted { copies, duplicate } => Self::Accepted { copies, duplicate },
+            Receipt::Failed {
+                code,
+                ref message,
+                retry_after,
+                state,
+            } => Self::Failed {
+                error: ErrorFields {
+                    state: state.map(MessageState::as_str),
+                    ..ErrorFields::new(code, message).with_retry_after(retry_after)
+                },
+            },
+        }
+    }
+}
+
+/// One of the `rooms` in the receipt of a `join`.
+#[derive(Serialize)]
+pub struct RoomEntry<'a> {
+    room: &'a str,
+    #[serde(flatten)]
+    start: Option<StartFields>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<ErrorFields<'a>>,
+}
+
+impl<'a> From<&'a JoinedRoom> for RoomEntry<'a> {
+    fn from(JoinedRoom { room, outcome }: &'a JoinedRoom) -> Self {
+        Self {
+            room: room.as_str(),
+            start: outcome.as_ref().ok().copied().map(StartFields::from),
+            error: outcome.as_ref().err().map(ErrorFields::from),
+        }
+    }
+}
+
+/// The fields of an error.
+#[derive(Serialize, ToSchema)]
+#[schema(as = Error)]
+pub struct ErrorFields<'a> {
+    #[schema(schema_with = schemas::error_code)]
+    code: &'static str,
+    message: &'a str,
+    /// The same request may succeed later.
+    pub retry: bool,
+    /// Only if the node is overloaded: it has done nothing, and wants the request again after this time. A response with the
+    /// status 429 or 503 has the same time as `Retry-After`, in whole seconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retry_after_ms: Option<u64>,
+    /// With `closed`: the state of the message. Absent if it is complete.
+    #[schema(value_type = Option<schemas::MessageState>, inline)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    state: Option<&'static str>,
+}
+
+impl<'a> ErrorFields<'a> {
+    /// Creates an error whose code decides whether to retry.
+    pub fn new(code: ErrorCode, message: &'a str) -> Self {
+        Self {
+            code: code.as_str(),
+            message,
+            retry: code.retry(),
+            retry_after_ms: None,
+            state: None,
+        }
+    }
+
+    /// Adds the time after which to repeat the request, if there is one.
+    #[must_use]
+    pub fn with_retry_after(mut self, wait: Option<Duration>) -> Self {
+        self.retry_after_ms = wait.map(millis_rounded_up);
+        self
+    }
+}
+
+/// Returns a waiting time in milliseconds. It is rounded up, because a client that comes too early is refused again.
+pub(crate) fn millis_rounded_up(wait: Duration) -> u64 {
+    u64::try_from(wait.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+}
+
+impl<'a> From<&'a Refusal> for ErrorFields<'a> {
+    fn from(refusal: &'a Refusal) -> Self {
+        Self::new(refusal.code, &refusal.message).with_retry_after(refusal.retry_after)
+    }
+}
+
+/// A member's own settings for a room.
+#[derive(Serialize, ToSchema)]
+#[schema(as = Prefs)]
+pub struct PrefsFields<'a> {
+    #[schema(value_type = schemas::Alerts)]
+    alerts: Alerts,
+    #[schema(value_type = schemas::Data)]
+    data: CheckedJson<'a>,
+}
+
+impl<'a> From<&'a Prefs> for PrefsFields<'a> {
+    fn from(prefs: &'a Prefs) -> Self {
+        Self {
+            alerts: prefs.alerts,
+            data: CheckedJson(prefs.data.as_str()),
+        }
+    }
+}
+
+/// The fields of a position.
+#[derive(Serialize, ToSchema)]
+#[schema(as = Position)]
+pub struct PositionFields {
+    #[schema(value_type = String)]
+    epoch: AsText<EpochId>,
+    offset: u64,
+}
+
+impl From<Position> for PositionFields {
+    fn from(Position { epoch, offset }: Position) -> Self {
+        Self {
+            epoch: AsText(epoch),
+            offset,
+        }
+    }
+}
+
+/// The fields that say where a client continues in a stream.
+#[derive(Serialize, ToSchema)]
+pub struct StartFields {
+    #[schema(inline)]
+    #[serde(flatten)]
+    position: PositionFields,
+    /// Present with `since`. False if messages behind the position are gone.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    recovered: Option<bool>,
+}
+
+impl From<Start> for StartFields {
+    fn from((position, recovered): Start) -> Self {
+        let position = position.into();
+        Self {
+            position,
+            recovered,
+        }
+    }
+}
+
+/// The fields of a page of the users in a room.
+#[derive(Serialize, ToSchema)]
+pub struct Roster<'a> {
+    room: &'a str,
+    /// The number of users in the room.
+    count: u64,
+    /// Some of them, sorted by their bytes.
+    users: Vec<&'a str>,
+    /// Present if there are more users: the `after` of the next page.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next: Option<&'a str>,
+}
+
+impl<'a> Roster<'a> {
+    /// Describes a page of this room.
+    pub fn new(room: &'a RoomName, page: &'a RosterPage) -> Self {
+        Self {
+            room: room.as_str(),
+            count: page.count,
+            users: page.users.iter().map(UserId::as_str).collect(),
+            next: page.users.last().filter(|_| page.more).map(UserId::as_str),
+        }
+    }
+}
+
+/// A page of stored messages. `epoch` and `offset` are the position up to which it reads: the `since` of the next page.
+#[derive(Serialize, ToSchema)]
+pub struct History<'a> {
+    #[schema(inline)]
+    #[serde(flatten)]
+    start: StartFields,
+    /// The oldest first.
+    #[schema(value_type = Vec<MessageObject>)]
+    messages: Vec<StreamObject<'a>>,
+    /// There are older messages, or with `since` later ones.
+    more: bool,
+    /// Later messages follow a page around a message.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    newer: bool,
+    /// The messages have all their changes up to this position, and no later ones.
+    #[schema(inline)]
+    top: PositionFields,
+}
+
+impl<'a> History<'a> {
+    /// Describes a page of this stream.
+    pub fn new(stream: &'a StreamKey, page: &'a Messages) -> Self {
+        Self {
+            start: (page.position, page.recovered).into(),
+            messages: (page
+                .messages
+                .iter()
+                .map(|stored| stored.view(stream).into()))
+            .collect(),
+            more: page.more,
+            newer: page.newer,
+            top: page.top.into(),
+        }
+    }
+}

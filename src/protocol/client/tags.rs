@@ -1,0 +1,65 @@
+//! The tags that a backend gives a message.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::base::error::{ErrorCode, Refusal};
+
+/// Maximum size of a message's tags as a JSON object, in bytes. An estimate: tags
+/// name and classify a message, and its data is in the body.
+pub const TAGS_BYTES_MAX: usize = 8 * 1024;
+
+/// Begins the names of the tags that the node adds to describe a change.
+pub(super) const RESERVED_PREFIX: &str = "ringpost.";
+
+/// The tags of a message: texts by name. The default has none. A clone copies no text.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Tags(Option<Arc<str>>);
+
+impl Tags {
+    /// Checks tags against their limit.
+    ///
+    /// # Errors
+    /// [`ErrorCode::TooLarge`] above [`TAGS_BYTES_MAX`]. [`ErrorCode::BadRequest`] for a name that begins with `ringpost.`.
+    pub fn new(tags: &BTreeMap<String, String>) -> Result<Self, Refusal> {
+        if tags.is_empty() {
+            return Ok(Self::default());
+        }
+        if tags.keys().any(|name| name.starts_with(RESERVED_PREFIX)) {
+            let message = format!("names of tags that begin with `{RESERVED_PREFIX}` are reserved");
+            return Err(Refusal::new(ErrorCode::BadRequest, message));
+        }
+        let json = serde_json::to_string(tags).expect("a map of strings has a JSON form");
+        if json.len() > TAGS_BYTES_MAX {
+            let message = format!("the tags may have at most {TAGS_BYTES_MAX} bytes");
+            return Err(Refusal::new(ErrorCode::TooLarge, message));
+        }
+        Ok(Self(Some(json.into())))
+    }
+
+    /// Returns the tags as a JSON object, or an empty text if there are none.
+    pub fn as_str(&self) -> &str {
+        self.0.as_deref().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tags_are_bounded_by_the_size_of_their_json() {
+        let tags = |bytes| Tags::new(&[("a".to_owned(), "v".repeat(bytes))].into());
+        assert_eq!(tags(1).unwrap().as_str(), r#"{"a":"v"}"#);
+        assert!(tags(TAGS_BYTES_MAX - 8).is_ok());
+        let refusal = tags(TAGS_BYTES_MAX - 7).unwrap_err();
+        assert_eq!(refusal.code, ErrorCode::TooLarge);
+        assert_eq!(Tags::new(&BTreeMap::new()), Ok(Tags::default()));
+    }
+
+    #[test]
+    fn the_names_of_the_nodes_own_tags_are_refused() {
+        let tags = Tags::new(&[("ringpost.type".to_owned(), "changed".to_owned())].into());
+        assert_eq!(tags.unwrap_err().code, ErrorCode::BadRequest);
+    }
+}

@@ -1,0 +1,625 @@
+//! What nodes ask of each other, and what they answer. [`crate::protocol::wire`] converts these types to and from protobuf.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::conversations::{Step, StepResult, Steps};
+use super::listeners::{Announcement, IndexPage, MemberCheck, MemberNews, PageReader};
+use crate::base::error::Outcome;
+use crate::base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
+use crate::base::util::trace::TraceContext;
+use crate::chat::{
+    Cursor, Eviction, FeedTrim, Key, Message, MessageKey, MessageName, Offset, Part, Position,
+    Resume, SavedStream, SendCondition, SentMark, Skipped, StreamHistory, Version,
+};
+use crate::cluster::map::Stamp;
+use crate::cluster::ring::view::{Member, View};
+use crate::cluster::ring::{Digest, PartitionId};
+use crate::protocol::api::sessions::{
+    NamePattern, NodeReport, RoomList, SessionAction, SessionOrder,
+};
+use crate::protocol::api::user::UserReport;
+use crate::protocol::client::presence::{ClientChanges, Clients, Profile};
+use crate::protocol::client::room::RosterPage;
+use crate::protocol::client::{Messages, Page};
+use crate::protocol::client::{RequestId, Shared, TransientMessages};
+use crate::protocol::inspect::Inspection;
+use crate::replication::{OwnerTable, ReplicaMessage};
+
+/// Maximum number of steps between nodes for one envelope. Two are enough while all views agree.
+pub const HOPS_MAX: u8 = 4;
+/// A change must not begin so long after it was last known to be wanted, because its caller may have given up. It is the
+/// shortest standstill, and the time for which a change is valid on its way to the owner. Callers time out after seconds,
+/// and a busy machine delays a timer for much less.
+pub const DELAY_MAX: Duration = Duration::from_secs(2);
+
+/// A node in one generation, from a start to its end. State from earlier generations is gone.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PeerId {
+    pub node: NodeId,
+    pub generation: Generation,
+}
+
+impl From<&Member> for PeerId {
+    fn from(member: &Member) -> Self {
+        Self {
+            node: member.id.clone(),
+            generation: member.generation,
+        }
+    }
+}
+
+/// Transient messages, or a notice, on their way to a stream's sessions.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Envelope {
+    pub to: StreamKey,
+    pub payload: Contents,
+    /// The sender's session, if it does not want its own message.
+    pub except: Option<SessionId>,
+    /// Number of steps between nodes so far, at most [`HOPS_MAX`].
+    pub hops: u8,
+    /// True if the owner has sent this to a node where the user is a guest, which does not forward it.
+    pub to_guests: bool,
+    /// True if the receiving node may not know yet that a member was removed. Then no membership brings these messages.
+    pub skips_members: bool,
+    /// What the right to send the messages depends on.
+    pub condition: SendCondition,
+    pub trace: Option<Box<Traced>>,
+}
+
+/// What an [`Envelope`] carries.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Contents {
+    /// At least one message. Their recipient is that of the envelope.
+    Messages(Shared<TransientMessages>),
+    /// The notice that `user` has acknowledged the message `id` of the envelope's recipient.
+    Delivered { id: RequestId, user: UserId },
+    /// The notice that sessions of the envelope's recipient, a user, have begun or ended.
+    Clients(Shared<ClientChanges>),
+}
+
+impl Envelope {
+    /// Creates an envelope at the start of its way, for all sessions of a stream.
+    pub fn new(to: StreamKey, payload: Contents) -> Self {
+        Self {
+            to,
+            payload,
+            except: None,
+            hops: 0,
+            to_guests: false,
+            skips_members: false,
+            condition: SendCondition::Always,
+            trace: None,
+        }
+    }
+
+    /// Returns the number of messages. A notice has 0.
+    pub fn messages(&self) -> u64 {
+        match &self.payload {
+            Contents::Messages(messages) => messages.count(),
+            Contents::Delivered { .. } | Contents::Clients(_) => 0,
+        }
+    }
+
+    /// Returns the size of the messages' bodies, in bytes. A notice has 0.
+    pub fn body_bytes(&self) -> usize {
+        match &self.payload {
+            Contents::Messages(messages) => messages.body_bytes(),
+            Contents::Delivered { .. } | Contents::Clients(_) => 0,
+        }
+    }
+
+    /// Returns what the payload counts against the bounds of queues, in bytes.
+    pub fn size(&self) -> usize {
+        match &self.payload {
+            Contents::Messages(messages) => messages.size(),
+            Contents::Delivered { id, user } => id.len() + user.as_str().len(),
+            Contents::Clients(changes) => changes.size(),
+        }
+    }
+}
+
+/// A message that belongs to a trace, for the log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Traced {
+    pub context: TraceContext,
+    /// The sender's id for the message, 1 to 64 bytes.
+    pub id: Box<str>,
+}
+
+/// Messages of one sender for a stream, on their way to the owner. The owner accepts them only in this order.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Append {
+    pub to: StreamKey,
+    /// At least one message.
+    pub messages: Vec<Message>,
+    /// The sender's message before these, if it had no outcome yet.
+    pub previous: Option<MessageKey>,
+    /// If the first message is an append: the parts of its text that have failed before it. The owner must have them all.
+    pub failed: Vec<MessageKey>,
+    /// What the right to send each of the messages depends on.
+    pub condition: SendCondition,
+    /// Trace of the first message.
+    pub trace: Option<Box<TraceContext>>,
+}
+
+/// A reader that registers at the owner of its stream: a session for an inbox, or a node for its listeners of a room.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Registration {
+    pub key: StreamKey,
+    pub session: SessionId,
+    /// Grows with each registration of the reader. Deliveries name it.
+    pub nonce: u64,
+    /// Start of the session in milliseconds since the Unix epoch.
+    pub since_ms: u64,
+    /// Place after which the reader continues. `None` if it only wants transient messages.
+    pub resume: Option<Resume>,
+    /// True if no owner has confirmed the reader yet, with a position if it wants one. The limit of sessions applies to it.
+    pub new: bool,
+    /// True once any owner has taken the reader. One that is still `new` was taken while its stream was unavailable, and its user is online.
+    pub is_admitted: bool,
+    /// Time in milliseconds for which the limit of sessions ignores the session, because it was told to move. 0 if it counts.
+    pub leaving_ms: u64,
+}
+
+/// Committed messages on their way from the owner to a registered reader.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Delivery {
+    pub key: StreamKey,
+    pub session: SessionId,
+    pub nonce: u64,
+    /// Position of the reader before these messages, as the owner knows it.
+    pub after: Position,
+    /// The position after the last message.
+    pub position: Position,
+    /// The messages, in order, with their offsets. None if the reader has missed the last ones.
+    pub messages: Vec<(Offset, Message)>,
+    /// `None` unless the stream is a room that has members, or has just had some.
+    pub members: Option<Box<MemberNews>>,
+}
+
+/// A question about users or a room, for their owner, or about the receiver itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Question {
+    /// Asks which of these users are online. The receiver owns all of them.
+    Online(Vec<UserId>),
+    Sessions(UserId),
+    /// Asks any node what it serves.
+    Node,
+    /// Asks any node for the owners by which it routes.
+    Owners,
+    /// Asks any node for the rooms in which it has sessions.
+    Rooms {
+        /// `None` for all rooms.
+        pattern: Option<NamePattern>,
+        /// The number of the part, from 0.
+        part: u32,
+    },
+    /// Asks for the messages after a position, in a stream that the receiver owns.
+    History {
+        key: StreamKey,
+        /// The position. `None` if the client gave one that no node gave out.
+        at: Option<Position>,
+        /// If not 0, asks for this number of messages before the position instead, or for the last ones of all.
+        latest: u32,
+        /// An owner with an archive may go on there, and give an [`Answer::Page`]. Only with `latest`.
+        reads_archive: bool,
+        /// Asks for the page around this message, and not for the one before `at`. Only with `latest`. The outcome is
+        /// [`Outcome::NotFound`] if the reader cannot see such a message.
+        around: Option<MessageName>,
+        /// `None` for a backend.
+        reader: Option<Box<PageReader>>,
+    },
+    /// Asks the owner of a room for its clients, or any node for its sessions of a user.
+    Clients {
+        key: StreamKey,
+        /// Limits the size of the list. 0 asks only for the numbers.
+        bytes_max: u32,
+    },
+    /// Asks for the users of a room whose join was announced, and whose leave was not.
+    AnnouncedUsers(RoomName),
+    Roster {
+        room: RoomName,
+        /// Last user of the previous page, if there was one.
+        after: Option<UserId>,
+        max: u32,
+    },
+    /// Asks the owner of a room whether a user is a member, and from where a session of that user reads.
+    Membership {
+        room: RoomName,
+        user: UserId,
+        /// The session wants no message up to this version.
+        not_before: Version,
+    },
+    /// Asks the owner of a user for the names in the user's index.
+    IndexNames {
+        user: UserId,
+        /// Last room of the previous page, if there was one.
+        after: Option<RoomName>,
+    },
+}
+
+impl Question {
+    /// Returns the question for a page of history. `reader` is as in [`Self::History`].
+    pub fn page(key: StreamKey, page: &Page, reader: Option<PageReader>) -> Self {
+        let latest = page.latest().map_or(0, |count| count.max(1));
+        let at = page.at.filter(|_| page.around.is_none());
+        let reader = reader.map(Box::new);
+        Self::History {
+            key,
+            at,
+            latest,
+            reads_archive: page.latest() > Some(0),
+            around: page.around.clone(),
+            reader,
+        }
+    }
+}
+
+/// How much a report about a node's sessions in a room has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Extent {
+    /// Some sessions. The others are as reported before.
+    Changes,
+    /// All sessions that are in the room.
+    Whole,
+    /// None, because the receiver is no longer a holder of the room.
+    Released,
+}
+
+/// A node's report about one of its sessions in a room.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemberReport {
+    pub user: UserId,
+    /// The standing of the user, over all of its sessions on the node.
+    pub standing: PresenceState,
+    pub client: ClientReport,
+}
+
+impl MemberReport {
+    fn info_bytes(&self) -> usize {
+        let profile = self.client.profile.as_ref();
+        profile.map_or(0, |profile| profile.info_bytes())
+    }
+}
+
+/// The part of a [`MemberReport`] that is about the session alone.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClientReport {
+    pub session: SessionId,
+    pub standing: PresenceState,
+    /// `None` if it is as in an earlier report.
+    pub profile: Option<Profile>,
+    /// The profile lacks its infos, which a later report has.
+    pub infos_follow: bool,
+}
+
+/// Where a user or a session stands in a room. `Came` becomes `There` once an owner has taken the report.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum PresenceState {
+    #[default]
+    Came,
+    There,
+    /// The connection has ended; the user may come back.
+    Gone,
+    Left,
+}
+
+/// What one node asks of another over a link.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Request {
+    Envelope(Envelope),
+    Append(Append),
+    /// Carries a message about a partition. Gets no reply.
+    Replica(PartitionId, Box<ReplicaMessage>),
+    Register(Registration),
+    /// Removes a reader that has ended. Gets no reply.
+    Unregister(StreamKey, SessionId),
+    Deliver(Delivery),
+    /// Marks the inbox of a user whom the receiver owns as read up to a position. Gets no reply.
+    Ack(UserId, Position),
+    /// Asks the owner of a partition to remove history, because the sender is short of memory. Gets no reply.
+    Evict(Eviction),
+    /// Asks the owner of a partition to give up events, because the sender's feed exceeds its share. Gets no reply.
+    TrimFeed(FeedTrim),
+    /// Reports how many streams of the sender wait for a copy on this ring. Gets no reply.
+    UnderReplicated(u64, Digest),
+    /// Says that the sender has registered its readers at the owners of this routing. Gets no reply.
+    Registered(Routing),
+    Ask(Question),
+    /// Reports sessions of the sender in a room whose members the receiver keeps.
+    Members {
+        room: RoomName,
+        extent: Extent,
+        members: Vec<MemberReport>,
+    },
+    /// Reports changes in a room to a node with followers of it. Gets no reply.
+    Clients(Shared<ClientChanges>),
+    /// Asks for the presence of a user or room that the receiver owns, now and whenever it changes.
+    Watch {
+        key: StreamKey,
+        /// Ends the subscription instead. Then it gets no reply.
+        ends: bool,
+    },
+    /// Reports a changed presence to a node that watches it or has members of the room. Gets no reply.
+    Presence {
+        key: StreamKey,
+        /// Number of users in the room. For a user 1 if online, else 0.
+        count: u64,
+        /// The user who has joined the room (`true`) or left it, if known. The receiver also tells its members.
+        who: Option<(UserId, bool)>,
+    },
+    /// Delivers a message to all sessions of the receiver. Gets no reply.
+    Broadcast(Shared<TransientMessages>),
+    /// Closes a session of the receiver, because a newer one of the user replaces it. Gets no reply.
+    Replace(UserId, SessionId),
+    Remove {
+        remove: Remove,
+        /// The receiver removes nothing once its own wall clock is past this time; see `Steps::not_after_ms`.
+        not_after_ms: u64,
+    },
+    Announce(Box<Announcement>),
+    /// Adds marks to the receiver's index; see [`crate::chat::SentMarks`]. Gets no reply.
+    SentMarks(Vec<SentMark>),
+    /// Carries out a backend's order for the receiver's sessions, whichever node owns their user.
+    Order(Box<SessionOrder>),
+    /// Asks the receiver to compact its data directory, or how far it is with the compaction of this number. The answer is
+    /// the number as an [`Answer::Count`]; see `JournalHandle::compact` for the outcomes.
+    Compact(Option<u64>),
+    /// Gives a command to the receiver's session with this secret name, whose client has no WebSocket.
+    Command([u8; 16], Box<[u8]>),
+    /// Asks the owner of a partition for the next part of a backup.
+    Save(Cursor),
+    /// Asks the owner of a partition to restore parts of its streams.
+    Restore(PartitionId, Vec<SavedStream>),
+    /// Asks the owner of rooms and users to carry out steps for conversations.
+    Steps(Steps),
+    /// Asks for the receiver's wall clock. The answer is an [`Answer::Count`] of milliseconds since the Unix epoch.
+    Clock,
+    /// Says that the indexes of the users in these partitions may have lost entries. Gets no reply.
+    Reindex(Vec<PartitionId>),
+    /// Carries an operator's request. The answer is [`Answer::Inspected`].
+    Inspect(Inspection),
+}
+
+/// Removes stored messages. The answer is [`Answer::Removed`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Remove {
+    /// Sets a mark in a stream that the receiver owns.
+    Mark {
+        stream: StreamKey,
+        key: Key,
+        /// The mark gets a higher version than this one.
+        above: Version,
+        /// Names the removal, if its repeats have to be recognised.
+        id: Option<MessageKey>,
+    },
+    /// Removes the messages of one sender from all streams that the receiver owns.
+    Search {
+        /// The mark in the sender's inbox.
+        mark: SentMark,
+        /// Place of the partition where the search starts.
+        from: u32,
+        /// Messages with a higher version than the mark stay.
+        spares_newer: bool,
+    },
+}
+
+impl Request {
+    /// Returns whether the receiver reports its CPU time, so that the sender can charge a user for
+    /// it. These are the three kinds of request through which an owner serves a client.
+    pub(crate) fn is_metered(&self) -> bool {
+        matches!(self, Self::Append(_) | Self::Ask(_) | Self::Steps(_))
+    }
+
+    /// Returns true for a client's message on its way to the owner. Only these requests count in the window.
+    pub fn is_message(&self) -> bool {
+        match self {
+            Self::Envelope(envelope) => !envelope.to_guests,
+            Self::Append(_) => true,
+            _ => false,
+        }
+    }
+
+    /// Returns the number of messages that the request forwards for their senders, and the size of their bodies in bytes.
+    pub fn forwarded(&self) -> Option<(u64, usize)> {
+        match self {
+            Self::Envelope(envelope) => Some((envelope.messages(), envelope.body_bytes())),
+            Self::Broadcast(messages) => Some((messages.count(), messages.body_bytes())),
+            Self::Append(append) => {
+                let body_bytes = append.messages.iter().map(Message::body_len).sum();
+                Some((append.messages.len() as u64, body_bytes))
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the partition that a request is about, unless it is about several or about the receiver itself.
+    pub fn partition(&self, view: &View) -> Option<PartitionId> {
+        let name = match self {
+            Self::Replica(partition, _) | Self::Restore(partition, _) => return Some(*partition),
+            Self::Evict(eviction) => return Some(eviction.partition),
+            Self::TrimFeed(trim) => return Some(trim.partition),
+            Self::Save(cursor) => return Some(cursor.partition),
+            Self::Envelope(envelope) => envelope.to.as_str(),
+            Self::Append(append) => append.to.as_str(),
+            Self::Register(registration) => registration.key.as_str(),
+            Self::Deliver(delivery) => delivery.key.as_str(),
+            Self::Clients(changes) => changes.stream.as_str(),
+            Self::Announce(announcement) => announcement.user.as_str(),
+            Self::Unregister(key, _)
+            | Self::Watch { key, .. }
+            | Self::Presence { key, .. }
+            | Self::Ask(Question::History { key, .. } | Question::Clients { key, .. }) => {
+                key.as_str()
+            }
+            Self::Ack(user, _)
+            | Self::Replace(user, _)
+            | Self::Ask(Question::Sessions(user) | Question::IndexNames { user, .. }) => {
+                user.as_str()
+            }
+            Self::Members { room, .. }
+            | Self::Ask(
+                Question::Roster { room, .. }
+                | Question::AnnouncedUsers(room)
+                | Question::Membership { room, .. },
+            ) => room.as_str(),
+            Self::Ask(
+                Question::Online(_) | Question::Node | Question::Owners | Question::Rooms { .. },
+            )
+            | Self::UnderReplicated(..)
+            | Self::Registered(_)
+            | Self::Broadcast(_)
+            | Self::Remove { .. }
+            | Self::SentMarks(_)
+            | Self::Order(_)
+            | Self::Compact(_)
+            | Self::Command(..)
+            | Self::Steps(_)
+            | Self::Clock
+            | Self::Reindex(_)
+            | Self::Inspect(_) => return None,
+        };
+        Some(view.partition(name))
+    }
+
+    /// Estimates the bytes that the request takes in a queue and in a batch.
+    pub fn size(&self) -> usize {
+        const FIXED: usize = 64;
+        const NAME: usize = 32;
+        let size = |message: &Message| FIXED + message.size();
+        let content = match self {
+            Self::Envelope(envelope) => envelope.size(),
+            Self::Broadcast(messages) => messages.size(),
+            Self::Append(append) => {
+                append.messages.iter().map(size).sum::<usize>() + NAME * append.failed.len()
+            }
+            Self::Command(_, command) => command.len(),
+            Self::Order(order) => match &order.action {
+                SessionAction::Subscribe(subscribe) => {
+                    subscribe.data.as_deref().map_or(0, str::len)
+                }
+                _ => size_of_val(&order.sessions.spared[..]),
+            },
+            Self::Restore(_, streams) => streams.iter().map(SavedStream::size).sum(),
+            Self::Steps(steps) => steps.all.iter().map(Step::size).sum(),
+            Self::Replica(_, message) => message.size(),
+            Self::Deliver(delivery) => {
+                let messages: usize = delivery
+                    .messages
+                    .iter()
+                    .map(|(_, message)| size(message))
+                    .sum();
+                messages + delivery.members.as_deref().map_or(0, MemberNews::size)
+            }
+            Self::TrimFeed(trim) => size_of_val(&trim.offsets[..]),
+            Self::SentMarks(marks) => FIXED * marks.len(),
+            Self::Members { members, .. } => members
+                .iter()
+                .map(|member| NAME + member.info_bytes())
+                .sum(),
+            Self::Clients(changes) => changes.size(),
+            Self::Ask(Question::Online(users)) => NAME * users.len(),
+            _ => 0,
+        };
+        FIXED + content
+    }
+}
+
+/// All that decides where a node sends the requests for each partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Routing {
+    /// The version of its [`OwnerTable`].
+    pub owners: Stamp,
+    pub ring: Digest,
+}
+
+/// What a reply carries besides its outcome.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub enum Answer {
+    #[default]
+    None,
+    /// Answers [`Question::Online`], in the order of its users.
+    Online(Vec<bool>),
+    /// Answers [`Request::Append`], with the number of copies of the accepted messages and the outcome of each message.
+    Appended {
+        copies: u8,
+        outcomes: Vec<Outcome>,
+        /// For messages of backends, one for each outcome. Else none.
+        positions: Vec<Position>,
+    },
+    Registered {
+        position: Position,
+        /// See [`crate::chat::Resumed::recovered`].
+        recovered: Option<bool>,
+        /// For an inbox: the user's index has rooms. For a room: members may have changed unseen by the reader.
+        checks_members: bool,
+    },
+    /// Answers [`Question::Membership`], and a [`Question::History`] whose reader is wrong about its membership.
+    Membership(Box<MemberCheck>),
+    IndexNames(IndexPage),
+    Sessions(UserReport),
+    /// Answers [`Request::Order`] with the number of sessions that it has closed.
+    Closed(u64),
+    Node(Box<NodeReport>),
+    Owners(Box<OwnerTable>),
+    Rooms(RoomList),
+    /// Answers [`Request::Watch`] with a number of users.
+    Count(u64),
+    Removed {
+        messages: u64,
+        /// Place of the partition where the search has to go on, or 0 after the last one.
+        next: u32,
+        /// Highest version of the marks that were set.
+        version: Version,
+    },
+    History(Box<StreamHistory>),
+    /// Answers a [`Question::History`] that may read the archive.
+    Page(Box<Messages>),
+    Roster(RosterPage),
+    Clients(Clients),
+    /// Answers [`Request::Save`].
+    Saved(Box<Part>),
+    /// Answers [`Request::Restore`].
+    Restored(Skipped),
+    /// Answers [`Request::Steps`], in their order.
+    Steps(Vec<StepResult>),
+    /// Answers [`Request::Inspect`], in JSON.
+    Inspected(Bytes),
+}
+
+impl Answer {
+    /// Returns the messages, if this answers [`Question::page`] with some.
+    pub fn page(&self, page: &Page) -> Option<Messages> {
+        match self {
+            Self::History(history) => Some(page.of(history)),
+            Self::Page(messages) => Some(Messages::clone(messages)),
+            _ => None,
+        }
+    }
+}
+
+/// The reply to a request that has a number.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reply {
+    /// The request's number within its stream.
+    pub seq: u64,
+    pub outcome: Outcome,
+    pub answer: Answer,
+    /// The CPU time that the request took at the peer, in microseconds. Zero unless it was an
+    /// append, a question or steps.
+    pub cpu_us: u32,
+}
+
+impl Reply {
+    /// Creates a reply that reports no CPU time.
+    pub fn new(seq: u64, outcome: Outcome, answer: Answer) -> Self {
+        Self {
+            seq,
+            outcome,
+            answer,
+            cpu_us: 0,
+        }
+    }
+}

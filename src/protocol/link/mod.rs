@@ -1,0 +1,437 @@
+//! The link to another node: the queue of requests to it, and the bookkeeping of their replies.
+//!
+//! `messages` has the requests and replies, and [`crate::protocol::wire`] their protobuf form. A link repeats nothing: each
+//! subject repeats what it needs, and `missed` remembers the orders that a lost member did not get.
+//!
+//! A link has two lines. Messages of clients wait while the window is full. All other requests (replication,
+//! deliveries, registrations) go first and do not count in the window, because nodes need them to answer each other's
+//! messages. Otherwise two nodes with full windows would wait for each other's copies forever.
+//!
+//! A request waits while the connection is down, and a message also while the window is full. Each request is sent at
+//! most once (qos 0 is at most once). If the connection breaks afterwards, the outcome is [`Outcome::Unknown`]. The
+//! caller may route unsent requests anew.
+//!
+//! *Invariant:* every context that enters through [`Link::push`] comes out exactly once, through [`Link::reply`],
+//! [`Link::expire`], [`Link::connected`], [`Link::disconnected`] or [`Link::take_unsent`].
+
+pub(crate) mod conversations;
+mod listeners;
+mod messages;
+pub(crate) mod missed;
+
+use std::collections::VecDeque;
+use std::time::Instant;
+
+pub use self::listeners::{
+    Announcement, ChangedData, IndexPage, MemberCheck, MemberEvent, MemberGrant, MemberNews,
+    PageReader, UpdateKind,
+};
+pub use self::messages::{
+    Answer, Append, ClientReport, Contents, DELAY_MAX, Delivery, Envelope, Extent, HOPS_MAX,
+    MemberReport, PeerId, PresenceState, Question, Registration, Remove, Reply, Request, Routing,
+    Traced,
+};
+use crate::base::error::Outcome;
+
+#[derive(Debug)]
+struct Waiting<T> {
+    request: Request,
+    context: Option<T>,
+    deadline: Instant,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct Line<T> {
+    waiting: VecDeque<Waiting<T>>,
+    bytes: usize,
+}
+
+impl<T> Line<T> {
+    fn pop(&mut self) -> Option<Waiting<T>> {
+        let next = self.waiting.pop_front()?;
+        self.bytes -= next.bytes;
+        Some(next)
+    }
+
+    fn remove(&mut self, is_removed: impl Fn(&Waiting<T>) -> bool) -> Vec<T> {
+        let mut removed = Vec::new();
+        self.waiting.retain_mut(|waiting| {
+            if !is_removed(waiting) {
+                return true;
+            }
+            self.bytes -= waiting.bytes;
+            removed.extend(waiting.context.take());
+            false
+        });
+        removed
+    }
+}
+
+#[derive(Debug)]
+struct Sent<T> {
+    context: T,
+    deadline: Instant,
+    is_message: bool,
+}
+
+/// Requests for one peer. `T` is the context that the caller needs to handle an answer.
+#[derive(Debug)]
+pub struct Link<T> {
+    window: usize,
+    /// Maximum size of the requests that wait in each line, in bytes.
+    queue_bytes_max: usize,
+    connected: bool,
+    messages: Line<T>,
+    others: Line<T>,
+    /// `sent[i]` is the request number `first_seq + i`, or `None` once it is answered.
+    sent: VecDeque<Option<Sent<T>>>,
+    first_seq: u64,
+    /// Number of messages that are sent and not answered.
+    pub unanswered: usize,
+    /// True if the peer is no longer a member. The link then refuses all requests.
+    retired: bool,
+}
+
+impl<T> Link<T> {
+    /// Creates a link without a connection. At most `window` messages are unanswered at a time, and each line holds
+    /// `queue_bytes_max` bytes.
+    pub fn new(window: usize, queue_bytes_max: usize) -> Self {
+        let line = || Line {
+            waiting: VecDeque::new(),
+            bytes: 0,
+        };
+        Self {
+            window,
+            queue_bytes_max,
+            connected: false,
+            messages: line(),
+            others: line(),
+            sent: VecDeque::new(),
+            first_seq: 1,
+            unanswered: 0,
+            retired: false,
+        }
+    }
+
+    /// Returns true between [`Self::connected`] and [`Self::disconnected`].
+    pub fn is_connected(&self) -> bool {
+        self.connected
+    }
+
+    /// Returns whether there is a connection, and space for requests that no client waits for.
+    pub fn has_room(&self) -> bool {
+        self.connected && self.others.bytes < self.queue_bytes_max / 2
+    }
+
+    /// Returns the number of requests that are not sent yet.
+    pub fn waiting(&self) -> usize {
+        self.messages.waiting.len() + self.others.waiting.len()
+    }
+
+    /// Returns whether a message waits only because too many others are unanswered.
+    pub fn waits_for_window(&self) -> bool {
+        let is_full = self.connected && self.unanswered >= self.window;
+        is_full && !self.messages.waiting.is_empty()
+    }
+
+    /// Queues a request. Without a context it gets no reply. An empty line takes a request of any size. Returns the
+    /// context as an error if the line is full, or after [`Self::take_unsent`].
+    ///
+    /// Replication is never refused for its size, because it must not have gaps while a connection lasts. It is bounded
+    /// because an owner sends nothing to a replica that does not acknowledge.
+    pub fn push(
+        &mut self,
+        request: Request,
+        context: Option<T>,
+        deadline: Instant,
+    ) -> Result<(), Option<T>> {
+        let bytes = request.size();
+        let line = if request.is_message() {
+            &mut self.messages
+        } else {
+            &mut self.others
+        };
+        let is_bounded = !matches!(request, Request::Replica(..) | Request::SentMarks(_));
+        let full = is_bounded && line.bytes > 0 && line.bytes + bytes > self.queue_bytes_max;
+        if full || self.retired {
+            return Err(context);
+        }
+        line.bytes += bytes;
+        line.waiting.push_back(Waiting {
+            request,
+            context,
+            deadline,
+            bytes,
+        });
+        Ok(())
+    }
+
+    /// Starts to use a new connection, with request numbers from 1. Drops waiting requests that are made anew on each
+    /// connection: registrations of readers, members of rooms, replication, and marks. Returns their contexts.
+    pub fn connected(&mut self) -> Vec<T> {
+        assert!(self.sent.is_empty(), "a link has one connection at a time");
+        self.connected = true;
+        self.first_seq = 1;
+        self.others.remove(|waiting| {
+            matches!(
+                waiting.request,
+                Request::Register(_)
+                    | Request::Unregister(..)
+                    | Request::Registered(_)
+                    | Request::Replica(..)
+                    | Request::SentMarks(_)
+                    | Request::Members { .. }
+            )
+        })
+    }
+
+    /// Takes the requests that may be sent now. Each comes with its number, or with 0 if it wants no reply.
+    pub fn take_batch(&mut self, requests_max: usize, bytes_max: usize) -> Vec<(u64, Request)> {
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        while self.connected && batch.len() < requests_max && bytes < bytes_max {
+            let next = match self.others.pop() {
+                None if self.unanswered < self.window => self.messages.pop(),
+                next => next,
+            };
+            let Some(next) = next else { break };
+            bytes += next.bytes;
+            let is_message = next.request.is_message();
+            let seq = match next.context {
+                None => 0,
+                Some(context) => {
+                    self.sent.push_back(Some(Sent {
+                        context,
+                        deadline: next.deadline,
+                        is_message,
+                    }));
+                    self.unanswered += usize::from(is_message);
+                    self.first_seq + self.sent.len() as u64 - 1
+                }
+            };
+            batch.push((seq, next.request));
+        }
+        batch
+    }
+
+    /// Returns the context of the request with this number, or `None` if it is unknown or already answered.
+    pub fn reply(&mut self, seq: u64) -> Option<T> {
+        let index = usize::try_from(seq.checked_sub(self.first_seq)?).ok()?;
+        let sent = self.sent.get_mut(index)?.take()?;
+        self.unanswered -= usize::from(sent.is_message);
+        self.forget_answered();
+        Some(sent.context)
+    }
+
+    fn forget_answered(&mut self) {
+        while let Some(None) = self.sent.front() {
+            self.sent.pop_front();
+            self.first_seq += 1;
+        }
+    }
+
+    /// Removes requests that have passed their deadline. The outcome of those that were sent is unknown.
+    pub fn expire(&mut self, now: Instant) -> Vec<(T, Outcome)> {
+        let mut expired = Vec::new();
+        // Deadlines depend on the kind of request, so a later request may expire first.
+        for slot in &mut self.sent {
+            if let Some(sent) = slot.take_if(|sent| sent.deadline <= now) {
+                self.unanswered -= usize::from(sent.is_message);
+                expired.push((sent.context, Outcome::Unknown));
+            }
+        }
+        self.forget_answered();
+        for line in [&mut self.others, &mut self.messages] {
+            let late = line.remove(|waiting| waiting.deadline <= now);
+            expired.extend(
+                late.into_iter()
+                    .map(|context| (context, Outcome::Unreachable)),
+            );
+        }
+        expired
+    }
+
+    /// Handles a broken connection. Returns the contexts of unanswered requests, whose outcome is unknown.
+    pub fn disconnected(&mut self) -> Vec<T> {
+        self.connected = false;
+        self.unanswered = 0;
+        self.sent.drain(..).flatten().map(|s| s.context).collect()
+    }
+
+    /// Returns all requests that were never sent, in order, because the peer is no longer a member. From now on the
+    /// link refuses requests: a caller with an old view would wait forever.
+    pub fn take_unsent(&mut self) -> Vec<(Request, Option<T>)> {
+        self.retired = true;
+        let unsent = std::iter::from_fn(|| self.others.pop().or_else(|| self.messages.pop()));
+        unsent
+            .map(|queued| (queued.request, queued.context))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::base::id::{StreamKey, UserId};
+
+    fn ask(name: &str) -> Request {
+        Request::Ask(Question::Online(vec![UserId::new(name).unwrap()]))
+    }
+
+    fn message() -> Request {
+        let user = UserId::new("u").unwrap();
+        // The smallest envelope: it counts in the window like any other.
+        let payload = Contents::Delivered {
+            id: "m".into(),
+            user: user.clone(),
+        };
+        Request::Envelope(Envelope::new(StreamKey::from(&user), payload))
+    }
+
+    fn link_with(count: usize, now: Instant) -> Link<usize> {
+        let mut link = Link::new(4, 1000);
+        for n in 0..count {
+            link.push(message(), Some(n), now + Duration::from_secs(n as u64 + 1))
+                .unwrap();
+        }
+        link
+    }
+
+    #[test]
+    fn requests_wait_for_a_connection() {
+        let mut link = link_with(2, Instant::now());
+        assert!(link.take_batch(10, 1000).is_empty());
+        link.connected();
+        let seqs: Vec<u64> = link.take_batch(10, 1000).iter().map(|b| b.0).collect();
+        assert_eq!(seqs, [1, 2]);
+    }
+
+    #[test]
+    fn the_window_bounds_the_number_of_unanswered_messages() {
+        let mut link = link_with(6, Instant::now());
+        link.connected();
+        assert_eq!(link.take_batch(10, 1000).len(), 4);
+        assert!(link.take_batch(10, 1000).is_empty());
+        assert_eq!(link.reply(3), Some(2));
+        assert_eq!(link.take_batch(10, 1000)[0].0, 5);
+    }
+
+    #[test]
+    fn only_messages_wait_for_the_window() {
+        let now = Instant::now();
+        let mut link = link_with(6, now);
+        link.connected();
+        assert_eq!(link.take_batch(10, 10_000).len(), 4);
+        for n in 10..12 {
+            link.push(ask("u"), Some(n), now).unwrap();
+        }
+        let batch = link.take_batch(10, 10_000);
+        assert_eq!(batch, [(5, ask("u")), (6, ask("u"))]);
+        assert_eq!(link.unanswered, 4);
+        assert_eq!(link.reply(6), Some(11));
+        assert!(link.take_batch(10, 10_000).is_empty());
+    }
+
+    #[test]
+    fn waits_for_window_is_true_only_if_a_message_waits_for_a_full_window() {
+        let mut link = Link::new(4, 1000);
+        link.connected();
+        let late = Instant::now() + Duration::from_secs(9);
+        for n in 0..4 {
+            link.push(message(), Some(n), late).unwrap();
+        }
+        assert!(!link.waits_for_window(), "no message was sent");
+        assert_eq!(link.take_batch(10, 10_000).len(), 4);
+        link.push(ask("u"), Some(4), late).unwrap();
+        assert!(!link.waits_for_window());
+        link.push(message(), Some(5), late).unwrap();
+        assert!(link.waits_for_window());
+        assert_eq!(link.reply(1), Some(0));
+        assert!(!link.waits_for_window());
+    }
+
+    #[test]
+    fn a_request_expires_before_an_earlier_one_with_a_later_deadline() {
+        let now = Instant::now();
+        let (soon, late) = (now + Duration::from_secs(1), now + Duration::from_secs(9));
+        let mut link: Link<u8> = Link::new(4, 1000);
+        link.connected();
+        link.push(message(), Some(1), late).unwrap();
+        link.push(ask("u"), Some(2), late).unwrap();
+        link.push(ask("u"), Some(3), soon).unwrap();
+        assert_eq!(link.take_batch(2, 10_000).len(), 2);
+        link.push(ask("u"), Some(4), soon).unwrap();
+        assert_eq!(link.expire(now), []);
+        let expired = [(3, Outcome::Unknown), (4, Outcome::Unreachable)];
+        assert_eq!(link.expire(soon), expired);
+        assert_eq!((link.unanswered, link.waiting()), (0, 1));
+    }
+
+    #[test]
+    fn replies_may_come_in_any_order_and_count_once() {
+        let mut link = link_with(3, Instant::now());
+        link.connected();
+        link.take_batch(10, 1000);
+        assert_eq!(link.reply(2), Some(1));
+        assert_eq!(link.reply(2), None);
+        assert_eq!(link.reply(1), Some(0));
+        assert_eq!(link.reply(99), None);
+        assert_eq!(link.reply(0), None);
+        assert_eq!(link.reply(3), Some(2));
+        assert_eq!(link.unanswered, 0);
+    }
+
+    #[test]
+    fn a_full_queue_refuses_a_request() {
+        let mut link: Link<u8> = Link::new(1, 10);
+        // An empty queue accepts a request of any size. Otherwise a large one could never be sent.
+        link.push(ask("user"), Some(6), Instant::now()).unwrap();
+        let refused = link.push(ask("u"), Some(7), Instant::now());
+        assert_eq!(refused, Err(Some(7)));
+    }
+
+    #[test]
+    fn a_lost_connection_returns_sent_requests_and_keeps_the_others() {
+        let mut link = link_with(6, Instant::now());
+        link.connected();
+        link.take_batch(2, 1000);
+        assert_eq!(link.disconnected(), [0, 1]);
+        link.connected();
+        assert_eq!(link.take_batch(1, 1000)[0].0, 1);
+        assert_eq!(link.reply(1), Some(2));
+        let unsent: Vec<_> = link.take_unsent().into_iter().map(|u| u.1).collect();
+        assert_eq!(unsent, [Some(3), Some(4), Some(5)]);
+        let late = link.push(message(), Some(6), Instant::now());
+        assert_eq!(late, Err(Some(6)), "the link is closed");
+    }
+
+    #[test]
+    fn only_requests_that_were_sent_have_an_unknown_outcome_at_their_deadline() {
+        let now = Instant::now();
+        let mut link = link_with(6, now);
+        link.connected();
+        link.take_batch(2, 1000);
+        let late = link.expire(now + Duration::from_secs(3));
+        assert_eq!(
+            late,
+            [
+                (0, Outcome::Unknown),
+                (1, Outcome::Unknown),
+                (2, Outcome::Unreachable)
+            ]
+        );
+        assert_eq!((link.unanswered, link.waiting()), (0, 3));
+    }
+
+    #[test]
+    fn a_request_without_a_context_takes_no_place_in_the_window() {
+        let mut link: Link<u8> = Link::new(4, 1000);
+        link.push(ask("u"), None, Instant::now()).unwrap();
+        link.connected();
+        assert_eq!(link.take_batch(10, 1000)[0].0, 0);
+        assert_eq!(link.unanswered, 0);
+    }
+}

@@ -1,0 +1,199 @@
+//! The WebSocket handshake.
+
+pub mod forwarded;
+pub mod origin;
+mod request;
+
+use std::time::Duration;
+
+use hyper::header::{
+    AUTHORIZATION, CONNECTION, CONTENT_LENGTH, HOST, HeaderName, HeaderValue,
+    SEC_WEBSOCKET_EXTENSIONS, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION,
+    TRANSFER_ENCODING, UPGRADE,
+};
+use hyper::http::request::Parts;
+use hyper::{HeaderMap, Method, Response, Version};
+
+use super::frame::Deflate;
+use crate::base::util::hidden::Hidden;
+
+pub use self::origin::AllowedOrigin;
+pub use self::request::Rejection;
+pub(crate) use self::request::single;
+pub use crate::base::upgrade::SUBPROTOCOL_JSON;
+
+const DEFLATE: &str = "permessage-deflate";
+
+/// Prefix of a subprotocol that carries a token.
+const BEARER_SUBPROTOCOL: &str = "ringpost.bearer.";
+
+/// What the answer to a valid handshake depends on.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Upgrade {
+    /// The client's `Sec-WebSocket-Key`.
+    key: String,
+    /// `Sec-WebSocket-Protocol`, if the client has offered a supported one.
+    pub subprotocol: Option<&'static str>,
+}
+
+impl Upgrade {
+    /// Computes `Sec-WebSocket-Accept`. Redirects and refusals do not need it.
+    pub fn accept(&self) -> HeaderValue {
+        crate::base::upgrade::accept(&self.key)
+    }
+}
+
+/// The time that [`headers_of`] names in `Retry-After`.
+pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// The headers of a response with an error status.
+pub(crate) fn headers_of(status: u16) -> &'static [(&'static str, &'static str)] {
+    match status {
+        401 => &[("www-authenticate", "Bearer")],
+        405 => &[("allow", "GET")],
+        426 => &[
+            ("connection", "upgrade"),
+            ("upgrade", "websocket"),
+            ("sec-websocket-version", "13"),
+        ],
+        429 | 503 => &[("retry-after", "1")],
+        _ => &[],
+    }
+}
+
+/// Sets headers. A value that is not allowed in headers is left out.
+pub(crate) fn set_headers<B>(response: &mut Response<B>, headers: &[(&'static str, &str)]) {
+    for (name, value) in headers {
+        if let Ok(value) = HeaderValue::from_str(value) {
+            response.headers_mut().insert(*name, value);
+        }
+    }
+}
+
+/// Checks a handshake (RFC 6455, 4.2.1), and picks the first offered subprotocol that is `supported`.
+pub fn check_upgrade(head: &Parts, supported: &[&'static str]) -> Result<Upgrade, Rejection> {
+    let headers = &head.headers;
+    let has =
+        |field, token| tokens(headers, field).any(|element| element.eq_ignore_ascii_case(token));
+    let has_body = headers.contains_key(TRANSFER_ENCODING)
+        || (headers.get_all(CONTENT_LENGTH).iter()).any(|length| length != "0");
+    let key = single(headers, SEC_WEBSOCKET_KEY).filter(|key| is_key(key));
+    let (status, message) = if head.method != Method::GET {
+        (405, "a WebSocket handshake is a GET")
+    } else if head.version != Version::HTTP_11 {
+        (400, "a WebSocket handshake needs HTTP/1.1")
+    } else if host(headers).is_none() {
+        (400, "the request needs exactly one valid Host")
+    } else if has_body {
+        (400, "a WebSocket handshake has no body")
+    } else if !has(&UPGRADE, "websocket") || !has(&CONNECTION, "upgrade") {
+        let message = "this address is for WebSocket clients: connect with ws:// or wss://";
+        (426, message)
+    } else if single(headers, SEC_WEBSOCKET_VERSION) != Some("13") {
+        (426, "Sec-WebSocket-Version must be 13")
+    } else if let Some(key) = key {
+        let mut offered = tokens(headers, &SEC_WEBSOCKET_PROTOCOL);
+        let known = |name| {
+            supported
+                .iter()
+                .copied()
+                .find(|candidate| *candidate == name)
+        };
+        return Ok(Upgrade {
+            key: key.to_owned(),
+            subprotocol: offered.find_map(known),
+        });
+    } else {
+        let message = "the request needs one Sec-WebSocket-Key, 16 bytes in base64";
+        (400, message)
+    };
+    Err(Rejection::new(status, message))
+}
+
+/// Returns the token in `Authorization`, else in a subprotocol, else `in_query`. Several in one place are an error.
+pub fn token<'a>(
+    headers: &'a HeaderMap,
+    in_query: Option<&'a Hidden>,
+) -> Result<Option<&'a str>, &'static str> {
+    let authorization = headers.get_all(AUTHORIZATION).iter().filter_map(|value| {
+        // Other schemes than `Bearer` are usually for a proxy.
+        let (scheme, token) = value.to_str().ok()?.trim().split_once(' ')?;
+        (scheme.eq_ignore_ascii_case("bearer")).then(|| token.trim_start())
+    });
+    let offered = tokens(headers, &SEC_WEBSOCKET_PROTOCOL);
+    let subprotocols = offered.filter_map(|name| name.strip_prefix(BEARER_SUBPROTOCOL));
+    let mut all: Vec<_> = authorization.collect();
+    if all.is_empty() {
+        all.extend(subprotocols);
+    }
+    match all[..] {
+        [] => Ok(in_query.map(Hidden::reveal)),
+        [token] => Ok(Some(token)),
+        _ => Err("there is more than one token"),
+    }
+}
+
+/// Accepts the client's first valid offer to compress messages (RFC 7692, 7.1). Returns the agreement, and the
+/// `Sec-WebSocket-Extensions` of the answer.
+pub(crate) fn agree_compression(headers: &HeaderMap) -> Option<(Deflate, String)> {
+    tokens(headers, &SEC_WEBSOCKET_EXTENSIONS).find_map(accept_deflate)
+}
+
+fn accept_deflate(offer: &str) -> Option<(Deflate, String)> {
+    let mut parts = offer.split(';').map(str::trim);
+    if parts.next() != Some(DEFLATE) {
+        return None;
+    }
+    let mut seen = Vec::new();
+    let mut window = None;
+    for part in parts {
+        let (name, value) = match part.split_once('=') {
+            Some((name, value)) => (name.trim_end(), Some(value.trim_start().trim_matches('"'))),
+            None => (part, None),
+        };
+        match (name, value.map(window_bits)) {
+            _ if seen.contains(&name) => return None,
+            // The client may compress with a smaller window. Our inflater reads any, so that needs no agreement.
+            ("server_no_context_takeover" | "client_no_context_takeover", None)
+            | ("client_max_window_bits", None | Some(Some(_))) => {}
+            ("server_max_window_bits", Some(Some(bits))) => window = Some(bits),
+            _ => return None,
+        }
+        seen.push(name);
+    }
+    let size = window.map(|bits| format!("; server_max_window_bits={bits}"));
+    let size = size.unwrap_or_default();
+    let answer = format!("{DEFLATE}; server_no_context_takeover; client_no_context_takeover{size}");
+    let window_bits = window.unwrap_or(Deflate::WINDOW_BITS_MAX);
+    Some((Deflate { window_bits }, answer))
+}
+
+/// The size of a compression window, as a power of two.
+fn window_bits(value: &str) -> Option<u8> {
+    let bits = value.parse().ok()?;
+    let is_valid = (8..=Deflate::WINDOW_BITS_MAX).contains(&bits) && !value.starts_with(['0', '+']);
+    is_valid.then_some(bits)
+}
+
+/// Returns whether a text is the base64 of 16 bytes. The unused bits of the last
+/// digit are not checked, because some clients use random letters.
+fn is_key(text: &str) -> bool {
+    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/');
+    (text.strip_suffix("=="))
+        .is_some_and(|digits| digits.len() == 22 && digits.bytes().all(allowed))
+}
+
+/// The `Host` field, if there is exactly one valid one.
+pub fn host(headers: &HeaderMap) -> Option<&str> {
+    single(headers, HOST).filter(|host| origin::host_and_port(host).is_some())
+}
+
+/// The elements of a list over all lines of a field. Lines with other characters than ASCII are ignored.
+fn tokens<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'a str> {
+    (headers.get_all(name).iter())
+        .filter_map(|line| line.to_str().ok())
+        .flat_map(|line| line.split(',').map(str::trim))
+}
+
+#[cfg(test)]
+mod tests;

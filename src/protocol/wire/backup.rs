@@ -1,0 +1,260 @@
+//! The conversions of `backup.proto`: what a backup saves, and the steps of a restore.
+
+use super::field::{ensure, number, optional, required};
+use super::proto::{backup_cursor, restore_request};
+use super::{Wire, WireError, proto};
+use crate::chat::{Bookmark, Cursor, Part, SavedEntry, SavedMessage, SavedStream, Skipped};
+use crate::protocol::api::backup::{BackupPage, Block, RestoreReply, RestoreRequest, RestoreStep};
+
+impl Wire for SavedMessage {
+    type Proto = proto::SavedMessage;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::SavedMessage {
+            message: Some(self.message.into_proto()),
+            version: self.version.into_proto(),
+            accepted_ms: self.accepted_ms,
+            is_acked: self.is_acked,
+            number: self.number,
+            reactions: self.reactions.into_proto(),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            message: required(proto.message)?,
+            version: Wire::from_proto(proto.version)?,
+            accepted_ms: number(proto.accepted_ms)?,
+            is_acked: proto.is_acked,
+            number: number(proto.number)?,
+            reactions: Wire::from_proto(proto.reactions)?,
+        })
+    }
+}
+
+impl Wire for SavedEntry {
+    type Proto = proto::SavedEntry;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::SavedEntry {
+            key: Some(self.key.into_proto()),
+            state: Some(self.state.into_proto()),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            key: required(proto.key)?,
+            state: required(proto.state)?,
+        })
+    }
+}
+
+impl Wire for SavedStream {
+    type Proto = proto::SavedStream;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::SavedStream {
+            stream: Some(self.stream.into_proto()),
+            messages: self.messages.into_proto(),
+            keyed: self.keyed.into_proto(),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let saved = Self {
+            stream: required(proto.stream)?,
+            messages: Vec::from_proto(proto.messages)?,
+            keyed: Vec::from_proto(proto.keyed)?,
+        };
+        let mut acks = saved.messages.iter().map(|message| message.is_acked);
+        // Acknowledgements are cumulative, so all acknowledged messages come before the others.
+        let is_in_order = acks.clone().is_sorted_by(|one, next| one >= next);
+        ensure(is_in_order, "order of acknowledged messages")?;
+        let is_allowed = !saved.stream.is_room() || !acks.any(|is_acked| is_acked);
+        ensure(is_allowed, "acknowledgement in a room")?;
+        Ok(saved)
+    }
+}
+
+impl Wire for Block {
+    type Proto = proto::BackupBlock;
+
+    fn into_proto(self) -> Self::Proto {
+        let streams = self.0.into_proto();
+        proto::BackupBlock { streams }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Vec::from_proto(proto.streams).map(Self)
+    }
+}
+
+impl Wire for Cursor {
+    type Proto = proto::BackupCursor;
+
+    fn into_proto(self) -> Self::Proto {
+        use backup_cursor::{After, LastEntry, LastMessage};
+        let after = match self.place {
+            Bookmark::Start => None,
+            Bookmark::Message(stream, position) => Some(After::Message(LastMessage {
+                stream: Some(stream.into_proto()),
+                position: Some(position.into_proto()),
+            })),
+            Bookmark::Keyed(None) => Some(After::Messages(proto::Empty {})),
+            Bookmark::Keyed(Some((stream, key))) => Some(After::Entry(LastEntry {
+                stream: Some(stream.into_proto()),
+                key: Some(key.into_proto()),
+            })),
+        };
+        proto::BackupCursor {
+            backup: self.backup,
+            partition: self.partition.into_proto(),
+            after,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        use backup_cursor::After;
+        let place = match proto.after {
+            None => Bookmark::Start,
+            Some(After::Message(last)) => {
+                Bookmark::Message(required(last.stream)?, required(last.position)?)
+            }
+            Some(After::Messages(_)) => Bookmark::Keyed(None),
+            Some(After::Entry(last)) => {
+                Bookmark::Keyed(Some((required(last.stream)?, required(last.key)?)))
+            }
+        };
+        Ok(Self {
+            backup: proto.backup,
+            partition: Wire::from_proto(proto.partition)?,
+            place,
+        })
+    }
+}
+
+impl Wire for Part {
+    type Proto = proto::BackupPart;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::BackupPart {
+            streams: self.streams.into_proto(),
+            next: self.next.map(Wire::into_proto),
+            may_lack: self.may_lack,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            streams: Vec::from_proto(proto.streams)?,
+            next: optional(proto.next)?,
+            may_lack: proto.may_lack,
+        })
+    }
+}
+
+impl Wire for BackupPage {
+    type Proto = proto::BackupPage;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::BackupPage {
+            block: Some(self.block.into_proto()),
+            next: self.next.unwrap_or_default(),
+            percent: self.percent,
+            is_restoring: self.is_restoring,
+            may_lack: self.may_lack,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        // Only the last page has 100 percent. This check keeps an empty or cut answer from passing for the end of a backup.
+        ensure(
+            proto.next.is_empty() == (proto.percent == 100),
+            "end of a backup",
+        )?;
+        Ok(Self {
+            block: required(proto.block)?,
+            next: Some(proto.next).filter(|next| !next.is_empty()),
+            percent: proto.percent,
+            is_restoring: proto.is_restoring,
+            may_lack: proto.may_lack,
+        })
+    }
+}
+
+impl Wire for RestoreRequest {
+    type Proto = proto::RestoreRequest;
+
+    fn into_proto(self) -> Self::Proto {
+        use restore_request::{NumberedBlock, Step};
+        let step = match self.step {
+            RestoreStep::Begin => Step::Begin(proto::Empty {}),
+            RestoreStep::Block { number, block } => Step::Block(NumberedBlock {
+                number,
+                block: Some(block.into_proto()),
+            }),
+            RestoreStep::Finish { blocks } => Step::Finish(blocks),
+        };
+        proto::RestoreRequest {
+            backup: self.backup,
+            step: Some(step),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        use restore_request::Step;
+        let step = match proto.step.ok_or(WireError::UnknownKind("step"))? {
+            Step::Begin(_) => RestoreStep::Begin,
+            Step::Block(numbered) => RestoreStep::Block {
+                number: number(numbered.number)?,
+                block: required(numbered.block)?,
+            },
+            Step::Finish(blocks) => RestoreStep::Finish {
+                blocks: number(blocks)?,
+            },
+        };
+        let backup = proto.backup;
+        Ok(Self { backup, step })
+    }
+}
+
+impl Wire for RestoreReply {
+    type Proto = proto::RestoreReply;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::RestoreReply {
+            blocks: self.blocks,
+            skipped: Some(self.skipped.into_proto()),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            blocks: number(proto.blocks)?,
+            skipped: required(proto.skipped)?,
+        })
+    }
+}
+
+impl Wire for Skipped {
+    type Proto = proto::Skipped;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Skipped {
+            expired: self.expired,
+            removed: self.removed,
+            overtaken: self.overtaken,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        // A block has far fewer than 2^32 messages. With this bound, the sums of these numbers cannot overflow.
+        let count = |field: u64| number::<u32>(field).map(u64::from);
+        Ok(Self {
+            expired: count(proto.expired)?,
+            removed: count(proto.removed)?,
+            overtaken: count(proto.overtaken)?,
+        })
+    }
+}

@@ -1,0 +1,181 @@
+//! The conversions of the changes of messages in `store.proto`.
+
+use bytes::Bytes;
+
+use super::field::{ensure, list, number, required, text};
+use super::proto::message_change::Kind;
+use super::proto::revision;
+use super::{Wire, WireError, proto};
+use crate::base::id::UserId;
+use crate::chat::{
+    ChangeKind, ChangeStep, Ending, Entry, Folded, Message, MessageChange, MessageState, Revision,
+};
+use crate::protocol::client::is_request_id;
+
+impl Wire for MessageState {
+    type Proto = i32;
+
+    fn into_proto(self) -> i32 {
+        i32::from(match self {
+            Self::Open => proto::MessageState::Open,
+            Self::Cancelled => proto::MessageState::Cancelled,
+            Self::Edited => proto::MessageState::Edited,
+            Self::Deleted => proto::MessageState::Deleted,
+            Self::TimedOut => proto::MessageState::TimedOut,
+        })
+    }
+
+    fn from_proto(proto: i32) -> Result<Self, WireError> {
+        match proto::MessageState::try_from(proto) {
+            Ok(proto::MessageState::Open) => Ok(Self::Open),
+            Ok(proto::MessageState::Cancelled) => Ok(Self::Cancelled),
+            Ok(proto::MessageState::Edited) => Ok(Self::Edited),
+            Ok(proto::MessageState::Deleted) => Ok(Self::Deleted),
+            Ok(proto::MessageState::TimedOut) => Ok(Self::TimedOut),
+            Ok(proto::MessageState::Unspecified) | Err(_) => Err(WireError::UnknownKind("state")),
+        }
+    }
+}
+
+impl Wire for ChangeKind {
+    type Proto = i32;
+
+    fn into_proto(self) -> i32 {
+        i32::from(match self {
+            Self::Edit => Kind::Edit,
+            Self::Delete => Kind::Delete,
+            Self::Append => Kind::Append,
+            Self::Finish => Kind::Finish,
+            Self::Cancel => Kind::Cancel,
+            Self::Replace => Kind::Replace,
+            Self::React => Kind::React,
+            Self::Unreact => Kind::Unreact,
+            Self::RoomData => Kind::RoomData,
+            Self::Prefs => Kind::Prefs,
+        })
+    }
+
+    fn from_proto(proto: i32) -> Result<Self, WireError> {
+        match Kind::try_from(proto) {
+            Ok(Kind::Edit) => Ok(Self::Edit),
+            Ok(Kind::Delete) => Ok(Self::Delete),
+            Ok(Kind::Append) => Ok(Self::Append),
+            Ok(Kind::Finish) => Ok(Self::Finish),
+            Ok(Kind::Cancel) => Ok(Self::Cancel),
+            Ok(Kind::Replace) => Ok(Self::Replace),
+            Ok(Kind::React) => Ok(Self::React),
+            Ok(Kind::Unreact) => Ok(Self::Unreact),
+            Ok(Kind::RoomData) => Ok(Self::RoomData),
+            Ok(Kind::Prefs) => Ok(Self::Prefs),
+            Ok(Kind::Unspecified) | Err(_) => Err(WireError::UnknownKind("change")),
+        }
+    }
+}
+
+/// Converts the description of a change. Its author and target are slices of `text`, and are not copied.
+pub(super) fn write_change(change: MessageChange<'_>, text: &Bytes) -> proto::MessageChange {
+    proto::MessageChange {
+        kind: change.kind.into_proto(),
+        author: text.slice_ref(change.author.as_bytes()),
+        target: text.slice_ref(change.target.as_bytes()),
+        offset: change.offset,
+        version: change.version.into_proto(),
+        count: change.count,
+    }
+}
+
+/// Reads the description of a change.
+pub(super) fn read_change(proto: &proto::MessageChange) -> Result<MessageChange<'_>, WireError> {
+    let (author, target) = (text(&proto.author)?, text(&proto.target)?);
+    ensure(author.is_empty() || UserId::check(author).is_ok(), "author")?;
+    let kind = ChangeKind::from_proto(proto.kind)?;
+    ensure(
+        is_request_id(target) || kind.is_patch() && target.is_empty(),
+        "target",
+    )?;
+    ensure(proto.count < 1 << 21, "count of a reaction")?;
+    Ok(MessageChange {
+        kind,
+        count: proto.count,
+        author,
+        target,
+        offset: number(proto.offset)?,
+        version: Wire::from_proto(proto.version)?,
+    })
+}
+
+/// Reads a message that must be the change of another.
+pub(super) fn read_change_message(proto: Option<proto::Message>) -> Result<Message, WireError> {
+    let change: Message = required(proto)?;
+    ensure(change.is_change() && !change.is_patch(), "change")?;
+    Ok(change)
+}
+
+/// Converts the changes of a message.
+pub(super) fn write_revision(revision: &Revision) -> proto::Revision {
+    let step = |step: &ChangeStep| revision::Step {
+        offset: step.offset,
+        version: step.version.into_proto(),
+        change: Some(step.change.clone().into_proto()),
+    };
+    let reacted = revision.reactions.as_deref();
+    proto::Revision {
+        reactions: reacted.and_then(|log| log.folded.clone().into_proto()),
+        reacted_offset: reacted.map_or(0, |log| log.offset),
+        reacted_version: reacted.map_or(0, |log| log.version.into_proto()),
+        offset: revision.folded.offset,
+        version: revision.folded.version.into_proto(),
+        id: revision.folded.id.to_string(),
+        steps: revision.all_steps().map(step).collect(),
+        ending_offset: revision.ending.map_or(0, |ending| ending.offset),
+        ending_version: revision
+            .ending
+            .map_or(0, |ending| ending.version.into_proto()),
+    }
+}
+
+/// Reads the changes of a message into its entry.
+pub(super) fn read_revision(proto: proto::Revision, entry: &mut Entry) -> Result<(), WireError> {
+    ensure(
+        proto.id.is_empty() || is_request_id(&proto.id),
+        "id of a change",
+    )?;
+    let folded = Folded {
+        offset: number(proto.offset)?,
+        version: Wire::from_proto(proto.version)?,
+        id: proto.id.into(),
+    };
+    let steps = list(proto.steps, |step| {
+        Ok(ChangeStep {
+            offset: number(step.offset)?,
+            version: Wire::from_proto(step.version)?,
+            change: read_change_message(step.change)?,
+        })
+    })?;
+    let reacted = (
+        number(proto.reacted_offset)?,
+        Wire::from_proto(proto.reacted_version)?,
+    );
+    for (last_folded, are_reactions) in [(folded.offset, false), (reacted.0, true)] {
+        let own = steps
+            .iter()
+            .filter(|step| step.change.is_reaction() == are_reactions);
+        let offsets = [entry.offset]
+            .into_iter()
+            .chain((last_folded > 0).then_some(last_folded));
+        let offsets = offsets.chain(own.map(|step| step.offset));
+        ensure(
+            offsets.is_sorted_by(|one, next| one < next),
+            "order of changes",
+        )?;
+    }
+    entry.set_reactions(Wire::from_proto(proto.reactions)?, reacted);
+    let (offset, version) = (proto.ending_offset, Wire::from_proto(proto.ending_version)?);
+    entry.set_changes(
+        folded,
+        (offset > 0).then_some(Ending { offset, version }),
+        steps,
+    );
+    let is_change = (entry.offset + 1..=entry.last_change()).contains(&offset);
+    ensure(offset == 0 || is_change, "end of an open message")
+}

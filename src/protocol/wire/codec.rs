@@ -1,0 +1,93 @@
+//! The codec of the gRPC calls between nodes: prost's, with a bound on what a message may allocate.
+//!
+//! prost builds a whole list before the conversion can check its length, and an empty item
+//! of two bytes takes a hundred times that in memory. So the fields of a message are counted
+//! before it is decoded. Lists inside its items are bounded only by the size of the message.
+
+use std::marker::PhantomData;
+
+use bytes::{Buf as _, Bytes};
+use prost::Message;
+use prost::encoding::{DecodeContext, decode_key, skip_field};
+use tonic::Status;
+use tonic::codec::{Codec, DecodeBuf, Decoder};
+use tonic_prost::ProstEncoder;
+
+use super::WireError;
+
+/// Maximum number of fields in a message, counting each item of a list as a field. That is far more
+/// than the requests of a batch or the members of a cluster, and takes about 10 MiB when decoded.
+const FIELDS_MAX: usize = 1 << 16;
+
+/// Encodes `T` and decodes `U`. `build.rs` gives it to the generated clients and servers.
+#[derive(Debug)]
+pub(crate) struct BoundedCodec<T, U>(PhantomData<fn(T) -> U>);
+
+impl<T, U> Default for BoundedCodec<T, U> {
+    fn default() -> Self {
+        Self(PhantomData)
+    }
+}
+
+impl<T: Message + 'static, U: Message + Default + 'static> Codec for BoundedCodec<T, U> {
+    type Encode = T;
+    type Decode = U;
+    type Encoder = ProstEncoder<T>;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self::Encoder {
+        ProstEncoder::new(tonic::codec::BufferSettings::default())
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self::default()
+    }
+}
+
+impl<T, U: Message + Default> Decoder for BoundedCodec<T, U> {
+    type Item = U;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
+        let message = decode_bounded(buffer.copy_to_bytes(buffer.remaining()));
+        let message = message.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        Ok(Some(message))
+    }
+}
+
+fn decode_bounded<U: Message + Default>(bytes: Bytes) -> Result<U, WireError> {
+    let mut rest = &bytes[..];
+    let mut fields = 0;
+    while !rest.is_empty() {
+        fields += 1;
+        if fields > FIELDS_MAX {
+            return Err(WireError::TooLong);
+        }
+        let (tag, kind) = decode_key(&mut rest)?;
+        skip_field(kind, tag, &mut rest, DecodeContext::default())?;
+    }
+    Ok(U::decode(bytes)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::wire::proto::RequestBatch;
+
+    fn empty_requests(count: usize) -> Result<usize, WireError> {
+        let batch = decode_bounded::<RequestBatch>([0x0a, 0].repeat(count).into());
+        batch.map(|batch| batch.requests.len())
+    }
+
+    #[test]
+    fn a_message_with_too_many_items_is_not_decoded() {
+        assert_eq!(empty_requests(FIELDS_MAX), Ok(FIELDS_MAX));
+        assert_eq!(empty_requests(FIELDS_MAX + 1), Err(WireError::TooLong));
+    }
+
+    #[test]
+    fn a_message_that_is_cut_off_is_malformed() {
+        let batch = decode_bounded::<RequestBatch>(Bytes::from_static(&[0x0a, 5, 0]));
+        assert_eq!(batch, Err(WireError::Malformed));
+    }
+}

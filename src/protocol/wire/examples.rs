@@ -1,0 +1,1465 @@
+//! Examples of every kind of request, reply and change, for the tests.
+
+mod feed;
+pub(crate) mod map;
+
+use crate::base::error::Outcome;
+use crate::base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
+use crate::base::util::trace::TraceContext;
+use crate::chat::{
+    AgePoint, Alerts, Bookmark, ChangeKind, Chunk, CopyChange, CopyExtent, Count, Cursor, Data,
+    Entry, Epoch, EpochId, Eviction, FeedOffsets, Folded, Forgotten, History, JournalRecord,
+    KeptOperation, Key, KeyedEntry, MemberDetails, MembershipRecord, Mentions, Message,
+    MessageChange, MessageKey, MessageName, MessageState, Meta, Milestone, NumberSet, Offset,
+    Operation, Part, Position, Prefs, Process, Reaction, Reactions, RecordLocation, Recount,
+    Resume, Rights, Run, SavedMessage, SavedStream, SendCondition, SentMark, Skipped, SnapshotMeta,
+    Stamp, StreamHash, StreamHistory, StreamState, Tally, Timeline, Value, Version, Versioned,
+};
+use crate::cluster::map::MapId;
+use crate::cluster::ring::{Digest, PartitionId};
+use crate::protocol::api::sessions::{
+    CustomClose, ListedRoom, NamePattern, NodeReport, RoomList, Selection, SessionAction,
+    SessionOrder, Subscription,
+};
+use crate::protocol::api::user::{InboxReport, UserReport, UserSession};
+use crate::protocol::client::StoredMessage;
+use crate::protocol::client::conversation::{
+    Member, MemberOptions, MemberPage, MemberUpdate, MembersQuery, Recency,
+};
+use crate::protocol::client::presence::JoinPresence;
+use crate::protocol::client::presence::{
+    ClientChanges, ClientEntry, Clients, Profile, ProfileFields,
+};
+use crate::protocol::client::room::RosterPage;
+use crate::protocol::client::{Recipient, Shared, TransientMessages};
+use crate::protocol::inspect::{Inspection, TailRequest};
+use crate::protocol::link::Contents;
+use crate::protocol::link::conversations::{IndexWrite, RoomSummary, Step, StepAnswer, Steps};
+use crate::protocol::link::{
+    Announcement, IndexPage, MemberCheck, MemberEvent, MemberGrant, MemberNews, PageReader,
+    UpdateKind,
+};
+use crate::protocol::link::{
+    Answer, Append, ClientReport, Delivery, Envelope, Extent, MemberReport, PresenceState,
+    Question, Registration, Remove, Reply, Request, Routing, Traced,
+};
+use crate::replication::{
+    Follow, IfBehind, Order, OwnerTable, ReplicaMessage, Report, SnapshotChunk, TransferStart,
+};
+
+const SESSION: SessionId = SessionId(0x0123_4567_89ab_cdef);
+
+pub fn user(name: &str) -> UserId {
+    UserId::new(name).unwrap()
+}
+
+pub fn inbox(name: &str) -> StreamKey {
+    StreamKey::Inbox(user(name))
+}
+
+pub fn room(name: &str) -> StreamKey {
+    StreamKey::Room(RoomName::new(name).unwrap())
+}
+
+fn epoch_id(number: u32) -> EpochId {
+    EpochId {
+        generation: 2,
+        number,
+        began_us: 1_732_350_000_123_456,
+    }
+}
+
+pub fn position(offset: Offset) -> Position {
+    let epoch = epoch_id(3);
+    Position { epoch, offset }
+}
+
+pub fn message() -> Message {
+    let body = "{ \"a\" : 1e400 }";
+    Message::new(&user("alice"), "m1", body, 1_732_350_000_123, true)
+}
+
+pub fn delivery() -> Delivery {
+    Delivery {
+        key: inbox("bob"),
+        session: SESSION,
+        nonce: 300,
+        after: position(17),
+        position: position(20),
+        messages: vec![(18, message()), (20, message())],
+        members: None,
+    }
+}
+
+pub fn user_session() -> UserSession {
+    UserSession {
+        node: NodeId::new("n1").unwrap(),
+        session: SESSION,
+        since_ms: 1_732_350_000_123,
+    }
+}
+
+pub fn inbox_report() -> InboxReport {
+    InboxReport {
+        position: position(20),
+        acked: 17,
+        waiting: 2,
+    }
+}
+
+fn transient(to: Recipient) -> Shared<TransientMessages> {
+    let mut messages = TransientMessages::new(user("alice"), to, message().ts_ms);
+    messages.push("m1", "{ }");
+    messages.push("m2", "2");
+    Shared::new(messages)
+}
+
+pub fn envelope() -> Envelope {
+    Envelope {
+        to: inbox("bob"),
+        payload: Contents::Messages(transient(Recipient::Stream(inbox("bob")))),
+        except: None,
+        hops: 2,
+        to_guests: true,
+        skips_members: false,
+        condition: SendCondition::Always,
+        trace: None,
+    }
+}
+
+fn trace() -> Option<Box<TraceContext>> {
+    TraceContext::parse("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01").map(Box::new)
+}
+
+/// Returns named requests, with every kind but replication at least once.
+pub fn requests() -> Vec<(&'static str, Request)> {
+    let mut all = requests_of_users();
+    all.extend(orders());
+    all.extend(requests_of_rooms());
+    all.extend(requests_of_listeners());
+    all.extend(requests_with_conditions());
+    all.extend(requests_of_clients());
+    all.extend(removals());
+    all.extend([None, Some(3)].map(|number| ("compact", Request::Compact(number))));
+    all.extend(steps());
+    all.extend(backups());
+    all.extend(messages_with_meta());
+    all.extend(feed::requests());
+    all.extend(inspections().map(|inspection| ("inspect", Request::Inspect(inspection))));
+    all
+}
+
+fn messages_with_meta() -> [(&'static str, Request); 2] {
+    let meta = Meta {
+        session: Some(SESSION),
+        session_info: "\"Alice\"",
+        room_info: "[1]",
+        tags: r#"{"a":"b"}"#,
+        is_unsigned: true,
+        ..Meta::default()
+    };
+    let append = Append {
+        to: room("lobby"),
+        messages: vec![Message::joined("alice", "m1", meta, "1", 300, false)],
+        previous: None,
+        failed: Vec::new(),
+        condition: SendCondition::Always,
+        trace: None,
+    };
+    let mut transient = TransientMessages::new(user("alice"), Recipient::Everyone, 300);
+    transient.push_with("m1", meta, "1");
+    transient.push("m2", "2");
+    [
+        ("append with meta", Request::Append(append)),
+        (
+            "broadcast with meta",
+            Request::Broadcast(Shared::new(transient)),
+        ),
+    ]
+}
+
+fn cursor(place: Bookmark) -> Cursor {
+    Cursor {
+        backup: u64::MAX,
+        partition: PartitionId(300),
+        place,
+    }
+}
+
+pub fn saved_stream() -> SavedStream {
+    let message = SavedMessage {
+        reactions: reactions(),
+        number: 0,
+        message: Message::new(&user("ann"), "m1", "1", 300, false),
+        version: Version(301),
+        accepted_ms: 302,
+        is_acked: true,
+    };
+    SavedStream {
+        messages: vec![message],
+        ..SavedStream::of_entry(inbox("bob"), Key::Sent, Versioned::removed(Version(303)))
+    }
+}
+
+fn backups() -> Vec<(&'static str, Request)> {
+    let save = |place| Request::Save(cursor(place));
+    let entry = Some((inbox("bob"), Key::Messages));
+    vec![
+        ("save", save(Bookmark::Start)),
+        (
+            "save messages",
+            save(Bookmark::Message(inbox("bob"), Position::START)),
+        ),
+        ("save entries", save(Bookmark::Keyed(entry))),
+        (
+            "restore",
+            Request::Restore(PartitionId(300), vec![saved_stream()]),
+        ),
+    ]
+}
+
+fn backup_answers() -> [(&'static str, Answer); 2] {
+    let part = Part {
+        streams: vec![saved_stream()],
+        next: Some(cursor(Bookmark::Keyed(None))),
+        may_lack: true,
+    };
+    let skipped = Skipped {
+        expired: 1,
+        removed: 2,
+        overtaken: 300,
+    };
+    [
+        ("saved", Answer::Saved(Box::new(part))),
+        ("restored", Answer::Restored(skipped)),
+    ]
+}
+
+fn steps() -> [(&'static str, Request); 3] {
+    let room = || RoomName::new("lobby").unwrap();
+    let options = MemberOptions {
+        data: Some(data()),
+        rights: Some(Rights::Read),
+        history: Some(false),
+    };
+    let update = MemberUpdate::new(vec![user("alice")], vec![user("bob")], options);
+    let query = MembersQuery {
+        after: Some(user("alice")),
+        limit: 300,
+    };
+    let all = vec![
+        Step::Update {
+            room: room(),
+            update: Box::new(update.unwrap()),
+            above: VERSION,
+        },
+        Step::Expel {
+            room: room(),
+            user: user("bob"),
+            through: VERSION,
+        },
+        Step::EraseRoom {
+            room: room(),
+            id: Some(MessageKey([3; 16])),
+        },
+        Step::Read {
+            room: room(),
+            user: user("bob"),
+            position: Some(position(20)),
+        },
+        Step::Members {
+            room: room(),
+            asker: Some(user("bob")),
+            query,
+        },
+        Step::Summary {
+            wants_data: true,
+            room: room(),
+            user: user("bob"),
+            wants_last: true,
+        },
+        Step::Data(room()),
+        Step::Reserve {
+            user: user("bob"),
+            room: room(),
+        },
+        Step::Release {
+            user: user("bob"),
+            room: room(),
+        },
+        Step::Index(IndexWrite {
+            user: user("bob"),
+            room: room(),
+            rights: Some(Rights::ReadWrite),
+            version: VERSION,
+        }),
+        Step::Rooms(user("bob")),
+        Step::EraseUser {
+            user: user("bob"),
+            id: None,
+        },
+    ];
+    let not_after_ms = 1_732_350_002_123;
+    [
+        ("steps", Request::Steps(Steps { all, not_after_ms })),
+        ("clock", Request::Clock),
+        ("reindex", Request::Reindex(vec![PartitionId(300)])),
+    ]
+}
+
+fn inspections() -> [Inspection; 7] {
+    [
+        Inspection::Subject(inbox("bob")),
+        Inspection::Rooms {
+            prefix: "lob".to_owned(),
+            limit: 300,
+            part: 1,
+        },
+        Inspection::Tail(TailRequest {
+            id: 7,
+            subject: inbox("bob"),
+            has_bodies: true,
+        }),
+        Inspection::Stats(300),
+        Inspection::Settings,
+        Inspection::SetLogFilter("debug".to_owned()),
+        Inspection::Leave,
+    ]
+}
+
+fn step_results() -> Answer {
+    let (rights, read) = (Rights::ReadWrite, position(4));
+    let member = Member {
+        data: data(),
+        user: user("bob"),
+        rights,
+        read,
+    };
+    let summary = RoomSummary {
+        mentions: 2,
+        data: data(),
+        prefs: prefs(),
+        data_bytes: 18,
+        rights,
+        unread: 300,
+        read,
+        top: position(21),
+        since: VERSION,
+        recency: Some(Recency {
+            ts_ms: 1_732_350_000_123,
+            version: VERSION,
+        }),
+        last_bytes: 300,
+        last: Some(StoredMessage {
+            position: position(20),
+            message: message(),
+        }),
+    };
+    Answer::Steps(vec![
+        Err(Outcome::TooMany),
+        Ok(StepAnswer::Data(data())),
+        Ok(StepAnswer::Done),
+        Ok(StepAnswer::NotMember),
+        Ok(StepAnswer::UnknownPosition),
+        Ok(StepAnswer::Count(300)),
+        Ok(StepAnswer::Version(VERSION)),
+        Ok(StepAnswer::Members(MemberPage {
+            count: 300,
+            members: vec![member],
+            more: true,
+        })),
+        Ok(StepAnswer::Summary(Box::new(summary))),
+        Ok(StepAnswer::Rooms(vec![RoomName::new("lobby").unwrap()])),
+    ])
+}
+
+fn removals() -> Vec<(&'static str, Request)> {
+    let mark = SentMark {
+        sender: user("bob"),
+        version: VERSION,
+        left_ms: 2_592_000_000,
+    };
+    let (stream, key) = (inbox("bob"), Key::Messages);
+    let request = |remove| Request::Remove {
+        remove,
+        not_after_ms: 1_732_350_002_123,
+    };
+    vec![
+        (
+            "remove all",
+            request(Remove::Mark {
+                stream,
+                key,
+                above: VERSION,
+                id: Some(MessageKey([3; 16])),
+            }),
+        ),
+        ("sent marks", Request::SentMarks(vec![mark.clone()])),
+        (
+            "remove sent",
+            request(Remove::Search {
+                mark,
+                from: 300,
+                spares_newer: true,
+            }),
+        ),
+    ]
+}
+
+fn orders() -> Vec<(&'static str, Request)> {
+    let disconnect = |begun_by_ms| {
+        let mut order = SessionOrder::disconnect(user("bob"));
+        order.sessions.begun_by_ms = begun_by_ms;
+        Request::Order(Box::new(order))
+    };
+    let order = |action| {
+        let sessions = Selection {
+            only: Some(SessionId(7)),
+            spared: vec![SessionId(8)],
+            ..Selection::of(Some(user("bob")))
+        };
+        Request::Order(Box::new(SessionOrder { sessions, action }))
+    };
+    let (room, expires_at) = (RoomName::new("lobby").unwrap(), Some(300));
+    let close = CustomClose {
+        code: 4510,
+        other_code: 3503,
+        reason: "banned".into(),
+    };
+    let terms = Subscription {
+        room: room.clone(),
+        since: Some(Resume::After(position(17))),
+        expires_at,
+        data: Some("1".into()),
+        presence: JoinPresence {
+            asks: false,
+            push: Some(true),
+            room_info: Some("2".into()),
+            is_hidden: true,
+            announce: Some(false),
+        },
+        is_recoverable: true,
+        is_positioned: true,
+    };
+    let (room, pattern) = (Some(room), NamePattern::new("lob*").ok());
+    vec![
+        ("disconnect", disconnect(None)),
+        ("disconnect-again", disconnect(Some(300))),
+        ("close sessions", order(SessionAction::Close(Some(close)))),
+        (
+            "subscribe sessions",
+            order(SessionAction::Subscribe(Box::new(terms))),
+        ),
+        (
+            "unsubscribe sessions",
+            order(SessionAction::Unsubscribe { room, nonce: 9 }),
+        ),
+        ("expire sessions", order(SessionAction::Expire)),
+        (
+            "renew sessions",
+            order(SessionAction::Renew {
+                expires_at,
+                info: Some("2".into()),
+            }),
+        ),
+        ("ask for the owners", Request::Ask(Question::Owners)),
+        ("ask about the node", Request::Ask(Question::Node)),
+        (
+            "ask for rooms",
+            Request::Ask(Question::Rooms { pattern, part: 3 }),
+        ),
+    ]
+}
+
+fn client_entries() -> Vec<ClientEntry> {
+    let profile = ProfileFields {
+        session_info: Some("1".into()),
+        room_info: Some("[2]".into()),
+        is_hidden: true,
+        announce: Some(false),
+        follows: true,
+    };
+    let entries = [
+        (SESSION, profile.into()),
+        (SessionId(0), Profile::default()),
+    ];
+    let entry = |(session, profile)| ClientEntry {
+        user: user("bob"),
+        session,
+        profile,
+    };
+    entries.map(entry).into()
+}
+
+fn requests_of_clients() -> Vec<(&'static str, Request)> {
+    let member = |profile| MemberReport {
+        user: user("bob"),
+        standing: PresenceState::There,
+        client: ClientReport {
+            session: SESSION,
+            standing: PresenceState::Came,
+            profile,
+            infos_follow: false,
+        },
+    };
+    let profiles = client_entries()
+        .into_iter()
+        .map(|entry| Some(entry.profile));
+    let report = |extent, members| Request::Members {
+        room: RoomName::new("lobby").unwrap(),
+        extent,
+        members,
+    };
+    let changes = |stream| {
+        Shared::new(ClientChanges {
+            stream,
+            joined: true,
+            clients: client_entries(),
+        })
+    };
+    let notice = Envelope::new(inbox("bob"), Contents::Clients(changes(inbox("bob"))));
+    let (key, bytes_max) = (room("lobby"), 300);
+    let members = profiles.chain([None]).map(member).collect();
+    vec![
+        ("sessions", report(Extent::Changes, members)),
+        ("released", report(Extent::Released, Vec::new())),
+        ("client changes", Request::Clients(changes(room("lobby")))),
+        ("session notice", Request::Envelope(notice)),
+        (
+            "clients",
+            Request::Ask(Question::Clients { key, bytes_max }),
+        ),
+    ]
+}
+
+fn owner_table() -> OwnerTable {
+    let map = MapId {
+        generation: 2,
+        name: u64::MAX,
+    };
+    OwnerTable {
+        version: crate::cluster::map::Stamp { map, index: 300 },
+        processes: vec![Process {
+            started_ms: 300,
+            id: 7,
+        }],
+        indexes: vec![0, u32::MAX],
+    }
+}
+
+fn node_report() -> Answer {
+    Answer::Node(Box::new(NodeReport {
+        version: "0.2.0".into(),
+        uptime_ms: 300,
+        sessions: 4,
+        users: 3,
+        rooms: 2,
+        subscriptions: 5,
+    }))
+}
+
+fn room_list() -> Answer {
+    let (room, sessions) = (RoomName::new("lobby").unwrap(), 2);
+    Answer::Rooms(RoomList {
+        rooms: vec![ListedRoom { room, sessions }],
+        is_cut: true,
+        more: true,
+    })
+}
+
+const GRANT: MemberGrant = MemberGrant {
+    rights: Rights::ReadWrite,
+    since: VERSION,
+    hides_history: true,
+};
+
+fn requests_with_conditions() -> [(&'static str, Request); 3] {
+    let append = Append {
+        to: room("lobby"),
+        messages: vec![message()],
+        previous: None,
+        failed: Vec::new(),
+        condition: SendCondition::Writer,
+        trace: None,
+    };
+    let behind_gap = Append {
+        failed: vec![MessageKey([1; 16]), MessageKey([2; 16])],
+        ..append.clone()
+    };
+    let envelope = Envelope {
+        condition: SendCondition::NotReader,
+        ..envelope()
+    };
+    [
+        ("append with a condition", Request::Append(append)),
+        ("append behind failed ones", Request::Append(behind_gap)),
+        ("envelope with a condition", Request::Envelope(envelope)),
+    ]
+}
+
+fn requests_of_listeners() -> Vec<(&'static str, Request)> {
+    let lobby = || RoomName::new("lobby").unwrap();
+    let kinds = [
+        UpdateKind::Added,
+        UpdateKind::Terms,
+        UpdateKind::Read(18),
+        UpdateKind::Removed,
+        UpdateKind::RemovedLater,
+        UpdateKind::Data,
+        UpdateKind::Prefs(Prefs::default()),
+        UpdateKind::RoomData(data()),
+    ];
+    let news = MemberNews {
+        changes: kinds
+            .map(|kind| MemberEvent {
+                offset: 19,
+                user: user("bob"),
+                kind,
+            })
+            .into(),
+        is_for_all: true,
+        versions: vec![VERSION, VERSION.next()],
+    };
+    let delivery = Delivery {
+        key: room("lobby"),
+        members: Some(Box::new(news)),
+        ..delivery()
+    };
+    let announce = |rights| {
+        Request::Announce(Box::new(Announcement {
+            user: user("bob"),
+            room: lobby(),
+            rights,
+            version: VERSION,
+        }))
+    };
+    let reader = PageReader {
+        user: user("bob"),
+        grant: Some(GRANT),
+    };
+    let page = Question::History {
+        key: room("lobby"),
+        at: None,
+        latest: 5,
+        reads_archive: false,
+        around: Some(MessageName::new("alice", "m1")),
+        reader: Some(Box::new(reader)),
+    };
+    let check = Question::Membership {
+        room: lobby(),
+        user: user("bob"),
+        not_before: VERSION,
+    };
+    let names = Question::IndexNames {
+        user: user("bob"),
+        after: Some(lobby()),
+    };
+    vec![
+        ("delivery with members", Request::Deliver(delivery)),
+        ("announce a member", announce(Some(Rights::Read))),
+        ("announce a removal", announce(None)),
+        ("history of a member", Request::Ask(page)),
+        ("check a member", Request::Ask(check)),
+        ("names of an index", Request::Ask(names)),
+    ]
+}
+
+fn answers_for_listeners() -> [(&'static str, Answer); 5] {
+    let check = |check| Answer::Membership(Box::new(check));
+    let member = MemberCheck::Member {
+        changed: crate::protocol::link::ChangedData {
+            room: Some(data()),
+            prefs: Some(prefs()),
+        },
+        grant: GRANT,
+        start: position(17),
+        has_gap: true,
+        now: position(20),
+    };
+    let rooms = vec![RoomName::new("lobby").unwrap()];
+    let registered = Answer::Registered {
+        position: position(17),
+        recovered: None,
+        checks_members: true,
+    };
+    [
+        ("registered with members", registered),
+        ("unknown member", check(MemberCheck::Unknown)),
+        ("removed member", check(MemberCheck::Removed)),
+        ("confirmed member", check(member)),
+        (
+            "names of an index",
+            Answer::IndexNames(IndexPage { rooms, more: true }),
+        ),
+    ]
+}
+
+fn requests_of_rooms() -> Vec<(&'static str, Request)> {
+    let bob = || user("bob");
+    let lobby = || RoomName::new("lobby").unwrap();
+    let watch = |key, ends| Request::Watch { key, ends };
+    vec![
+        (
+            "history",
+            Request::Ask(Question::History {
+                key: room("lobby"),
+                at: Some(position(17)),
+                latest: 0,
+                reads_archive: false,
+                around: None,
+                reader: None,
+            }),
+        ),
+        (
+            "members",
+            Request::Members {
+                room: lobby(),
+                extent: Extent::Whole,
+                members: [
+                    (bob(), PresenceState::Came),
+                    (user("carol"), PresenceState::There),
+                    (user("dave"), PresenceState::Gone),
+                    (user("eve"), PresenceState::Left),
+                ]
+                .map(|(user, standing)| MemberReport {
+                    user,
+                    standing,
+                    client: ClientReport {
+                        session: SESSION,
+                        standing,
+                        profile: None,
+                        infos_follow: false,
+                    },
+                })
+                .into(),
+            },
+        ),
+        (
+            "roster",
+            Request::Ask(Question::Roster {
+                room: lobby(),
+                after: Some(bob()),
+                max: 1000,
+            }),
+        ),
+        ("watch", watch(inbox("bob"), false)),
+        ("unwatch", watch(room("lobby"), true)),
+        (
+            "presence change",
+            Request::Presence {
+                key: room("lobby"),
+                count: 300,
+                who: Some((bob(), true)),
+            },
+        ),
+        (
+            "broadcast",
+            Request::Broadcast(transient(Recipient::Everyone)),
+        ),
+        ("command", Request::Command([7; 16], b"{}"[..].into())),
+    ]
+}
+
+fn register(resume: Option<Resume>, new: bool, is_admitted: bool, leaving_ms: u64) -> Request {
+    Request::Register(Registration {
+        key: inbox("bob"),
+        session: SESSION,
+        nonce: 300,
+        since_ms: 1_732_350_000_123,
+        resume,
+        new,
+        is_admitted,
+        leaving_ms,
+    })
+}
+
+fn requests_of_users() -> Vec<(&'static str, Request)> {
+    let bob = || user("bob");
+    let inbox = || inbox("bob");
+    let append = |previous| {
+        Request::Append(Append {
+            to: inbox(),
+            messages: vec![message()],
+            previous,
+            failed: Vec::new(),
+            condition: SendCondition::Always,
+            trace: None,
+        })
+    };
+    let traced_envelope = Envelope {
+        trace: trace().map(|context| {
+            let id = "m1".into();
+            Box::new(Traced {
+                context: *context,
+                id,
+            })
+        }),
+        except: Some(SESSION),
+        ..envelope()
+    };
+    let notice = Envelope {
+        payload: Contents::Delivered {
+            id: "m1".into(),
+            user: user("alice"),
+        },
+        ..envelope()
+    };
+    let traced_append = Append {
+        to: inbox(),
+        messages: vec![message(), message()],
+        previous: None,
+        failed: Vec::new(),
+        condition: SendCondition::Always,
+        trace: trace(),
+    };
+    let register = |resume| register(resume, false, false, 0);
+    vec![
+        ("envelope", Request::Envelope(envelope())),
+        ("notice", Request::Envelope(notice)),
+        ("traced envelope", Request::Envelope(traced_envelope)),
+        ("traced append", Request::Append(traced_append)),
+        ("append", append(None)),
+        ("append behind", append(Some(message().key(&inbox())))),
+        ("register from now", register(Some(Resume::Now))),
+        ("register new", self::register(None, true, false, 0)),
+        (
+            "register after waiting",
+            self::register(None, true, true, 0),
+        ),
+        (
+            "register leaving",
+            self::register(None, false, false, 10_350),
+        ),
+        ("replace", Request::Replace(bob(), SESSION)),
+        ("register fresh", register(Some(Resume::Unread))),
+        ("register at", register(Some(Resume::After(position(17))))),
+        ("register unknown", register(Some(Resume::Unknown))),
+        ("unregister", Request::Unregister(inbox(), SESSION)),
+        ("deliver", Request::Deliver(delivery())),
+        ("ack", Request::Ack(bob(), position(20))),
+        (
+            "under-replicated",
+            Request::UnderReplicated(300, Digest(u64::MAX)),
+        ),
+        (
+            "registered",
+            Request::Registered(Routing {
+                owners: owner_table().version,
+                ring: Digest(u64::MAX),
+            }),
+        ),
+        (
+            "presence",
+            Request::Ask(Question::Online(vec![user("alice"), bob()])),
+        ),
+        ("sessions", Request::Ask(Question::Sessions(bob()))),
+        (
+            "evict",
+            Request::Evict(Eviction {
+                of_conversations: false,
+                partition: PartitionId(300),
+                through: position(20),
+                user: Some(bob()),
+            }),
+        ),
+    ]
+}
+
+/// Returns named replies, with every outcome and every kind of answer at least once.
+pub fn replies() -> Vec<(&'static str, Reply)> {
+    let reply = |outcome, answer| Reply {
+        cpu_us: 0,
+        seq: 300,
+        outcome,
+        answer,
+    };
+    let done = |answer| reply(Outcome::Done, answer);
+    let [saved, restored] = backup_answers().map(|(name, answer)| (name, done(answer)));
+    let bare = OUTCOMES.map(|(name, outcome)| (name, reply(outcome, Answer::None)));
+    let registered = |recovered| {
+        done(Answer::Registered {
+            position: position(17),
+            recovered,
+            checks_members: false,
+        })
+    };
+    let known = |sessions, inbox| done(Answer::Sessions(UserReport { sessions, inbox }));
+    let appended = Answer::Appended {
+        copies: 2,
+        positions: Vec::new(),
+        outcomes: vec![Outcome::Done, Outcome::Repeated],
+    };
+    let mut all = Vec::from(bare);
+    all.push(("page", done(feed::page())));
+    all.push(("inspected", done(Answer::Inspected("null".into()))));
+    all.extend([
+        ("count", done(Answer::Count(300))),
+        (
+            "removed",
+            done(Answer::Removed {
+                version: VERSION,
+                messages: 300,
+                next: 1,
+            }),
+        ),
+        ("online", done(Answer::Online(vec![true, false]))),
+        ("appended", done(appended)),
+        (
+            "appended for a backend",
+            done(Answer::Appended {
+                copies: 2,
+                outcomes: vec![Outcome::Done],
+                positions: vec![position(17)],
+            }),
+        ),
+        ("registered fresh", registered(None)),
+        ("registered with a gap", registered(Some(false))),
+        ("sessions", known(vec![user_session()], None)),
+        ("no sessions", known(Vec::new(), None)),
+        (
+            "sessions and an inbox",
+            known(Vec::new(), Some(inbox_report())),
+        ),
+        saved,
+        restored,
+        ("node", done(node_report())),
+        ("owners", done(Answer::Owners(Box::new(owner_table())))),
+        ("rooms", done(room_list())),
+        ("closed", done(Answer::Closed(300))),
+        (
+            "history",
+            done(Answer::History(Box::new(StreamHistory {
+                position: position(17),
+                recovered: true,
+                messages: vec![(18, message())],
+                upto: position(20),
+                top: 20,
+            }))),
+        ),
+        (
+            "clients",
+            done(Answer::Clients(Clients {
+                clients: 300,
+                users: 2,
+                entries: client_entries(),
+            })),
+        ),
+        ("step results", done(step_results())),
+        (
+            "roster",
+            done(Answer::Roster(RosterPage {
+                count: 300,
+                users: vec![user("alice"), user("bob")],
+                more: true,
+            })),
+        ),
+    ]);
+    all.extend(answers_for_listeners().map(|(name, answer)| (name, done(answer))));
+    all
+}
+
+const OUTCOMES: [(&str, Outcome); 25] = [
+    ("done", Outcome::Done),
+    ("offline", Outcome::Offline),
+    ("unreachable", Outcome::Unreachable),
+    ("unknown", Outcome::Unknown),
+    ("not owner", Outcome::NotOwner),
+    ("busy", Outcome::Busy),
+    ("out of order", Outcome::OutOfOrder),
+    ("inbox full", Outcome::InboxFull),
+    ("over inbox share", Outcome::OverInboxShare),
+    ("node full", Outcome::NodeFull),
+    ("over node share", Outcome::OverNodeShare),
+    ("not found", Outcome::NotFound),
+    ("closed", Outcome::Closed(None)),
+    ("cancelled", Outcome::Closed(Some(MessageState::Cancelled))),
+    ("timed out", Outcome::Closed(Some(MessageState::TimedOut))),
+    ("edited", Outcome::Closed(Some(MessageState::Edited))),
+    ("deleted", Outcome::Closed(Some(MessageState::Deleted))),
+    ("wrong form", Outcome::WrongForm),
+    ("too large", Outcome::TooLarge),
+    ("not allowed", Outcome::NotAllowed),
+    ("no member", Outcome::NoMember),
+    ("data too large", Outcome::DataTooLarge),
+    ("too many reactions", Outcome::TooManyReactions),
+    ("too many", Outcome::TooMany),
+    ("rate limited", Outcome::RateLimited),
+];
+
+pub const VERSION: Version = Version(1_732_350_000_123_004);
+
+/// Returns the marks of removal and a named entry. The entries of conversations are in other examples.
+fn keyed() -> Vec<KeyedEntry> {
+    let name = || Key::Named("name".into());
+    let all = [
+        (Key::Messages, Value::Removed),
+        (Key::MessagesFrom(user("alice")), Value::Removed),
+        (Key::Sent, Value::Removed),
+        (name(), Value::Number(u64::MAX)),
+    ];
+    let entry = |(key, value)| KeyedEntry {
+        stream: inbox("bob"),
+        key,
+        state: Versioned {
+            version: VERSION,
+            value,
+        },
+        offset: 19,
+    };
+    all.map(entry).into()
+}
+
+fn chunk() -> Chunk {
+    let key = message().key(&inbox("bob"));
+    Chunk {
+        ids: vec![(key, 18), (key, 20)],
+        streams: vec![stream()],
+        keyed: keyed(),
+        feed: Vec::new(),
+        meta: Some(meta()),
+    }
+}
+
+pub fn extent() -> CopyExtent {
+    let epoch = |number, first, last| Epoch {
+        id: epoch_id(number),
+        first,
+        last,
+        lossy: number == 4,
+    };
+    CopyExtent {
+        // The second epoch has no operations, and the third starts after a gap.
+        history: History(vec![epoch(1, 1, 9), epoch(4, 10, 9), epoch(7, 300, 301)]),
+        whole: 8,
+        tail: 300,
+    }
+}
+
+pub fn order() -> Order {
+    Order {
+        map: u64::MAX,
+        epoch: epoch_id(7),
+        attempt: 2,
+    }
+}
+
+fn kept() -> Vec<KeptOperation> {
+    let (before, operation) = (8, Operation::ForgetIds(4));
+    vec![KeptOperation { before, operation }]
+}
+
+pub fn follow() -> Follow {
+    Follow {
+        order: order(),
+        history: extent().history,
+        start: 8,
+        earlier: kept(),
+        forgotten: 5,
+        if_behind: IfBehind::Refuse,
+    }
+}
+
+pub fn stream() -> StreamState {
+    let entry = |offset, is_restored| Entry::new(offset, 1500, message(), VERSION, is_restored);
+    let mut rewritten = entry(20, false);
+    rewritten.set_rewritten_at(21);
+    StreamState {
+        key: room("lobby"),
+        now_ms: 2000,
+        read: 18,
+        floor: 17,
+        whole_after: 15,
+        last: 21,
+        has_dropped: true,
+        notice: 0,
+        entries: vec![entry(18, true), rewritten],
+        unchanged: vec![19, 21],
+        after: 17,
+        through: 22,
+    }
+}
+
+pub fn meta() -> SnapshotMeta {
+    SnapshotMeta {
+        streams: vec![StreamHash(1), StreamHash(u64::MAX)],
+        floors: vec![(StreamHash(7), 16)],
+        horizon: 15,
+        feed: FeedOffsets::default(),
+        clock: VERSION,
+        forgotten: Forgotten {
+            through: 3,
+            offset: 5,
+            ids: 7,
+        },
+        timeline: Timeline(vec![
+            AgePoint {
+                age_ms: 600_000,
+                offset: 9,
+            },
+            AgePoint {
+                age_ms: 0,
+                offset: 19,
+            },
+        ]),
+    }
+}
+
+/// Returns an entry of the journal with every kind of change.
+pub fn changes() -> JournalRecord {
+    let (head, kept) = (CopyChange::Head(extent()), CopyChange::Kept(kept()));
+    let add = CopyChange::Add {
+        now: 2000,
+        chunk: chunk(),
+    };
+    let apply = CopyChange::Apply {
+        now: 2001,
+        operation: Operation::Barrier,
+        committed: 300,
+    };
+    let part = CopyChange::Part {
+        now: 2002,
+        chunk: Chunk {
+            streams: vec![stream()],
+            keyed: Vec::new(),
+            ..chunk()
+        },
+    };
+    let all = [
+        CopyChange::Begin,
+        part,
+        head,
+        kept,
+        add,
+        apply,
+        CopyChange::End,
+    ];
+    JournalRecord {
+        clock: 1_732_350_000_123,
+        partition: PartitionId(300),
+        location: RecordLocation::Checkpoint {
+            after: 70,
+            part: 2,
+            is_last: true,
+        },
+        all: all.map(|change| (5, change)).into(),
+    }
+}
+
+/// Returns all replication messages.
+pub fn replicas() -> Vec<Request> {
+    let append = |operation| ReplicaMessage::Append {
+        attempt: 2,
+        before: 300,
+        committed: 298,
+        operations: vec![operation],
+    };
+    let acked = ReplicaMessage::Acked {
+        attempt: 2,
+        offset: 300,
+        tail: 290,
+    };
+    let (stream, key) = (inbox("bob"), message().key(&inbox("bob")));
+    let new = |is_restored| Operation::Append {
+        reactions: Reactions::default(),
+        stream: stream.clone(),
+        key,
+        message: message(),
+        version: VERSION,
+        age_ms: 0,
+        count: Count::default(),
+        is_restored,
+    };
+    let mut messages = vec![append(new(false)), acked];
+    let operations = [
+        new(true),
+        Operation::Read {
+            stream: stream.clone(),
+            through: 20,
+        },
+        Operation::Drop {
+            stream: stream.clone(),
+            through: 20,
+        },
+        Operation::Evict {
+            stream: stream.clone(),
+            offsets: vec![4, 20],
+        },
+        Operation::Put {
+            stream: stream.clone(),
+            key: Key::Messages,
+            state: Versioned::removed(VERSION),
+            through: 20,
+        },
+        Operation::RememberId(key, Some(user("bob"))),
+        Operation::ForgetIds(20),
+        Operation::ForgetFloors(20),
+        Operation::Barrier,
+        Operation::ForgetMarks(20),
+        Operation::ForgetEpochs(20),
+        Operation::Age {
+            by_ms: 600_000,
+            longest_ms: 2_592_000_000,
+        },
+    ];
+    messages.extend(operations.map(append));
+    messages.extend(control());
+    messages.extend(of_members().into_iter().map(append));
+    messages.extend(operations_of_changes().map(append));
+    messages.push(snapshot_with_changes());
+    let request = |message| Request::Replica(PartitionId(300), Box::new(message));
+    messages.into_iter().map(request).collect()
+}
+
+/// Returns the operations of a room with members, and of a user's index.
+fn of_members() -> Vec<Operation> {
+    let room = RoomName::new("ticket:42").unwrap();
+    let stream = StreamKey::Room(room.clone());
+    let uncounted = vec![Run { first: 2, last: 3 }];
+    let trail = vec![Milestone {
+        number: 4,
+        offset: 9,
+        newest: VERSION,
+    }];
+    let tally = Tally {
+        number: 7,
+        offset: 19,
+        uncounted: uncounted.clone(),
+        trail: trail.clone(),
+        awaits_members: true,
+    };
+    let member = MembershipRecord {
+        rights: Rights::Read,
+        hides_history: true,
+        since: VERSION,
+        read: 12,
+        count: 6,
+        has_read: true,
+        is_pending: true,
+        notice: 15,
+        details: MemberDetails {
+            own: NumberSet::new(vec![Run { first: 7, last: 7 }]),
+            mentioned: NumberSet::new(vec![Run { first: 8, last: 9 }]),
+            data: data(),
+            prefs: prefs(),
+            prefs_version: VERSION,
+        }
+        .into(),
+    };
+    let put = |(key, value)| Operation::Put {
+        stream: stream.clone(),
+        key,
+        state: Versioned {
+            version: VERSION,
+            value,
+        },
+        through: 0,
+    };
+    let entries = [
+        (Key::Tally, Value::Tally(tally.into())),
+        (Key::Members, Value::Removed),
+        (Key::Data, Value::Data(data())),
+        (Key::Member(user("alice")), Value::Member(member)),
+        (Key::Member(user("alice")), Value::Leaving),
+        (Key::Rooms, Value::Removed),
+        (Key::Room(room), Value::Indexed),
+    ];
+    let mut operations = Vec::from(entries.map(put));
+    operations.push(Operation::Append {
+        reactions: reactions(),
+        stream: stream.clone(),
+        key: message().key(&stream),
+        message: message(),
+        version: VERSION,
+        age_ms: 0,
+        is_restored: false,
+        count: Count {
+            number: 7,
+            sender: crate::chat::Sender::CaughtUp,
+        },
+    });
+    let recount = Recount {
+        dropped: trail,
+        uncounted,
+        stored_from: 5,
+    };
+    operations.push(Operation::Recount { stream, recount });
+    operations
+}
+
+/// Returns a change with every field.
+fn data() -> Data {
+    Data::parse(r#"{"title":"a"}"#).expect("an object")
+}
+
+fn prefs() -> Prefs {
+    Prefs {
+        alerts: Alerts::Mentions,
+        data: data(),
+    }
+}
+
+fn reactions() -> Reactions {
+    let (users, stamp) = (
+        [user("ann"), user("bob")],
+        Stamp {
+            version: VERSION,
+            is_of_backend: true,
+        },
+    );
+    let of = |name| users.iter().map(move |user| Reaction { name, user, stamp });
+    of("👍").chain(of("+1")).collect()
+}
+
+fn reaction() -> Message {
+    let change = Some(MessageChange {
+        author: "bob",
+        count: 2,
+        ..MessageChange::new(ChangeKind::React, "m1")
+    });
+    Message::joined(
+        "ann",
+        "r1",
+        Meta {
+            change,
+            ..Meta::default()
+        },
+        "\"+1\"",
+        300,
+        false,
+    )
+}
+
+fn message_change() -> Message {
+    let meta = Meta {
+        state: Some(MessageState::TimedOut),
+        timeout: crate::chat::OpenTimeout::from_seconds(600).expect("a timeout"),
+        is_truncated: true,
+        is_silent: true,
+        mentions: Some(Mentions("ann\ncy")),
+        reactions: r#"{"+1":{"count":1,"users":["ann"]}}"#,
+        change: Some(MessageChange {
+            author: "bob",
+            offset: 18,
+            version: VERSION,
+            ..MessageChange::new(ChangeKind::Replace, "m1")
+        }),
+        ..Meta::default()
+    };
+    Message::joined("alice", "c1", meta, "\"a\"", 300, false)
+}
+
+fn operations_of_changes() -> [Operation; 3] {
+    [
+        Operation::Change {
+            stream: room("lobby"),
+            key: Some(message_change().key(&room("lobby"))),
+            target: 18,
+            after: 19,
+            change: message_change(),
+            version: VERSION,
+        },
+        Operation::Fold {
+            stream: room("lobby"),
+            target: 18,
+            through: 21,
+        },
+        Operation::Put {
+            stream: room("lobby"),
+            key: Key::Message(MessageName::new("alice", "m\n1")),
+            state: Versioned {
+                version: VERSION,
+                value: Value::Removed,
+            },
+            through: 20,
+        },
+    ]
+}
+
+fn snapshot_with_changes() -> ReplicaMessage {
+    let folded = Folded {
+        offset: 19,
+        version: VERSION,
+        id: "e1".into(),
+    };
+    let step = crate::chat::ChangeStep {
+        offset: 21,
+        version: VERSION,
+        change: message_change(),
+    };
+    let (mut state, mut chunk) = (stream(), SnapshotChunk::default());
+    state.entries[0].set_changes(
+        folded,
+        Some(crate::chat::Ending {
+            offset: 19,
+            version: VERSION,
+        }),
+        [step],
+    );
+    chunk.content.streams.push(state);
+    chunk.end = 301;
+    ReplicaMessage::Snapshot(Some(chunk.into()))
+}
+
+fn control() -> Vec<ReplicaMessage> {
+    let (attempt, offset, question) = (2, 300, 301);
+    let follow = |if_behind| {
+        ReplicaMessage::Follow(Box::new(Follow {
+            if_behind,
+            ..follow()
+        }))
+    };
+    let fetch = |begin| ReplicaMessage::Fetch {
+        attempt,
+        id: 3,
+        begin,
+    };
+    let begin = |whole, resume| Some(Box::new(TransferStart { whole, resume }));
+    let resume = crate::chat::ResumePoint {
+        stream: room("lobby"),
+        through: 18,
+        end: 300,
+    };
+    let report = Report {
+        attempt,
+        copy: Some(extent()),
+        kept_from: 8,
+        operations: kept(),
+        former: Some(CopyExtent::default()),
+    };
+    let chunk = SnapshotChunk {
+        id: 3,
+        end: 301,
+        content: chunk(),
+        is_last: true,
+    };
+    vec![
+        follow(IfBehind::Refuse),
+        follow(IfBehind::Fill),
+        follow(IfBehind::KeepFormer),
+        ReplicaMessage::Confirm { attempt, question },
+        ReplicaMessage::Confirmed { attempt, question },
+        ReplicaMessage::Flush { attempt, offset },
+        ReplicaMessage::Flushed { attempt, offset },
+        ReplicaMessage::Refused { attempt },
+        fetch(None),
+        fetch(begin(0, None)),
+        fetch(begin(8, Some(resume))),
+        ReplicaMessage::Snapshot(Some(Box::new(chunk))),
+        ReplicaMessage::Snapshot(None),
+        ReplicaMessage::Query {
+            order: order(),
+            after: 8,
+        },
+        ReplicaMessage::Report(Box::new(report)),
+        ReplicaMessage::Report(Box::default()),
+        ReplicaMessage::Leftover,
+        ReplicaMessage::Drop(order()),
+        ReplicaMessage::FillNow { attempt },
+        ReplicaMessage::Recall {
+            id: 4,
+            after: 8,
+            is_first: true,
+        },
+        ReplicaMessage::Recalled(Box::default()),
+    ]
+}

@@ -1,0 +1,302 @@
+//! The conversions of the feed in `store.proto` and `link.proto`, and of pages from the archive.
+
+use std::sync::Arc;
+
+use super::changes::read_change_message;
+use super::field::{ensure, list, number, optional, required};
+use super::proto::feed_event::Kind;
+use super::proto::{feed_event, message_page};
+use super::{Wire, WireError, proto};
+use crate::chat::{
+    Consumer, EventKind, FeedEntry, FeedEvent, FeedTrim, Gap, Key, Message, MessageRecord,
+    Operation, Reported, Rights, UnreadCount,
+};
+use crate::protocol::client::{Messages, StoredMessage};
+
+/// Converts the event that an operation adds to the feed, if it has one.
+pub(super) fn write_feed_change(operation: &Operation) -> Option<Box<proto::FeedChange>> {
+    let Operation::Reported(reported) = operation else {
+        return None;
+    };
+    let mut event = FeedEvent::clone(&reported.event).into_proto();
+    // An append already carries the message, so the event leaves it out. `read_record` puts it back.
+    if let (Operation::Append { .. }, Some(Kind::Message(record))) =
+        (operation.plain(), &mut event.kind)
+    {
+        record.message = None;
+    }
+    Some(Box::new(proto::FeedChange {
+        event: Some(event),
+        consumers: reported.consumers.clone().into_proto(),
+        key: reported.key.map(Wire::into_proto),
+    }))
+}
+
+/// Adds its event to an operation.
+pub(super) fn read_feed_change(
+    operation: Operation,
+    proto: proto::FeedChange,
+) -> Result<Operation, WireError> {
+    let event = proto.event.ok_or(WireError::Missing("FeedEvent"))?;
+    let appended = match &operation {
+        Operation::Append { message, .. } => Some(message),
+        _ => None,
+    };
+    let reported = Reported {
+        event: Arc::new(read_event(event, appended)?),
+        consumers: Vec::from_proto(proto.consumers)?,
+        key: optional(proto.key)?,
+        operation,
+    };
+    Ok(reported.into())
+}
+
+impl Wire for Consumer {
+    type Proto = i32;
+
+    fn into_proto(self) -> i32 {
+        i32::from(match self {
+            Self::Webhook => proto::Consumer::Webhook,
+            Self::Archive => proto::Consumer::Archive,
+            Self::Readers => proto::Consumer::Readers,
+        })
+    }
+
+    fn from_proto(proto: i32) -> Result<Self, WireError> {
+        let known = Self::ALL
+            .into_iter()
+            .find(|consumer| consumer.into_proto() == proto);
+        known.ok_or(WireError::UnknownKind("consumer"))
+    }
+}
+
+impl Wire for MessageRecord {
+    type Proto = proto::MessageRecord;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::MessageRecord {
+            message: Some(self.message.into_proto()),
+            position: Some(self.position.into_proto()),
+            version: self.version.into_proto(),
+            revision: self.revision.into_proto(),
+            reactions: self.reactions.into_proto(),
+            cause: self.cause.map(|cause| Box::new(cause.into_proto())),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        read_record(proto, None)
+    }
+}
+
+/// Reads a record. If its operation has `appended` a message, the record shares that message and has none of its own.
+fn read_record(
+    proto: proto::MessageRecord,
+    appended: Option<&Message>,
+) -> Result<MessageRecord, WireError> {
+    Ok(MessageRecord {
+        message: appended
+            .cloned()
+            .map_or_else(|| required(proto.message), Ok)?,
+        position: required(proto.position)?,
+        version: Wire::from_proto(proto.version)?,
+        revision: Wire::from_proto(proto.revision)?,
+        reactions: Wire::from_proto(proto.reactions)?,
+        cause: proto
+            .cause
+            .map(|cause| read_change_message(Some(*cause)))
+            .transpose()?,
+    })
+}
+
+impl Wire for UnreadCount {
+    type Proto = feed_event::UnreadCount;
+
+    fn into_proto(self) -> Self::Proto {
+        feed_event::UnreadCount {
+            user: self.user.into_proto(),
+            count: self.count.into(),
+            is_mentioned: self.is_mentioned,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            user: Wire::from_proto(proto.user)?,
+            count: number(proto.count)?,
+            is_mentioned: proto.is_mentioned,
+        })
+    }
+}
+
+impl Wire for FeedEvent {
+    type Proto = proto::FeedEvent;
+
+    fn into_proto(self) -> Self::Proto {
+        let kind = match self.kind {
+            EventKind::Message(record) => Kind::Message(record.into_proto()),
+            EventKind::Changed(record) => Kind::Changed(record.into_proto()),
+            EventKind::Reacted(record) => Kind::Reacted(record.into_proto()),
+            EventKind::Unread { users, record } => Kind::Unread(feed_event::Unread {
+                users: users.to_vec().into_proto(),
+                record: Some(record.into_proto()),
+            }),
+            EventKind::Member {
+                user,
+                rights,
+                version,
+            } => Kind::Member(feed_event::Member {
+                user: user.into_proto(),
+                is_read_only: rights.map(|rights| rights == Rights::Read),
+                version: version.into_proto(),
+            }),
+            EventKind::Read { user, position } => Kind::Read(feed_event::Read {
+                user: user.into_proto(),
+                position: Some(position.into_proto()),
+            }),
+            EventKind::Removed { key, version } => Kind::Removed(feed_event::Removed {
+                key: Some(key.into_proto()),
+                version: version.into_proto(),
+            }),
+            EventKind::Gap(gap) => Kind::Gap(feed_event::Gap {
+                count: gap.count,
+                until: gap.until.into_proto(),
+                has_other_streams: gap.has_other_streams,
+                message: gap.message.map(Wire::into_proto),
+            }),
+        };
+        proto::FeedEvent {
+            stream: Some(self.stream.into_proto()),
+            at: self.at.into_proto(),
+            kind: Some(kind),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        read_event(proto, None)
+    }
+}
+
+fn read_event(proto: proto::FeedEvent, appended: Option<&Message>) -> Result<FeedEvent, WireError> {
+    let kind = match proto.kind.ok_or(WireError::UnknownKind("event"))? {
+        Kind::Message(record) => EventKind::Message(read_record(record, appended)?),
+        Kind::Changed(record) => EventKind::Changed(Wire::from_proto(record)?),
+        Kind::Reacted(record) => EventKind::Reacted(Wire::from_proto(record)?),
+        Kind::Unread(unread) => {
+            ensure(!unread.users.is_empty(), "users of an event")?;
+            EventKind::Unread {
+                users: Vec::from_proto(unread.users)?.into(),
+                record: required(unread.record)?,
+            }
+        }
+        Kind::Member(member) => EventKind::Member {
+            user: Wire::from_proto(member.user)?,
+            rights: member.is_read_only.map(|is_read_only| {
+                if is_read_only {
+                    Rights::Read
+                } else {
+                    Rights::ReadWrite
+                }
+            }),
+            version: Wire::from_proto(member.version)?,
+        },
+        Kind::Read(read) => EventKind::Read {
+            user: Wire::from_proto(read.user)?,
+            position: required(read.position)?,
+        },
+        Kind::Removed(removed) => {
+            let (key, version) = (required(removed.key)?, Wire::from_proto(removed.version)?);
+            let is_removal = matches!(key, Key::Messages | Key::MessagesFrom(_) | Key::Sent);
+            ensure(is_removal, "key of a removal")?;
+            EventKind::Removed { key, version }
+        }
+        Kind::Gap(gap) => EventKind::Gap(Gap {
+            count: number(gap.count)?,
+            until: Wire::from_proto(gap.until)?,
+            has_other_streams: gap.has_other_streams,
+            message: optional(gap.message)?,
+        }),
+    };
+    Ok(FeedEvent {
+        stream: required(proto.stream)?,
+        at: Wire::from_proto(proto.at)?,
+        kind,
+    })
+}
+
+impl Wire for FeedEntry {
+    type Proto = proto::FeedEntry;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::FeedEntry {
+            consumer: self.consumer.into_proto(),
+            offset: self.offset,
+            event: Some(Arc::unwrap_or_clone(self.event).into_proto()),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        ensure(proto.offset > 0, "offset of an event")?;
+        Ok(Self {
+            consumer: Wire::from_proto(proto.consumer)?,
+            offset: number(proto.offset)?,
+            event: Arc::new(required(proto.event)?),
+        })
+    }
+}
+
+impl Wire for FeedTrim {
+    type Proto = proto::FeedTrim;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::FeedTrim {
+            partition: self.partition.into_proto(),
+            consumer: self.consumer.into_proto(),
+            through: Some(self.through.into_proto()),
+            offsets: self.offsets,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        ensure(proto.offsets.is_sorted(), "order of events")?;
+        Ok(Self {
+            partition: Wire::from_proto(proto.partition)?,
+            consumer: Wire::from_proto(proto.consumer)?,
+            through: required(proto.through)?,
+            offsets: list(proto.offsets, number)?,
+        })
+    }
+}
+
+impl Wire for Messages {
+    type Proto = proto::MessagePage;
+
+    fn into_proto(self) -> Self::Proto {
+        let item = |stored: StoredMessage| message_page::Item {
+            position: Some(stored.position.into_proto()),
+            message: Some(stored.message.into_proto()),
+        };
+        proto::MessagePage {
+            messages: self.messages.into_iter().map(item).collect(),
+            position: Some(self.position.into_proto()),
+            top: Some(self.top.into_proto()),
+            recovered: self.recovered,
+            more: self.more,
+            newer: self.newer,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            messages: list(proto.messages, |item| {
+                let (position, message) = (required(item.position)?, required(item.message)?);
+                Ok(StoredMessage { position, message })
+            })?,
+            position: required(proto.position)?,
+            top: required(proto.top)?,
+            recovered: proto.recovered,
+            more: proto.more,
+            newer: proto.newer,
+        })
+    }
+}

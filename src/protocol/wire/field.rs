@@ -1,0 +1,120 @@
+//! The fields that all messages are made of: numbers, names, lists, and fields that may be absent.
+
+use std::any::type_name;
+
+use super::{Wire, WireError};
+use crate::base::id::{NodeId, RoomName, UserId};
+use crate::chat::OFFSET_END;
+use crate::cluster::ring::{PartitionId, Partitions};
+
+/// Maximum length of a received list.
+const LIST_MAX: usize = 1 << 24;
+
+/// Reads a message field that must be present.
+pub(crate) fn required<T: Wire>(field: Option<T::Proto>) -> Result<T, WireError> {
+    T::from_proto(field.ok_or(WireError::Missing(type_name::<T::Proto>()))?)
+}
+
+/// Reads a field that may be absent.
+pub(crate) fn optional<T: Wire>(field: Option<T::Proto>) -> Result<Option<T>, WireError> {
+    field.map(T::from_proto).transpose()
+}
+
+/// Reads a `uint64` or `uint32`. It must be below 2^53, so that sums do not overflow and JSON readers keep it exact.
+pub(crate) fn number<T: TryFrom<u64>>(field: impl Into<u64>) -> Result<T, WireError> {
+    match field.into() {
+        value @ 0..OFFSET_END => T::try_from(value).map_err(|_| WireError::OutOfBounds),
+        _ => Err(WireError::OutOfBounds),
+    }
+}
+
+/// Reads a text that is declared as `bytes`.
+pub(super) fn text(field: &[u8]) -> Result<&str, WireError> {
+    std::str::from_utf8(field).map_err(|_| WireError::Invalid("UTF-8 text"))
+}
+
+/// Fails with [`WireError::Invalid`] for the value named `what`, unless `is_valid`.
+pub(crate) fn ensure(is_valid: bool, what: &'static str) -> Result<(), WireError> {
+    is_valid.then_some(()).ok_or(WireError::Invalid(what))
+}
+
+/// Reads a repeated field whose items have no conversion of their own.
+pub(super) fn list<P, T>(
+    field: Vec<P>,
+    read: impl Fn(P) -> Result<T, WireError>,
+) -> Result<Vec<T>, WireError> {
+    if field.len() > LIST_MAX {
+        return Err(WireError::TooLong);
+    }
+    field.into_iter().map(read).collect()
+}
+
+/// Reads a repeated field with a bound of its own.
+pub(crate) fn at_most<T: Wire>(items: usize, field: Vec<T::Proto>) -> Result<Vec<T>, WireError> {
+    if field.len() > items {
+        return Err(WireError::TooLong);
+    }
+    Vec::from_proto(field)
+}
+
+impl<T: Wire> Wire for Vec<T> {
+    type Proto = Vec<T::Proto>;
+
+    fn into_proto(self) -> Self::Proto {
+        self.into_iter().map(T::into_proto).collect()
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        list(proto, T::from_proto)
+    }
+}
+
+impl Wire for PartitionId {
+    type Proto = u32;
+
+    fn into_proto(self) -> u32 {
+        self.0.into()
+    }
+
+    fn from_proto(proto: u32) -> Result<Self, WireError> {
+        let id = number(proto)?;
+        ensure(id < Partitions::DEFAULT.count(), "partition")?;
+        Ok(Self(id))
+    }
+}
+
+impl Wire for NodeId {
+    type Proto = String;
+
+    fn into_proto(self) -> String {
+        self.as_str().to_owned()
+    }
+
+    fn from_proto(proto: String) -> Result<Self, WireError> {
+        Self::new(&proto).map_err(|_| WireError::Invalid("node id"))
+    }
+}
+
+impl Wire for UserId {
+    type Proto = String;
+
+    fn into_proto(self) -> String {
+        self.as_str().to_owned()
+    }
+
+    fn from_proto(proto: String) -> Result<Self, WireError> {
+        Self::new(&proto).map_err(|_| WireError::Invalid("user id"))
+    }
+}
+
+impl Wire for RoomName {
+    type Proto = String;
+
+    fn into_proto(self) -> String {
+        self.as_str().to_owned()
+    }
+
+    fn from_proto(proto: String) -> Result<Self, WireError> {
+        Self::new(&proto).map_err(|_| WireError::Invalid("room name"))
+    }
+}

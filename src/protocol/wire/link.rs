@@ -1,0 +1,1184 @@
+//! The conversions of `link.proto`: the batches of a link, their requests, and their replies.
+
+use bytes::Bytes;
+
+use super::field::{ensure, list, number, optional, required, text};
+use super::proto::request::{self, Kind, remove};
+use super::proto::{envelope, question, reply, resume, transient_messages};
+use super::store::{is_rising, read_meta, write_meta};
+use super::{Wire, WireError, proto};
+use crate::base::error::{MessageState, Outcome};
+use crate::base::id::StreamKey;
+use crate::base::id::{NodeId, RoomName, SessionId, UserId};
+use crate::base::util::trace::TraceContext;
+use crate::chat::{
+    Eviction, Message, Offset, Position, Resume, SendCondition, SentMark, StreamHistory,
+};
+use crate::cluster::map::{MapId, Stamp};
+use crate::cluster::ring::{Digest, PartitionId};
+use crate::protocol::api::user::{InboxReport, UserReport, UserSession};
+use crate::protocol::client::is_request_id;
+use crate::protocol::client::room::RosterPage;
+use crate::protocol::client::{Recipient, Shared, TransientMessages};
+use crate::protocol::link::Contents;
+use crate::protocol::link::{
+    Answer, Append, ClientReport, Delivery, Envelope, Extent, MemberReport, PresenceState,
+    Question, Registration, Remove, Reply, Request, Routing, Traced,
+};
+use crate::replication::OwnerTable;
+
+/// Maximum number of items in a received batch. Nodes send at most 256.
+const ITEMS_MAX: usize = 1024;
+
+/// Requests with their numbers, which count up from 1 within a stream. A request with the number 0 gets no reply.
+pub type Requests = Batch<(u64, Request)>;
+/// The replies to requests, in any order.
+pub type Replies = Batch<Reply>;
+
+/// Requests or replies that are sent together. An invalid one is refused alone, so that the link can go on.
+#[derive(Debug)]
+pub struct Batch<T> {
+    pub items: Vec<T>,
+    /// Numbers of those that were received and are not valid.
+    pub refused: Vec<(u64, WireError)>,
+}
+
+impl<T: Wire> Batch<T> {
+    /// Returns a batch to send.
+    pub fn new(items: Vec<T>) -> Self {
+        let refused = Vec::new();
+        Self { items, refused }
+    }
+
+    /// Sorts received items into the valid and the refused ones.
+    fn received(items: Vec<T::Proto>, seq_of: fn(&T::Proto) -> u64) -> Result<Self, WireError> {
+        if items.len() > ITEMS_MAX {
+            return Err(WireError::TooLong);
+        }
+        let mut refused = Vec::new();
+        let check = |item| {
+            let seq = number(seq_of(&item)).unwrap_or_default();
+            T::from_proto(item)
+                .map_err(|error| refused.push((seq, error)))
+                .ok()
+        };
+        let items = items.into_iter().filter_map(check).collect();
+        Ok(Self { items, refused })
+    }
+}
+
+impl Wire for Requests {
+    type Proto = proto::RequestBatch;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::RequestBatch {
+            requests: self.items.into_proto(),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Self::received(proto.requests, |request| request.seq)
+    }
+}
+
+impl Wire for Replies {
+    type Proto = proto::ReplyBatch;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::ReplyBatch {
+            replies: self.items.into_proto(),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Self::received(proto.replies, |reply| reply.seq)
+    }
+}
+
+// ---- requests -----------------------------------------------------------------------------------
+
+impl Wire for (u64, Request) {
+    type Proto = proto::Request;
+
+    fn into_proto(self) -> Self::Proto {
+        let (seq, request) = self;
+        proto::Request {
+            seq,
+            kind: Some(request.into_proto()),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let kind = proto.kind.ok_or(WireError::UnknownKind("request"))?;
+        Ok((number(proto.seq)?, Request::from_proto(kind)?))
+    }
+}
+
+impl Wire for Request {
+    type Proto = Kind;
+
+    fn into_proto(self) -> Self::Proto {
+        match self {
+            Self::Envelope(envelope) => Kind::Envelope(envelope.into_proto()),
+            Self::Append(append) => Kind::Append(append.into_proto()),
+            Self::Replica(partition, message) => Kind::Replication(proto::Replication {
+                partition: partition.into_proto(),
+                kind: Some(message.into_proto()),
+            }),
+            Self::Deliver(delivery) => Kind::Deliver(delivery.into_proto()),
+            Self::Ack(user, through) => Kind::Ack(request::Ack {
+                user: user.into_proto(),
+                through: Some(through.into_proto()),
+            }),
+            Self::Broadcast(messages) => Kind::Broadcast(request::Broadcast {
+                messages: Some(write_transient(&messages)),
+            }),
+            Self::Register(registration) => Kind::Register(registration.into_proto()),
+            Self::Unregister(stream, session) => Kind::Unregister(request::Unregister {
+                stream: Some(stream.into_proto()),
+                session: session.0,
+            }),
+            Self::Members {
+                room,
+                extent,
+                members,
+            } => Kind::Members(request::Members {
+                room: room.into_proto(),
+                whole: extent != Extent::Changes,
+                users: members.into_proto(),
+                is_released: extent == Extent::Released,
+            }),
+            Self::Clients(changes) => Kind::Clients((*changes).clone().into_proto()),
+            Self::Watch { key, ends } => Kind::Watch(request::Watch {
+                stream: Some(key.into_proto()),
+                ends,
+            }),
+            Self::Presence { key, count, who } => Kind::Presence(request::Presence {
+                stream: Some(key.into_proto()),
+                count,
+                change: who.map(Wire::into_proto),
+            }),
+            Self::Ask(question) => Kind::Ask(question.into_proto()),
+            Self::Replace(user, session) => Kind::Replace(request::Replace {
+                user: user.into_proto(),
+                session: session.0,
+            }),
+            Self::Order(order) => Kind::Order(order.into_proto()),
+            Self::Command(session, command) => Kind::Command(request::Command {
+                session: Bytes::copy_from_slice(&session),
+                command: command.into(),
+            }),
+            Self::Announce(announcement) => Kind::Announce(announcement.into_proto()),
+            Self::Remove {
+                remove,
+                not_after_ms,
+            } => Kind::Remove(request::Remove {
+                kind: Some(remove.into_proto()),
+                not_after_ms,
+            }),
+            Self::SentMarks(marks) => Kind::SentMarks(request::SentMarks {
+                marks: marks.into_proto(),
+            }),
+            Self::Compact(number) => Kind::Compact(request::Compact { number }),
+            Self::Save(cursor) => Kind::Save(cursor.into_proto()),
+            Self::Restore(partition, streams) => Kind::Restore(request::Restore {
+                partition: partition.into_proto(),
+                streams: streams.into_proto(),
+            }),
+            Self::Steps(steps) => Kind::Steps(steps.into_proto()),
+            Self::Reindex(partitions) => Kind::Reindex(proto::Reindex {
+                partitions: partitions.into_proto(),
+            }),
+            Self::Inspect(inspection) => Kind::Inspect(inspection.into_proto()),
+            Self::Clock => Kind::Clock(proto::Empty {}),
+            Self::TrimFeed(trim) => Kind::TrimFeed(trim.into_proto()),
+            Self::Evict(eviction) => Kind::Evict(eviction.into_proto()),
+            Self::Registered(routing) => Kind::Registered(request::Routing {
+                map: routing.owners.map.name,
+                generation: routing.owners.map.generation,
+                last_election: routing.owners.index,
+                ring: routing.ring.0,
+            }),
+            Self::UnderReplicated(streams, ring) => {
+                Kind::UnderReplicated(request::UnderReplicated {
+                    streams,
+                    ring: ring.0,
+                })
+            }
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(match proto {
+            Kind::Envelope(envelope) => Self::Envelope(Wire::from_proto(envelope)?),
+            Kind::Append(append) => Self::Append(Wire::from_proto(append)?),
+            Kind::Replication(replication) => {
+                let kind = replication
+                    .kind
+                    .ok_or(WireError::UnknownKind("replication"))?;
+                Self::Replica(
+                    PartitionId::from_proto(replication.partition)?,
+                    Box::new(Wire::from_proto(kind)?),
+                )
+            }
+            Kind::Deliver(delivery) => Self::Deliver(Wire::from_proto(delivery)?),
+            Kind::Ack(ack) => Self::Ack(UserId::from_proto(ack.user)?, required(ack.through)?),
+            Kind::Broadcast(broadcast) => {
+                let messages = broadcast.messages.ok_or(WireError::Missing("messages"))?;
+                Self::Broadcast(read_transient(messages, Recipient::Everyone)?)
+            }
+            Kind::Register(registration) => Self::Register(Wire::from_proto(registration)?),
+            Kind::Unregister(unregister) => {
+                Self::Unregister(required(unregister.stream)?, SessionId(unregister.session))
+            }
+            Kind::Members(report) => Self::Members {
+                room: RoomName::from_proto(report.room)?,
+                extent: match (report.whole, report.is_released) {
+                    (false, _) => Extent::Changes,
+                    (true, false) => Extent::Whole,
+                    (true, true) => Extent::Released,
+                },
+                members: Vec::from_proto(report.users)?,
+            },
+            Kind::Clients(changes) => Self::Clients(Shared::new(Wire::from_proto(changes)?)),
+            Kind::Watch(watch) => Self::Watch {
+                key: required(watch.stream)?,
+                ends: watch.ends,
+            },
+            Kind::Presence(presence) => Self::Presence {
+                key: required(presence.stream)?,
+                count: number(presence.count)?,
+                who: optional(presence.change)?,
+            },
+            Kind::Ask(question) => Self::Ask(Wire::from_proto(question)?),
+            Kind::Replace(replace) => Self::Replace(
+                UserId::from_proto(replace.user)?,
+                SessionId(replace.session),
+            ),
+            Kind::Order(order) => Self::Order(Box::new(Wire::from_proto(order)?)),
+            Kind::Compact(compact) => Self::Compact(compact.number.map(number).transpose()?),
+            Kind::Command(command) => {
+                let session = command.session[..].try_into();
+                let session = session.map_err(|_| WireError::Invalid("name of a session"))?;
+                Self::Command(session, command.command[..].into())
+            }
+            Kind::Announce(announcement) => {
+                Self::Announce(Box::new(Wire::from_proto(announcement)?))
+            }
+            Kind::Remove(request) => Self::Remove {
+                remove: Wire::from_proto(request.kind.ok_or(WireError::UnknownKind("removal"))?)?,
+                not_after_ms: number(request.not_after_ms)?,
+            },
+            Kind::SentMarks(sent) => Self::SentMarks(Vec::from_proto(sent.marks)?),
+            Kind::Save(cursor) => Self::Save(Wire::from_proto(cursor)?),
+            Kind::Restore(restore) => Self::Restore(
+                Wire::from_proto(restore.partition)?,
+                Vec::from_proto(restore.streams)?,
+            ),
+            Kind::Steps(steps) => Self::Steps(Wire::from_proto(steps)?),
+            Kind::Reindex(reindex) => Self::Reindex(Vec::from_proto(reindex.partitions)?),
+            Kind::Inspect(inspection) => Self::Inspect(Wire::from_proto(inspection)?),
+            Kind::Clock(_) => Self::Clock,
+            Kind::TrimFeed(trim) => Self::TrimFeed(Wire::from_proto(trim)?),
+            Kind::Evict(eviction) => Self::Evict(Wire::from_proto(eviction)?),
+            Kind::Registered(routing) => Self::Registered(Routing {
+                owners: stamp(routing.generation, routing.map, routing.last_election)?,
+                ring: Digest(routing.ring),
+            }),
+            Kind::UnderReplicated(report) => {
+                Self::UnderReplicated(number(report.streams)?, Digest(report.ring))
+            }
+        })
+    }
+}
+
+impl Wire for Envelope {
+    type Proto = proto::Envelope;
+
+    fn into_proto(self) -> Self::Proto {
+        let payload = match self.payload {
+            Contents::Messages(messages) => envelope::Payload::Messages(write_transient(&messages)),
+            Contents::Clients(changes) => {
+                envelope::Payload::Clients((*changes).clone().into_proto())
+            }
+            Contents::Delivered { id, user } => envelope::Payload::Delivered(proto::Delivered {
+                id: id.into(),
+                user: user.into_proto(),
+            }),
+        };
+        proto::Envelope {
+            to: Some(self.to.into_proto()),
+            payload: Some(payload),
+            except: self.except.map(|session| session.0),
+            hops: self.hops.into(),
+            to_guests: self.to_guests,
+            skips_members: self.skips_members,
+            condition: self.condition.into_proto(),
+            trace: self.trace.map(|trace| trace.into_proto()),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let to: StreamKey = required(proto.to)?;
+        let payload = match proto.payload.ok_or(WireError::UnknownKind("payload"))? {
+            envelope::Payload::Messages(messages) => {
+                Contents::Messages(read_transient(messages, Recipient::Stream(to.clone()))?)
+            }
+            envelope::Payload::Clients(changes) => {
+                Contents::Clients(Shared::new(Wire::from_proto(changes)?))
+            }
+            envelope::Payload::Delivered(delivered) => {
+                ensure(is_request_id(&delivered.id), "message id")?;
+                Contents::Delivered {
+                    id: delivered.id.into(),
+                    user: UserId::from_proto(delivered.user)?,
+                }
+            }
+        };
+        Ok(Self {
+            to,
+            payload,
+            except: proto.except.map(SessionId),
+            hops: number(proto.hops)?,
+            to_guests: proto.to_guests,
+            skips_members: proto.skips_members,
+            condition: Wire::from_proto(proto.condition)?,
+            trace: optional(proto.trace)?.map(Box::new),
+        })
+    }
+}
+
+/// Converts transient messages without their recipient. The ids and bodies are not copied.
+fn write_transient(messages: &Shared<TransientMessages>) -> proto::TransientMessages {
+    struct Text(Shared<TransientMessages>);
+
+    impl AsRef<[u8]> for Text {
+        fn as_ref(&self) -> &[u8] {
+            self.0.text().as_bytes()
+        }
+    }
+
+    let text = Bytes::from_owner(Text(messages.clone()));
+    let items = messages.messages().map(|message| transient_messages::Item {
+        id: text.slice_ref(message.id.as_bytes()),
+        body: text.slice_ref(message.body.as_bytes()),
+        meta: write_meta(message.meta, &text),
+        session: message.meta.session.map(|session| session.0),
+    });
+    proto::TransientMessages {
+        sender: messages.from.clone().into_proto(),
+        ts_ms: messages.ts_ms,
+        items: items.collect(),
+    }
+}
+
+/// Reads transient messages for a recipient. It copies them, because a slice would keep the whole received buffer.
+fn read_transient(
+    proto: proto::TransientMessages,
+    to: Recipient,
+) -> Result<Shared<TransientMessages>, WireError> {
+    ensure(
+        (1..=ITEMS_MAX).contains(&proto.items.len()),
+        "list of messages",
+    )?;
+    let mut messages =
+        TransientMessages::new(UserId::from_proto(proto.sender)?, to, number(proto.ts_ms)?);
+    let bytes = proto
+        .items
+        .iter()
+        .map(|item| item.id.len() + item.body.len());
+    messages.reserve(proto.items.len(), bytes.sum());
+    for item in &proto.items {
+        let id = text(&item.id)?;
+        ensure(is_request_id(id), "message id")?;
+        ensure(!item.body.is_empty(), "message body")?;
+        messages.push_with(
+            id,
+            read_meta(item.session, item.meta.as_deref())?,
+            text(&item.body)?,
+        );
+    }
+    Ok(Shared::new(messages))
+}
+
+impl Wire for Traced {
+    type Proto = proto::Traced;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Traced {
+            traceparent: self.context.into_proto(),
+            id: self.id.into(),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        ensure(is_request_id(&proto.id), "message id")?;
+        Ok(Self {
+            context: TraceContext::from_proto(proto.traceparent)?,
+            id: proto.id.into(),
+        })
+    }
+}
+
+impl Wire for TraceContext {
+    type Proto = String;
+
+    fn into_proto(self) -> Self::Proto {
+        self.to_string()
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Self::parse(&proto).ok_or(WireError::Invalid("trace"))
+    }
+}
+
+impl Wire for SendCondition {
+    type Proto = i32;
+
+    fn into_proto(self) -> Self::Proto {
+        i32::from(match self {
+            Self::Always => proto::SendCondition::Always,
+            Self::NotReader => proto::SendCondition::NotReader,
+            Self::Writer => proto::SendCondition::Writer,
+        })
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        match proto::SendCondition::try_from(proto) {
+            Ok(proto::SendCondition::Always) => Ok(Self::Always),
+            Ok(proto::SendCondition::NotReader) => Ok(Self::NotReader),
+            Ok(proto::SendCondition::Writer) => Ok(Self::Writer),
+            Err(_) => Err(WireError::UnknownKind("condition")),
+        }
+    }
+}
+
+impl Wire for Append {
+    type Proto = proto::Append;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Append {
+            to: Some(self.to.into_proto()),
+            messages: self.messages.into_proto(),
+            previous: self.previous.map(Wire::into_proto),
+            failed: self.failed.into_proto(),
+            condition: self.condition.into_proto(),
+            traceparent: self.trace.map(|trace| trace.into_proto()),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let append = Self {
+            to: required(proto.to)?,
+            messages: Vec::from_proto(proto.messages)?,
+            previous: optional(proto.previous)?,
+            failed: Vec::from_proto(proto.failed)?,
+            condition: Wire::from_proto(proto.condition)?,
+            trace: optional(proto.traceparent)?.map(Box::new),
+        };
+        ensure(!append.messages.is_empty(), "append without messages")?;
+        Ok(append)
+    }
+}
+
+impl Wire for Registration {
+    type Proto = proto::Registration;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Registration {
+            stream: Some(self.key.into_proto()),
+            session: self.session.0,
+            nonce: self.nonce,
+            since_ms: self.since_ms,
+            resume: self.resume.map(Wire::into_proto),
+            is_new: self.new,
+            is_admitted: self.is_admitted,
+            leaving_ms: self.leaving_ms,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            key: required(proto.stream)?,
+            session: SessionId(proto.session),
+            nonce: number(proto.nonce)?,
+            since_ms: number(proto.since_ms)?,
+            resume: optional(proto.resume)?,
+            new: proto.is_new,
+            is_admitted: proto.is_admitted,
+            leaving_ms: number(proto.leaving_ms)?,
+        })
+    }
+}
+
+impl Wire for Resume {
+    type Proto = proto::Resume;
+
+    fn into_proto(self) -> Self::Proto {
+        let kind = match self {
+            Self::Unread => resume::Kind::Unread(proto::Empty {}),
+            Self::After(position) => resume::Kind::After(position.into_proto()),
+            Self::Now => resume::Kind::Now(proto::Empty {}),
+            Self::Unknown => resume::Kind::Unknown(proto::Empty {}),
+        };
+        proto::Resume { kind: Some(kind) }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(match proto.kind.ok_or(WireError::UnknownKind("resume"))? {
+            resume::Kind::Unread(_) => Self::Unread,
+            resume::Kind::After(position) => Self::After(Wire::from_proto(position)?),
+            resume::Kind::Now(_) => Self::Now,
+            resume::Kind::Unknown(_) => Self::Unknown,
+        })
+    }
+}
+
+impl Wire for Delivery {
+    type Proto = proto::Delivery;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Delivery {
+            stream: Some(self.key.into_proto()),
+            session: self.session.0,
+            nonce: self.nonce,
+            after: Some(self.after.into_proto()),
+            position: Some(self.position.into_proto()),
+            messages: self.messages.into_proto(),
+            members: self.members.map(|news| news.into_proto()),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let delivery = Self {
+            key: required(proto.stream)?,
+            session: SessionId(proto.session),
+            nonce: number(proto.nonce)?,
+            after: required(proto.after)?,
+            position: required(proto.position)?,
+            messages: Vec::from_proto(proto.messages)?,
+            members: optional(proto.members)?.map(Box::new),
+        };
+        ensure_in_order(&delivery.messages, delivery.position)?;
+        if let Some(news) = &delivery.members {
+            ensure(
+                news.versions.len() == delivery.messages.len(),
+                "versions of messages",
+            )?;
+        }
+        Ok(delivery)
+    }
+}
+
+impl Wire for (Offset, Message) {
+    type Proto = proto::MessageAt;
+
+    fn into_proto(self) -> Self::Proto {
+        let (offset, message) = self;
+        proto::MessageAt {
+            offset,
+            message: Some(message.into_proto()),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok((number(proto.offset)?, required(proto.message)?))
+    }
+}
+
+fn ensure_in_order(messages: &[(Offset, Message)], end: Position) -> Result<(), WireError> {
+    let offsets = messages.iter().map(|(offset, _)| *offset);
+    ensure(is_rising(offsets, end.offset), "order of messages")
+}
+
+impl Wire for MemberReport {
+    type Proto = request::UserStanding;
+
+    fn into_proto(self) -> Self::Proto {
+        request::UserStanding {
+            user: self.user.into_proto(),
+            standing: self.standing.into_proto(),
+            client: Some(self.client.into_proto()),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            user: UserId::from_proto(proto.user)?,
+            standing: PresenceState::from_proto(proto.standing)?,
+            client: required(proto.client)?,
+        })
+    }
+}
+
+impl Wire for ClientReport {
+    type Proto = request::ClientStanding;
+
+    fn into_proto(self) -> Self::Proto {
+        request::ClientStanding {
+            session: self.session.0,
+            infos_follow: self.infos_follow,
+            standing: self.standing.into_proto(),
+            profile: self.profile.map(Wire::into_proto),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            infos_follow: proto.infos_follow,
+            session: SessionId(proto.session),
+            standing: PresenceState::from_proto(proto.standing)?,
+            profile: optional(proto.profile)?,
+        })
+    }
+}
+
+impl Wire for PresenceState {
+    type Proto = i32;
+
+    fn into_proto(self) -> Self::Proto {
+        i32::from(match self {
+            Self::Came => proto::Standing::Came,
+            Self::There => proto::Standing::There,
+            Self::Gone => proto::Standing::Gone,
+            Self::Left => proto::Standing::Left,
+        })
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        match proto::Standing::try_from(proto) {
+            Ok(proto::Standing::Came) => Ok(Self::Came),
+            Ok(proto::Standing::There) => Ok(Self::There),
+            Ok(proto::Standing::Gone) => Ok(Self::Gone),
+            Ok(proto::Standing::Left) => Ok(Self::Left),
+            Ok(proto::Standing::Unspecified) | Err(_) => Err(WireError::UnknownKind("standing")),
+        }
+    }
+}
+
+impl Wire for (UserId, bool) {
+    type Proto = request::PresenceChange;
+
+    fn into_proto(self) -> Self::Proto {
+        let (user, joined) = self;
+        request::PresenceChange {
+            user: user.into_proto(),
+            joined,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok((UserId::from_proto(proto.user)?, proto.joined))
+    }
+}
+
+impl Wire for Question {
+    type Proto = proto::Question;
+
+    fn into_proto(self) -> Self::Proto {
+        let kind = match self {
+            Self::Online(users) => question::Kind::Online(question::Online {
+                users: users.into_proto(),
+            }),
+            Self::Sessions(user) => question::Kind::Sessions(user.into_proto()),
+            Self::AnnouncedUsers(room) => question::Kind::AnnouncedUsers(room.into_proto()),
+            Self::Owners => question::Kind::Owners(proto::Empty {}),
+            Self::Node => question::Kind::Node(proto::Empty {}),
+            Self::Rooms { pattern, part } => question::Kind::Rooms(question::Rooms {
+                pattern: pattern.map(Wire::into_proto),
+                part,
+            }),
+            Self::Membership {
+                room,
+                user,
+                not_before,
+            } => question::Kind::Membership(proto::MembershipQuestion {
+                room: room.into_proto(),
+                user: user.into_proto(),
+                not_before: not_before.into_proto(),
+            }),
+            Self::IndexNames { user, after } => {
+                question::Kind::IndexNames(proto::IndexNamesQuestion {
+                    user: user.into_proto(),
+                    after: after.map(Wire::into_proto),
+                })
+            }
+            Self::History {
+                key,
+                at,
+                latest,
+                reads_archive,
+                around,
+                reader,
+            } => question::Kind::History(question::History {
+                stream: Some(key.into_proto()),
+                at: at.map(Wire::into_proto),
+                latest,
+                reads_archive,
+                around: around.map(Wire::into_proto),
+                reader: reader.map(|reader| reader.into_proto()),
+            }),
+            Self::Clients { key, bytes_max } => question::Kind::Clients(question::Clients {
+                stream: Some(key.into_proto()),
+                bytes_max,
+            }),
+            Self::Roster { room, after, max } => question::Kind::Roster(question::Roster {
+                room: room.into_proto(),
+                after: after.map(Wire::into_proto),
+                max,
+            }),
+        };
+        proto::Question { kind: Some(kind) }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(
+            match proto.kind.ok_or(WireError::UnknownKind("question"))? {
+                question::Kind::Online(online) => Self::Online(Vec::from_proto(online.users)?),
+                question::Kind::Sessions(user) => Self::Sessions(UserId::from_proto(user)?),
+                question::Kind::AnnouncedUsers(room) => {
+                    Self::AnnouncedUsers(RoomName::from_proto(room)?)
+                }
+                question::Kind::Owners(_) => Self::Owners,
+                question::Kind::Node(_) => Self::Node,
+                question::Kind::Rooms(rooms) => Self::Rooms {
+                    pattern: optional(rooms.pattern)?,
+                    part: rooms.part,
+                },
+                question::Kind::History(history) => Self::History {
+                    key: required(history.stream)?,
+                    at: optional(history.at)?,
+                    latest: history.latest,
+                    reads_archive: history.reads_archive,
+                    around: optional(history.around)?,
+                    reader: optional(history.reader)?.map(Box::new),
+                },
+                question::Kind::Membership(membership) => Self::Membership {
+                    room: RoomName::from_proto(membership.room)?,
+                    user: UserId::from_proto(membership.user)?,
+                    not_before: Wire::from_proto(membership.not_before)?,
+                },
+                question::Kind::IndexNames(index) => Self::IndexNames {
+                    user: UserId::from_proto(index.user)?,
+                    after: optional(index.after)?,
+                },
+                question::Kind::Clients(clients) => Self::Clients {
+                    key: required(clients.stream)?,
+                    bytes_max: clients.bytes_max,
+                },
+                question::Kind::Roster(roster) => Self::Roster {
+                    room: RoomName::from_proto(roster.room)?,
+                    after: optional(roster.after)?,
+                    max: roster.max,
+                },
+            },
+        )
+    }
+}
+
+impl Wire for Remove {
+    type Proto = remove::Kind;
+
+    fn into_proto(self) -> Self::Proto {
+        match self {
+            Self::Mark {
+                stream,
+                key,
+                above,
+                id,
+            } => remove::Kind::Mark(remove::Mark {
+                stream: Some(stream.into_proto()),
+                key: Some(key.into_proto()),
+                above: above.into_proto(),
+                id: id.map(Wire::into_proto),
+            }),
+            Self::Search {
+                mark,
+                from,
+                spares_newer,
+            } => remove::Kind::Search(remove::Search {
+                mark: Some(mark.into_proto()),
+                from,
+                spares_newer,
+            }),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(match proto {
+            remove::Kind::Mark(mark) => Self::Mark {
+                stream: required(mark.stream)?,
+                key: required(mark.key)?,
+                above: Wire::from_proto(mark.above)?,
+                id: optional(mark.id)?,
+            },
+            remove::Kind::Search(search) => Self::Search {
+                mark: required(search.mark)?,
+                spares_newer: search.spares_newer,
+                from: search.from,
+            },
+        })
+    }
+}
+
+impl Wire for SentMark {
+    type Proto = request::SentMark;
+
+    fn into_proto(self) -> Self::Proto {
+        request::SentMark {
+            sender: self.sender.into_proto(),
+            version: self.version.into_proto(),
+            left_ms: self.left_ms,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            sender: Wire::from_proto(proto.sender)?,
+            version: Wire::from_proto(proto.version)?,
+            left_ms: number(proto.left_ms)?,
+        })
+    }
+}
+
+impl Wire for Eviction {
+    type Proto = proto::Eviction;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Eviction {
+            partition: self.partition.into_proto(),
+            through: Some(self.through.into_proto()),
+            of_conversations: self.of_conversations,
+            user: self.user.map(Wire::into_proto),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            partition: PartitionId::from_proto(proto.partition)?,
+            through: required(proto.through)?,
+            of_conversations: proto.of_conversations,
+            user: optional(proto.user)?,
+        })
+    }
+}
+
+// ---- replies ------------------------------------------------------------------------------------
+
+impl Wire for Reply {
+    type Proto = proto::Reply;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Reply {
+            seq: self.seq,
+            outcome: self.outcome.into_proto(),
+            answer: Some(self.answer.into_proto()),
+            cpu_us: self.cpu_us,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            seq: number(proto.seq)?,
+            outcome: Outcome::from_proto(proto.outcome)?,
+            answer: Answer::from_proto(proto.answer.ok_or(WireError::UnknownKind("answer"))?)?,
+            cpu_us: proto.cpu_us,
+        })
+    }
+}
+
+impl Wire for Outcome {
+    type Proto = i32;
+
+    fn into_proto(self) -> Self::Proto {
+        i32::from(match self {
+            Self::Done => proto::Outcome::Done,
+            Self::Offline => proto::Outcome::Offline,
+            Self::Unreachable => proto::Outcome::Unreachable,
+            Self::Unknown => proto::Outcome::Unknown,
+            Self::NotOwner => proto::Outcome::NotOwner,
+            Self::Busy => proto::Outcome::Busy,
+            Self::OutOfOrder => proto::Outcome::OutOfOrder,
+            Self::InboxFull => proto::Outcome::InboxFull,
+            Self::OverInboxShare => proto::Outcome::OverInboxShare,
+            Self::NodeFull => proto::Outcome::NodeFull,
+            Self::OverNodeShare => proto::Outcome::OverNodeShare,
+            Self::NotFound => proto::Outcome::NotFound,
+            Self::Closed(None | Some(MessageState::Open)) => proto::Outcome::Closed,
+            Self::Closed(Some(MessageState::Cancelled)) => proto::Outcome::Cancelled,
+            Self::Closed(Some(MessageState::TimedOut)) => proto::Outcome::TimedOut,
+            Self::Closed(Some(MessageState::Edited)) => proto::Outcome::Edited,
+            Self::Closed(Some(MessageState::Deleted)) => proto::Outcome::Deleted,
+            Self::WrongForm => proto::Outcome::WrongForm,
+            Self::TooLarge => proto::Outcome::TooLarge,
+            Self::NoMember => proto::Outcome::NoMember,
+            Self::DataTooLarge => proto::Outcome::DataTooLarge,
+            Self::TooManyReactions => proto::Outcome::TooManyReactions,
+            Self::NotAllowed => proto::Outcome::NotAllowed,
+            Self::RateLimited => proto::Outcome::RateLimited,
+            Self::TooMany => proto::Outcome::TooMany,
+            Self::Repeated => proto::Outcome::Repeated,
+        })
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        match proto::Outcome::try_from(proto) {
+            Ok(proto::Outcome::Done) => Ok(Self::Done),
+            Ok(proto::Outcome::Offline) => Ok(Self::Offline),
+            Ok(proto::Outcome::Unreachable) => Ok(Self::Unreachable),
+            Ok(proto::Outcome::Unknown) => Ok(Self::Unknown),
+            Ok(proto::Outcome::NotOwner) => Ok(Self::NotOwner),
+            Ok(proto::Outcome::Busy) => Ok(Self::Busy),
+            Ok(proto::Outcome::OutOfOrder) => Ok(Self::OutOfOrder),
+            Ok(proto::Outcome::InboxFull) => Ok(Self::InboxFull),
+            Ok(proto::Outcome::OverInboxShare) => Ok(Self::OverInboxShare),
+            Ok(proto::Outcome::NodeFull) => Ok(Self::NodeFull),
+            Ok(proto::Outcome::OverNodeShare) => Ok(Self::OverNodeShare),
+            Ok(proto::Outcome::NotFound) => Ok(Self::NotFound),
+            Ok(proto::Outcome::Closed) => Ok(Self::Closed(None)),
+            Ok(proto::Outcome::Cancelled) => Ok(Self::Closed(Some(MessageState::Cancelled))),
+            Ok(proto::Outcome::TimedOut) => Ok(Self::Closed(Some(MessageState::TimedOut))),
+            Ok(proto::Outcome::Edited) => Ok(Self::Closed(Some(MessageState::Edited))),
+            Ok(proto::Outcome::Deleted) => Ok(Self::Closed(Some(MessageState::Deleted))),
+            Ok(proto::Outcome::WrongForm) => Ok(Self::WrongForm),
+            Ok(proto::Outcome::TooLarge) => Ok(Self::TooLarge),
+            Ok(proto::Outcome::NoMember) => Ok(Self::NoMember),
+            Ok(proto::Outcome::DataTooLarge) => Ok(Self::DataTooLarge),
+            Ok(proto::Outcome::TooManyReactions) => Ok(Self::TooManyReactions),
+            Ok(proto::Outcome::NotAllowed) => Ok(Self::NotAllowed),
+            Ok(proto::Outcome::RateLimited) => Ok(Self::RateLimited),
+            Ok(proto::Outcome::TooMany) => Ok(Self::TooMany),
+            Ok(proto::Outcome::Repeated) => Ok(Self::Repeated),
+            Ok(proto::Outcome::Unspecified) | Err(_) => Err(WireError::UnknownKind("outcome")),
+        }
+    }
+}
+
+impl Wire for Answer {
+    type Proto = reply::Answer;
+
+    fn into_proto(self) -> Self::Proto {
+        match self {
+            Self::None => reply::Answer::None(proto::Empty {}),
+            Self::Online(online) => reply::Answer::Online(reply::Online { online }),
+            Self::Appended {
+                copies,
+                outcomes,
+                positions,
+            } => reply::Answer::Appended(reply::Appended {
+                copies: copies.into(),
+                outcomes: outcomes.into_proto(),
+                positions: positions.into_proto(),
+            }),
+            Self::Registered {
+                position,
+                recovered,
+                checks_members,
+            } => reply::Answer::Registered(reply::Registered {
+                position: Some(position.into_proto()),
+                recovered,
+                checks_members,
+            }),
+            Self::Membership(check) => reply::Answer::Membership(check.into_proto()),
+            Self::IndexNames(page) => reply::Answer::IndexNames(page.into_proto()),
+            Self::Sessions(report) => reply::Answer::Sessions(report.into_proto()),
+            Self::Closed(sessions) => reply::Answer::Closed(sessions),
+            Self::Owners(table) => reply::Answer::Owners(table.into_proto()),
+            Self::Node(report) => reply::Answer::Node(report.into_proto()),
+            Self::Rooms(list) => reply::Answer::Rooms(list.into_proto()),
+            Self::Inspected(json) => reply::Answer::Inspected(json),
+            Self::Count(users) => reply::Answer::Count(users),
+            Self::History(history) => reply::Answer::History(history.into_proto()),
+            Self::Page(page) => reply::Answer::Page(page.into_proto()),
+            Self::Saved(part) => reply::Answer::Saved(part.into_proto()),
+            Self::Steps(results) => reply::Answer::Steps(reply::StepResults {
+                results: results.into_proto(),
+            }),
+            Self::Restored(skipped) => reply::Answer::Restored(skipped.into_proto()),
+            Self::Clients(clients) => reply::Answer::Clients(clients.into_proto()),
+            Self::Roster(page) => reply::Answer::Roster(page.into_proto()),
+            Self::Removed {
+                messages,
+                next,
+                version,
+            } => reply::Answer::Removed(reply::Removed {
+                messages,
+                next,
+                version: version.into_proto(),
+            }),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(match proto {
+            reply::Answer::None(_) => Self::None,
+            reply::Answer::Online(answer) => Self::Online(list(answer.online, Ok)?),
+            reply::Answer::Appended(appended) => Self::Appended {
+                copies: number(appended.copies)?,
+                outcomes: Vec::from_proto(appended.outcomes)?,
+                positions: Vec::from_proto(appended.positions)?,
+            },
+            reply::Answer::Registered(registered) => Self::Registered {
+                position: required(registered.position)?,
+                recovered: registered.recovered,
+                checks_members: registered.checks_members,
+            },
+            reply::Answer::Membership(check) => {
+                Self::Membership(Box::new(Wire::from_proto(check)?))
+            }
+            reply::Answer::IndexNames(page) => Self::IndexNames(Wire::from_proto(page)?),
+            reply::Answer::Sessions(report) => Self::Sessions(Wire::from_proto(report)?),
+            reply::Answer::Closed(sessions) => Self::Closed(number(sessions)?),
+            reply::Answer::Owners(table) => Self::Owners(Box::new(Wire::from_proto(table)?)),
+            reply::Answer::Node(report) => Self::Node(Box::new(Wire::from_proto(report)?)),
+            reply::Answer::Rooms(list) => Self::Rooms(Wire::from_proto(list)?),
+            reply::Answer::Inspected(json) => Self::Inspected(json),
+            reply::Answer::Count(users) => Self::Count(number(users)?),
+            reply::Answer::History(history) => Self::History(Box::new(Wire::from_proto(history)?)),
+            reply::Answer::Page(page) => Self::Page(Box::new(Wire::from_proto(page)?)),
+            reply::Answer::Saved(part) => Self::Saved(Box::new(Wire::from_proto(part)?)),
+            reply::Answer::Steps(steps) => Self::Steps(Vec::from_proto(steps.results)?),
+            reply::Answer::Restored(skipped) => Self::Restored(Wire::from_proto(skipped)?),
+            reply::Answer::Clients(clients) => Self::Clients(Wire::from_proto(clients)?),
+            reply::Answer::Roster(page) => Self::Roster(Wire::from_proto(page)?),
+            reply::Answer::Removed(removed) => Self::Removed {
+                messages: number(removed.messages)?,
+                next: removed.next,
+                version: Wire::from_proto(removed.version)?,
+            },
+        })
+    }
+}
+
+impl Wire for UserReport {
+    type Proto = proto::UserReport;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::UserReport {
+            sessions: self.sessions.into_proto(),
+            inbox: self.inbox.map(Wire::into_proto),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            sessions: Vec::from_proto(proto.sessions)?,
+            inbox: optional(proto.inbox)?,
+        })
+    }
+}
+
+impl Wire for UserSession {
+    type Proto = proto::UserSession;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::UserSession {
+            node: self.node.into_proto(),
+            session: self.session.0,
+            since_ms: self.since_ms,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            node: NodeId::from_proto(proto.node)?,
+            session: SessionId(proto.session),
+            since_ms: number(proto.since_ms)?,
+        })
+    }
+}
+
+impl Wire for InboxReport {
+    type Proto = proto::InboxReport;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::InboxReport {
+            position: Some(self.position.into_proto()),
+            acked: self.acked,
+            waiting: self.waiting,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            position: required(proto.position)?,
+            acked: number(proto.acked)?,
+            waiting: number(proto.waiting)?,
+        })
+    }
+}
+
+impl Wire for StreamHistory {
+    type Proto = proto::StreamHistory;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::StreamHistory {
+            position: Some(self.position.into_proto()),
+            recovered: self.recovered,
+            messages: self.messages.into_proto(),
+            upto: Some(self.upto.into_proto()),
+            top: self.top,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let history = Self {
+            position: required(proto.position)?,
+            recovered: proto.recovered,
+            messages: Vec::from_proto(proto.messages)?,
+            upto: required(proto.upto)?,
+            top: number(proto.top)?,
+        };
+        ensure_in_order(&history.messages, history.upto)?;
+        Ok(history)
+    }
+}
+
+impl Wire for RosterPage {
+    type Proto = proto::RosterPage;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::RosterPage {
+            count: self.count,
+            users: self.users.into_proto(),
+            more: self.more,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            count: number(proto.count)?,
+            users: Vec::from_proto(proto.users)?,
+            more: proto.more,
+        })
+    }
+}
+
+fn stamp(generation: u32, name: u64, index: u64) -> Result<Stamp, WireError> {
+    Ok(Stamp {
+        map: MapId { generation, name },
+        index: number(index)?,
+    })
+}
+
+impl Wire for OwnerTable {
+    type Proto = proto::OwnerTable;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::OwnerTable {
+            map: self.version.map.name,
+            last_election: self.version.index,
+            generation: self.version.map.generation,
+            processes: self.processes.into_proto(),
+            indexes: self.indexes,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            version: stamp(proto.generation, proto.map, proto.last_election)?,
+            processes: Vec::from_proto(proto.processes)?,
+            indexes: proto.indexes,
+        })
+    }
+}

@@ -1,0 +1,271 @@
+//! The conversions of `replication.proto`: the messages between the owner of a partition and the other nodes.
+
+use super::field::{ensure, number, optional, required};
+use super::proto::replication::{self, Kind};
+use super::{Wire, WireError};
+use crate::chat::{History, KeptOperation};
+use crate::replication::{
+    Follow, IfBehind, Order, ReplicaMessage, Report, SnapshotChunk, TransferStart,
+};
+
+impl Wire for ReplicaMessage {
+    type Proto = Kind;
+
+    fn into_proto(self) -> Self::Proto {
+        match self {
+            Self::Follow(follow) => Kind::Follow(follow.into_proto()),
+            Self::Append {
+                attempt,
+                before,
+                committed,
+                operations,
+            } => Kind::Append(replication::Append {
+                attempt,
+                before,
+                // Send the distance instead of the offset. It is mostly 0, which takes no space in protobuf.
+                uncommitted: before.saturating_sub(committed),
+                operations: operations.into_proto(),
+            }),
+            Self::Acked {
+                attempt,
+                offset,
+                tail,
+            } => Kind::Acked(replication::Acked {
+                attempt,
+                offset,
+                tail,
+            }),
+            Self::Confirm { attempt, question } => {
+                Kind::Confirm(replication::Confirm { attempt, question })
+            }
+            Self::Confirmed { attempt, question } => {
+                Kind::Confirmed(replication::Confirm { attempt, question })
+            }
+            Self::Flush { attempt, offset } => Kind::Flush(replication::Flush { attempt, offset }),
+            Self::Flushed { attempt, offset } => {
+                Kind::Flushed(replication::Flush { attempt, offset })
+            }
+            Self::Refused { attempt } => Kind::Refused(attempt),
+            Self::Fetch { attempt, id, begin } => Kind::Fetch(replication::Fetch {
+                attempt,
+                id,
+                begin: begin.map(|begin| begin.into_proto()),
+            }),
+            Self::Snapshot(Some(chunk)) => Kind::SnapshotChunk(chunk.into_proto()),
+            Self::Snapshot(None) => Kind::NoSnapshot(super::proto::Empty {}),
+            Self::FillNow { attempt } => Kind::FillNow(attempt),
+            Self::Recall {
+                id,
+                after,
+                is_first,
+            } => Kind::Recall(replication::Recall {
+                id,
+                after,
+                is_first,
+            }),
+            Self::Recalled(report) => Kind::Recalled(report.into_proto()),
+            Self::Query { order, after } => Kind::Query(replication::Query {
+                order: Some(order.into_proto()),
+                after,
+            }),
+            Self::Report(report) => Kind::Report(report.into_proto()),
+            Self::Leftover => Kind::Leftover(super::proto::Empty {}),
+            Self::Drop(order) => Kind::Drop(order.into_proto()),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(match proto {
+            Kind::Follow(follow) => Self::Follow(Box::new(Wire::from_proto(follow)?)),
+            Kind::Append(append) => Self::Append {
+                attempt: append.attempt,
+                before: number(append.before)?,
+                committed: append.before.saturating_sub(append.uncommitted),
+                operations: Vec::from_proto(append.operations)?,
+            },
+            Kind::Acked(acked) => Self::Acked {
+                attempt: acked.attempt,
+                offset: number(acked.offset)?,
+                tail: number(acked.tail)?,
+            },
+            Kind::Confirm(confirm) => Self::Confirm {
+                attempt: confirm.attempt,
+                question: number(confirm.question)?,
+            },
+            Kind::Confirmed(confirm) => Self::Confirmed {
+                attempt: confirm.attempt,
+                question: number(confirm.question)?,
+            },
+            Kind::Flush(flush) => Self::Flush {
+                attempt: flush.attempt,
+                offset: number(flush.offset)?,
+            },
+            Kind::Flushed(flush) => Self::Flushed {
+                attempt: flush.attempt,
+                offset: number(flush.offset)?,
+            },
+            Kind::Refused(attempt) => Self::Refused { attempt },
+            Kind::Fetch(fetch) => Self::Fetch {
+                attempt: fetch.attempt,
+                id: fetch.id,
+                begin: optional(fetch.begin)?.map(Box::new),
+            },
+            Kind::SnapshotChunk(chunk) => Self::Snapshot(Some(Box::new(Wire::from_proto(chunk)?))),
+            Kind::NoSnapshot(_) => Self::Snapshot(None),
+            Kind::FillNow(attempt) => Self::FillNow { attempt },
+            Kind::Recall(recall) => Self::Recall {
+                id: recall.id,
+                after: number(recall.after)?,
+                is_first: recall.is_first,
+            },
+            Kind::Recalled(report) => Self::Recalled(Box::new(Wire::from_proto(report)?)),
+            Kind::Query(query) => Self::Query {
+                order: required(query.order)?,
+                after: number(query.after)?,
+            },
+            Kind::Report(report) => Self::Report(Box::new(Wire::from_proto(report)?)),
+            Kind::Leftover(_) => Self::Leftover,
+            Kind::Drop(order) => Self::Drop(Wire::from_proto(order)?),
+        })
+    }
+}
+
+impl Wire for Order {
+    type Proto = replication::Order;
+
+    fn into_proto(self) -> Self::Proto {
+        replication::Order {
+            map: self.map,
+            epoch: Some(self.epoch.into_proto()),
+            attempt: self.attempt,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            map: proto.map,
+            epoch: required(proto.epoch)?,
+            attempt: proto.attempt,
+        })
+    }
+}
+
+impl Wire for Follow {
+    type Proto = replication::Follow;
+
+    fn into_proto(self) -> Self::Proto {
+        let if_behind = match self.if_behind {
+            IfBehind::Refuse => replication::IfBehind::Refuse,
+            IfBehind::Fill => replication::IfBehind::Fill,
+            IfBehind::KeepFormer => replication::IfBehind::KeepFormer,
+        };
+        replication::Follow {
+            order: Some(self.order.into_proto()),
+            history: self.history.into_proto(),
+            start: self.start,
+            earlier: self.earlier.into_proto(),
+            forgotten: self.forgotten,
+            if_behind: if_behind.into(),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let follow = Self {
+            if_behind: match proto.if_behind() {
+                replication::IfBehind::Refuse => IfBehind::Refuse,
+                replication::IfBehind::Fill => IfBehind::Fill,
+                replication::IfBehind::KeepFormer => IfBehind::KeepFormer,
+                replication::IfBehind::Unspecified => return Err(WireError::UnknownKind("order")),
+            },
+            order: required(proto.order)?,
+            history: History::from_proto(proto.history)?,
+            start: number(proto.start)?,
+            earlier: Vec::from_proto(proto.earlier)?,
+            forgotten: number(proto.forgotten)?,
+        };
+        let history = &follow.history;
+        let is_of_owner = history.position(0).epoch == follow.order.epoch;
+        ensure(
+            is_of_owner && begins_at_one(history) && follow.start <= history.end(),
+            "history",
+        )?;
+        Ok(follow)
+    }
+}
+
+/// Returns true if a history's first epoch begins at offset 1. Then it has an epoch
+/// for wherever a copy ends, and the copy can take operations.
+fn begins_at_one(history: &History) -> bool {
+    history.0.first().is_some_and(|root| root.first == 1)
+}
+
+impl Wire for Report {
+    type Proto = replication::Report;
+
+    fn into_proto(self) -> Self::Proto {
+        replication::Report {
+            attempt: self.attempt,
+            copy: self.copy.map(Wire::into_proto),
+            kept_from: self.kept_from,
+            operations: self.operations.into_proto(),
+            former: self.former.map(Wire::into_proto),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            attempt: proto.attempt,
+            copy: optional(proto.copy)?,
+            kept_from: number(proto.kept_from)?,
+            operations: Vec::<KeptOperation>::from_proto(proto.operations)?,
+            former: optional(proto.former)?,
+        })
+    }
+}
+
+impl Wire for TransferStart {
+    type Proto = replication::TransferStart;
+
+    fn into_proto(self) -> Self::Proto {
+        replication::TransferStart {
+            whole: self.whole,
+            resume: self.resume.map(Wire::into_proto),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            whole: number(proto.whole)?,
+            resume: optional(proto.resume)?,
+        })
+    }
+}
+
+impl Wire for SnapshotChunk {
+    type Proto = replication::SnapshotChunk;
+
+    fn into_proto(self) -> Self::Proto {
+        replication::SnapshotChunk {
+            id: self.id,
+            end: self.end,
+            content: Some(self.content.into_proto()),
+            is_last: self.is_last,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let chunk = Self {
+            id: proto.id,
+            end: number(proto.end)?,
+            content: required(proto.content)?,
+            is_last: proto.is_last,
+        };
+        // Without this check, the next operation could put its message behind one with a higher offset.
+        let mut streams = chunk.content.streams.iter();
+        ensure(
+            streams.all(|state| state.through <= chunk.end),
+            "range of entries",
+        )?;
+        Ok(chunk)
+    }
+}

@@ -1,0 +1,235 @@
+//! The conversions of the orders for sessions in `link.proto`, and of the reports about a node's sessions.
+
+use std::sync::Arc;
+
+use super::field::{ensure, number, optional};
+use super::proto::room_list;
+use super::proto::session_order::{self, Action};
+use super::{Wire, WireError, proto};
+use crate::base::error::close_code_is_valid;
+use crate::base::id::{RoomName, SessionId};
+use crate::chat::Meta;
+use crate::protocol::api::sessions::{
+    CustomClose, ListedRoom, NamePattern, NodeReport, REASON_BYTES_MAX, RoomList, SPARED_MAX,
+    Selection, SessionAction, SessionOrder, Subscription,
+};
+use crate::protocol::client::check_body;
+use crate::protocol::client::presence::JoinPresence;
+
+impl Wire for SessionOrder {
+    type Proto = proto::SessionOrder;
+
+    fn into_proto(self) -> Self::Proto {
+        let sessions = self.sessions;
+        proto::SessionOrder {
+            user: sessions.user.map(Wire::into_proto),
+            only: sessions.only.map(|session| session.0),
+            spared: sessions.spared.iter().map(|session| session.0).collect(),
+            begun_by_ms: sessions.begun_by_ms,
+            action: Some(self.action.into_proto()),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        ensure(proto.spared.len() <= SPARED_MAX, "list of spared sessions")?;
+        let action = proto.action.ok_or(WireError::UnknownKind("order"))?;
+        Ok(Self {
+            sessions: Selection {
+                user: optional(proto.user)?,
+                only: proto.only.map(SessionId),
+                spared: proto.spared.into_iter().map(SessionId).collect(),
+                begun_by_ms: proto.begun_by_ms.map(number).transpose()?,
+            },
+            action: Wire::from_proto(action)?,
+        })
+    }
+}
+
+impl Wire for SessionAction {
+    type Proto = Action;
+
+    fn into_proto(self) -> Self::Proto {
+        match self {
+            Self::Close(custom) => Action::Close(session_order::Close {
+                custom: custom.map(Wire::into_proto),
+            }),
+            Self::Subscribe(terms) => Action::Subscribe(terms.into_proto()),
+            Self::Unsubscribe { room, nonce } => Action::Unsubscribe(session_order::Unsubscribe {
+                room: room.map(Wire::into_proto),
+                nonce,
+            }),
+            Self::Expire => Action::Expire(proto::Empty {}),
+            Self::Renew { expires_at, info } => Action::Renew(session_order::Renew {
+                expires_at_ms: expires_at,
+                info: info.as_deref().map(Into::into),
+            }),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(match proto {
+            Action::Close(close) => Self::Close(optional(close.custom)?),
+            Action::Subscribe(terms) => Self::Subscribe(Box::new(Wire::from_proto(terms)?)),
+            Action::Unsubscribe(unsubscribe) => Self::Unsubscribe {
+                room: optional(unsubscribe.room)?,
+                nonce: unsubscribe.nonce,
+            },
+            Action::Expire(_) => Self::Expire,
+            Action::Renew(renew) => Self::Renew {
+                expires_at: renew.expires_at_ms.map(number).transpose()?,
+                info: renew.info.map(info).transpose()?,
+            },
+        })
+    }
+}
+
+impl Wire for CustomClose {
+    type Proto = session_order::CustomClose;
+
+    fn into_proto(self) -> Self::Proto {
+        session_order::CustomClose {
+            code: self.code.into(),
+            other_code: self.other_code.into(),
+            reason: self.reason.into(),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let (code, other_code) = (number(proto.code)?, number(proto.other_code)?);
+        ensure(
+            close_code_is_valid(code) && close_code_is_valid(other_code),
+            "close code",
+        )?;
+        ensure(proto.reason.len() <= REASON_BYTES_MAX, "reason of a close")?;
+        Ok(Self {
+            code,
+            other_code,
+            reason: proto.reason.into(),
+        })
+    }
+}
+
+impl Wire for Subscription {
+    type Proto = session_order::Subscribe;
+
+    fn into_proto(self) -> Self::Proto {
+        session_order::Subscribe {
+            room: self.room.into_proto(),
+            since: self.since.map(Wire::into_proto),
+            expires_at_ms: self.expires_at,
+            data: self.data.map(Into::into),
+            info: self.presence.room_info.as_deref().map(Into::into),
+            is_hidden: self.presence.is_hidden,
+            announce: self.presence.announce,
+            push: self.presence.push,
+            is_recoverable: self.is_recoverable,
+            is_positioned: self.is_positioned,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            room: RoomName::from_proto(proto.room)?,
+            since: optional(proto.since)?,
+            expires_at: proto.expires_at_ms.map(number).transpose()?,
+            data: proto.data.map(json).transpose()?,
+            presence: JoinPresence {
+                asks: false,
+                push: proto.push,
+                room_info: proto.info.map(info).transpose()?,
+                is_hidden: proto.is_hidden,
+                announce: proto.announce,
+            },
+            is_recoverable: proto.is_recoverable,
+            is_positioned: proto.is_positioned,
+        })
+    }
+}
+
+/// Reads a JSON value that clients get as it is.
+fn json(text: String) -> Result<Box<str>, WireError> {
+    ensure(check_body(&text).is_ok(), "JSON value")?;
+    Ok(text.into())
+}
+
+/// Reads the `info` of a client, a JSON value that other clients see.
+fn info(text: String) -> Result<Arc<str>, WireError> {
+    ensure(text.len() <= Meta::TEXT_BYTES_MAX, "info")?;
+    json(text).map(Into::into)
+}
+
+impl Wire for NamePattern {
+    type Proto = String;
+
+    fn into_proto(self) -> Self::Proto {
+        self.as_str().to_owned()
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Self::new(&proto).map_err(|_| WireError::Invalid("pattern"))
+    }
+}
+
+impl Wire for NodeReport {
+    type Proto = proto::NodeReport;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::NodeReport {
+            version: self.version,
+            uptime_ms: self.uptime_ms,
+            sessions: self.sessions,
+            users: self.users,
+            rooms: self.rooms,
+            subscriptions: self.subscriptions,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            version: proto.version,
+            uptime_ms: number(proto.uptime_ms)?,
+            sessions: number(proto.sessions)?,
+            users: number(proto.users)?,
+            rooms: number(proto.rooms)?,
+            subscriptions: number(proto.subscriptions)?,
+        })
+    }
+}
+
+impl Wire for RoomList {
+    type Proto = proto::RoomList;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::RoomList {
+            rooms: self.rooms.into_proto(),
+            is_cut: self.is_cut,
+            more: self.more,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            rooms: Vec::from_proto(proto.rooms)?,
+            is_cut: proto.is_cut,
+            more: proto.more,
+        })
+    }
+}
+
+impl Wire for ListedRoom {
+    type Proto = room_list::Room;
+
+    fn into_proto(self) -> Self::Proto {
+        room_list::Room {
+            name: self.room.into_proto(),
+            sessions: self.sessions,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            room: RoomName::from_proto(proto.name)?,
+            sessions: number(proto.sessions)?,
+        })
+    }
+}

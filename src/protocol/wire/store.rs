@@ -1,0 +1,753 @@
+//! The conversions of `store.proto`: what a partition stores. Links and the journal share them.
+
+use std::sync::Arc;
+
+use bytes::{Buf as _, Bytes};
+
+use super::changes::{
+    read_change, read_change_message, read_revision, write_change, write_revision,
+};
+use super::feed::{read_feed_change, write_feed_change};
+use super::field::{ensure, list, number, optional, required, text};
+use super::proto::{chunk, operation, snapshot_meta, stream_key};
+use super::{Wire, WireError, proto};
+use crate::base::id::{RoomName, SessionId, StreamKey, UserId};
+use crate::chat::{
+    AgePoint, Chunk, CopyExtent, Count, Entry, Epoch, EpochId, Forgotten, History, KeptOperation,
+    Mentions, Message, MessageKey, Meta, Offset, OpenTimeout, Operation, Position, Process,
+    Recount, ResumePoint, Sender, SnapshotMeta, StreamHash, StreamState, Timeline,
+};
+use crate::protocol::client::is_request_id;
+
+/// Returns true if these offsets rise strictly, and are between 1 and `end`.
+pub(super) fn is_rising(offsets: impl Iterator<Item = Offset>, end: Offset) -> bool {
+    let all = std::iter::once(0).chain(offsets).chain([end + 1]);
+    all.is_sorted_by(|one, next| one < next)
+}
+
+impl Wire for StreamKey {
+    type Proto = proto::StreamKey;
+
+    fn into_proto(self) -> Self::Proto {
+        let name = Bytes::copy_from_slice(self.as_str().as_bytes());
+        let kind = match self {
+            Self::Inbox(_) => stream_key::Kind::Inbox(name),
+            Self::Room(_) => stream_key::Kind::Room(name),
+        };
+        proto::StreamKey { kind: Some(kind) }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let key = match proto.kind.ok_or(WireError::UnknownKind("stream"))? {
+            stream_key::Kind::Inbox(user) => UserId::new(text(&user)?).map(Self::Inbox),
+            stream_key::Kind::Room(room) => RoomName::new(text(&room)?).map(Self::Room),
+        };
+        key.map_err(|_| WireError::Invalid("name of a stream"))
+    }
+}
+
+impl Wire for Message {
+    type Proto = proto::Message;
+
+    fn into_proto(self) -> Self::Proto {
+        // The sender, the id, the meta and the body are consecutive parts of one text. The fields are slices of it, not copies.
+        let mut text = Bytes::from_owner(Arc::<[u8]>::from(Arc::clone(self.text())));
+        let (meta, body) = self.meta_and_body();
+        proto::Message {
+            meta: write_meta(meta, &text),
+            session: meta.session.map(|session| session.0),
+            sender: text.split_to(self.from().len()),
+            id: text.split_to(self.id().len()),
+            body: {
+                text.advance(text.len() - body.len());
+                text
+            },
+            ts_ms: self.ts_ms,
+            notify: self.notify,
+            is_of_backend: self.is_of_backend(),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let (sender, id, body) = (text(&proto.sender)?, text(&proto.id)?, text(&proto.body)?);
+        ensure(UserId::check(sender).is_ok(), "sender")?;
+        ensure(is_request_id(id), "message id")?;
+        let meta = read_meta(proto.session, proto.meta.as_deref())?;
+        let mut message = Self::joined(sender, id, meta, body, number(proto.ts_ms)?, proto.notify);
+        if proto.is_of_backend {
+            message.mark_of_backend();
+        }
+        Ok(message)
+    }
+}
+
+/// Converts the [`Meta`] of a message except its session. Returns `None` if there
+/// is nothing else. Its texts are slices of `text`, and are not copied.
+pub(super) fn write_meta(meta: Meta<'_>, text: &Bytes) -> Option<Box<proto::Meta>> {
+    let session = meta.session;
+    (meta
+        != Meta {
+            session,
+            ..Meta::default()
+        })
+    .then(|| {
+        let [session_info, room_info, tags] =
+            meta.texts().map(|part| text.slice_ref(part.as_bytes()));
+        Box::new(proto::Meta {
+            session_info,
+            room_info,
+            tags,
+            is_unsigned: meta.is_unsigned,
+            state: meta.state.map(Wire::into_proto),
+            timeout_s: (meta.timeout != OpenTimeout::default())
+                .then(|| meta.timeout.seconds().into()),
+            is_truncated: meta.is_truncated,
+            is_silent: meta.is_silent,
+            mentions: meta
+                .mentions
+                .map(|users| text.slice_ref(users.0.as_bytes())),
+            reactions: text.slice_ref(meta.reactions.as_bytes()),
+            change: meta.change.map(|change| write_change(change, text)),
+        })
+    })
+}
+
+/// Reads the [`Meta`] of a message.
+pub(super) fn read_meta(
+    session: Option<u64>,
+    proto: Option<&proto::Meta>,
+) -> Result<Meta<'_>, WireError> {
+    let session = session.map(SessionId);
+    let Some(proto) = proto else {
+        return Ok(Meta {
+            session,
+            ..Meta::default()
+        });
+    };
+    let timeout = (proto.timeout_s).map_or(Some(OpenTimeout::default()), |seconds| {
+        OpenTimeout::from_seconds(seconds.into())
+    });
+    let meta = Meta {
+        session,
+        session_info: text(&proto.session_info)?,
+        room_info: text(&proto.room_info)?,
+        tags: text(&proto.tags)?,
+        is_unsigned: proto.is_unsigned,
+        state: optional(proto.state)?,
+        timeout: timeout.ok_or(WireError::Invalid("timeout"))?,
+        is_truncated: proto.is_truncated,
+        is_silent: proto.is_silent,
+        mentions: proto
+            .mentions
+            .as_deref()
+            .map(text)
+            .transpose()?
+            .map(Mentions),
+        reactions: text(&proto.reactions)?,
+        change: proto.change.as_ref().map(read_change).transpose()?,
+    };
+    let is_short = |text: &&str| text.len() <= Meta::TEXT_BYTES_MAX;
+    ensure(
+        meta.texts().iter().chain([&meta.reactions]).all(is_short),
+        "length of an info, of tags or of reactions",
+    )?;
+    ensure(meta.mentions.is_none_or(Mentions::is_valid), "mentions")?;
+    Ok(meta)
+}
+
+impl Wire for MessageKey {
+    type Proto = proto::MessageKey;
+
+    fn into_proto(self) -> Self::Proto {
+        let key = u128::from_be_bytes(self.0);
+        #[expect(clippy::cast_possible_truncation, reason = "each half is cut out")]
+        let (high, low) = ((key >> 64) as u64, key as u64);
+        proto::MessageKey { high, low }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let key = u128::from(proto.high) << 64 | u128::from(proto.low);
+        Ok(Self(key.to_be_bytes()))
+    }
+}
+
+impl Wire for StreamHash {
+    type Proto = u64;
+
+    fn into_proto(self) -> Self::Proto {
+        self.0
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self(proto))
+    }
+}
+
+impl Wire for Process {
+    type Proto = proto::Process;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Process {
+            started_ms: self.started_ms,
+            id: self.id,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            started_ms: proto.started_ms,
+            id: proto.id,
+        })
+    }
+}
+
+impl Wire for EpochId {
+    type Proto = proto::EpochId;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::EpochId {
+            generation: self.generation,
+            number: self.number,
+            began_us: self.began_us,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            generation: proto.generation,
+            number: proto.number,
+            began_us: proto.began_us,
+        })
+    }
+}
+
+impl Wire for Position {
+    type Proto = proto::Position;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Position {
+            epoch: Some(self.epoch.into_proto()),
+            offset: self.offset,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            epoch: required(proto.epoch)?,
+            offset: number(proto.offset)?,
+        })
+    }
+}
+
+impl Wire for Epoch {
+    type Proto = proto::Epoch;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Epoch {
+            id: Some(self.id.into_proto()),
+            first: self.first,
+            last: self.last,
+            lossy: self.lossy,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let epoch = Self {
+            id: required(proto.id)?,
+            first: number(proto.first)?,
+            last: number(proto.last)?,
+            lossy: proto.lossy,
+        };
+        ensure(epoch.id.number > 0, "epoch")?;
+        ensure(
+            (1..=epoch.last + 1).contains(&epoch.first),
+            "range of an epoch",
+        )?;
+        Ok(epoch)
+    }
+}
+
+impl Wire for History {
+    type Proto = Vec<proto::Epoch>;
+
+    fn into_proto(self) -> Self::Proto {
+        self.0.into_proto()
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let epochs = Vec::<Epoch>::from_proto(proto)?;
+        let is_in_order = epochs.is_sorted_by(|one, next| one.last < next.first);
+        ensure(is_in_order, "order of epochs")?;
+        Ok(Self(epochs))
+    }
+}
+
+impl Wire for CopyExtent {
+    type Proto = proto::CopyExtent;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::CopyExtent {
+            epochs: self.history.into_proto(),
+            whole: self.whole,
+            tail: self.tail,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            history: History::from_proto(proto.epochs)?,
+            whole: number(proto.whole)?,
+            tail: number(proto.tail)?,
+        })
+    }
+}
+
+impl Wire for KeptOperation {
+    type Proto = proto::KeptOperation;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::KeptOperation {
+            before: self.before,
+            operation: Some(self.operation.into_proto()),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            before: number(proto.before)?,
+            operation: required(proto.operation)?,
+        })
+    }
+}
+
+impl Wire for Operation {
+    type Proto = proto::Operation;
+
+    #[expect(clippy::too_many_lines, reason = "one arm for each kind of operation")]
+    fn into_proto(self) -> Self::Proto {
+        let feed = write_feed_change(&self);
+        let plain = match self {
+            Self::Reported(reported) => reported.operation.clone(),
+            plain => plain,
+        };
+        let kind = match plain {
+            Self::Append {
+                stream,
+                key,
+                message,
+                version,
+                age_ms,
+                is_restored,
+                count,
+                reactions,
+            } => operation::Kind::Append(operation::Append {
+                reactions: reactions.into_proto(),
+                stream: Some(stream.into_proto()),
+                key: Some(key.into_proto()),
+                message: Some(message.into_proto()),
+                version: version.into_proto(),
+                age_ms,
+                is_restored,
+                number: count.number,
+                is_caught_up: (count.sender != Sender::Unchanged)
+                    .then_some(count.sender == Sender::CaughtUp),
+            }),
+            Self::Recount { stream, recount } => operation::Kind::Recount(operation::Recount {
+                stream: Some(stream.into_proto()),
+                dropped: recount.dropped.into_proto(),
+                uncounted: recount.uncounted.into_proto(),
+                stored_from: recount.stored_from,
+            }),
+            Self::Change {
+                stream,
+                key,
+                target,
+                after,
+                change,
+                version,
+            } => operation::Kind::Change(operation::Change {
+                stream: Some(stream.into_proto()),
+                key: key.map(Wire::into_proto),
+                target,
+                after,
+                change: Some(change.into_proto()),
+                version: version.into_proto(),
+            }),
+            Self::Fold {
+                stream,
+                target,
+                through,
+            } => operation::Kind::Fold(operation::Fold {
+                stream: Some(stream.into_proto()),
+                target,
+                through,
+            }),
+            Self::Read { stream, through } => operation::Kind::Read(operation::Read {
+                stream: Some(stream.into_proto()),
+                through,
+            }),
+            Self::Drop { stream, through } => operation::Kind::Drop(operation::Drop {
+                stream: Some(stream.into_proto()),
+                through,
+            }),
+            Self::Evict { stream, offsets } => operation::Kind::Evict(operation::Evict {
+                stream: Some(stream.into_proto()),
+                offsets,
+            }),
+            Self::SkipTo(offset) => operation::Kind::SkipTo(offset),
+            Self::RememberId(id, user) => operation::Kind::RememberId(operation::RememberId {
+                key: Some(id.into_proto()),
+                user: user.map(Wire::into_proto),
+            }),
+            Self::ForgetIds(through) => operation::Kind::ForgetIds(through),
+            Self::ForgetFloors(through) => operation::Kind::ForgetFloors(through),
+            Self::Put {
+                stream,
+                key,
+                state,
+                through,
+            } => operation::Kind::Put(operation::Put {
+                stream: Some(stream.into_proto()),
+                key: Some(key.into_proto()),
+                state: Some(state.into_proto()),
+                through,
+            }),
+            Self::ForgetMarks(through) => operation::Kind::ForgetMarks(through),
+            Self::ForgetEpochs(through) => operation::Kind::ForgetEpochs(through),
+            Self::Age { by_ms, longest_ms } => {
+                operation::Kind::Age(operation::Age { by_ms, longest_ms })
+            }
+            Self::Settle {
+                consumer,
+                stream,
+                offsets,
+            } => operation::Kind::Settle(operation::Settle {
+                consumer: consumer.into_proto(),
+                stream: Some(stream.into_proto()),
+                offsets,
+            }),
+            Self::Notified(inbox) => operation::Kind::Notified(inbox.into_proto()),
+            Self::Barrier | Self::Reported(_) => operation::Kind::Barrier(proto::Empty {}),
+        };
+        proto::Operation {
+            kind: Some(kind),
+            feed,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let plain = match proto.kind.ok_or(WireError::UnknownKind("operation"))? {
+            operation::Kind::Append(append) => Self::Append {
+                stream: required(append.stream)?,
+                key: required(append.key)?,
+                message: required(append.message)?,
+                version: Wire::from_proto(append.version)?,
+                age_ms: number(append.age_ms)?,
+                is_restored: append.is_restored,
+                reactions: Wire::from_proto(append.reactions)?,
+                count: Count {
+                    number: number(append.number)?,
+                    sender: match append.is_caught_up {
+                        None => Sender::Unchanged,
+                        Some(true) => Sender::CaughtUp,
+                        Some(false) => Sender::Behind,
+                    },
+                },
+            },
+            operation::Kind::Settle(settle) => Self::Settle {
+                consumer: Wire::from_proto(settle.consumer)?,
+                stream: required(settle.stream)?,
+                offsets: list(settle.offsets, number)?,
+            },
+            operation::Kind::Notified(inbox) => Self::Notified(Wire::from_proto(inbox)?),
+            operation::Kind::Recount(recount) => Self::Recount {
+                stream: required(recount.stream)?,
+                recount: Recount {
+                    dropped: Vec::from_proto(recount.dropped)?,
+                    uncounted: Vec::from_proto(recount.uncounted)?,
+                    stored_from: number(recount.stored_from)?,
+                },
+            },
+            operation::Kind::Change(change) => Self::Change {
+                stream: required(change.stream)?,
+                key: optional(change.key)?,
+                target: number(change.target)?,
+                after: number(change.after)?,
+                change: read_change_message(change.change)?,
+                version: Wire::from_proto(change.version)?,
+            },
+            operation::Kind::Fold(fold) => Self::Fold {
+                stream: required(fold.stream)?,
+                target: number(fold.target)?,
+                through: number(fold.through)?,
+            },
+            operation::Kind::Read(read) => Self::Read {
+                stream: required(read.stream)?,
+                through: number(read.through)?,
+            },
+            operation::Kind::Drop(drop) => Self::Drop {
+                stream: required(drop.stream)?,
+                through: number(drop.through)?,
+            },
+            operation::Kind::Evict(evict) => Self::Evict {
+                stream: required(evict.stream)?,
+                offsets: list(evict.offsets, number)?,
+            },
+            operation::Kind::SkipTo(offset) => Self::SkipTo(number(offset)?),
+            operation::Kind::RememberId(id) => {
+                Self::RememberId(required(id.key)?, optional(id.user)?)
+            }
+            operation::Kind::ForgetIds(through) => Self::ForgetIds(number(through)?),
+            operation::Kind::ForgetFloors(through) => Self::ForgetFloors(number(through)?),
+            operation::Kind::Put(put) => Self::Put {
+                stream: required(put.stream)?,
+                key: required(put.key)?,
+                state: required(put.state)?,
+                through: number(put.through)?,
+            },
+            operation::Kind::ForgetMarks(through) => Self::ForgetMarks(number(through)?),
+            operation::Kind::ForgetEpochs(through) => Self::ForgetEpochs(number(through)?),
+            operation::Kind::Age(age) => Self::Age {
+                by_ms: number(age.by_ms)?,
+                longest_ms: number(age.longest_ms)?,
+            },
+            operation::Kind::Barrier(_) => Self::Barrier,
+        };
+        match proto.feed {
+            Some(change) => read_feed_change(plain, *change),
+            None => Ok(plain),
+        }
+    }
+}
+
+impl Wire for StreamState {
+    type Proto = proto::StreamState;
+
+    fn into_proto(self) -> Self::Proto {
+        // `unchanged` is sent as the distances between its offsets, which are shorter varints.
+        let before = std::iter::once(&self.after).chain(&self.unchanged);
+        let pairs = self.unchanged.iter().zip(before);
+        proto::StreamState {
+            unchanged: pairs
+                .map(|(offset, before)| offset.saturating_sub(*before))
+                .collect(),
+            key: Some(self.key.into_proto()),
+            now_ms: self.now_ms,
+            read: self.read,
+            floor: self.floor,
+            whole_after: self.whole_after,
+            last: self.last,
+            has_dropped: self.has_dropped,
+            notice: self.notice,
+            entries: self.entries.into_proto(),
+            after: self.after,
+            through: self.through,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let unchanged = proto
+            .unchanged
+            .iter()
+            .scan(proto.after, |offset, distance| {
+                *offset = offset.saturating_add(*distance);
+                Some(*offset)
+            });
+        let stream = Self {
+            unchanged: unchanged.collect(),
+            key: required(proto.key)?,
+            now_ms: number(proto.now_ms)?,
+            read: number(proto.read)?,
+            floor: number(proto.floor)?,
+            whole_after: number(proto.whole_after)?,
+            last: number(proto.last)?,
+            has_dropped: proto.has_dropped,
+            notice: number(proto.notice)?,
+            entries: Vec::from_proto(proto.entries)?,
+            after: number(proto.after)?,
+            through: number(proto.through)?,
+        };
+        let first = stream.entries.first();
+        let is_after = first.is_none_or(|first| first.offset > stream.after);
+        ensure(
+            is_after && stream.after <= stream.through,
+            "range of entries",
+        )?;
+        let offsets = stream.entries.iter().map(|entry| entry.offset);
+        ensure(is_rising(offsets, stream.through), "order of entries")?;
+        let is_alone = |offset: &Offset| {
+            let entry = (stream.entries).binary_search_by_key(offset, |entry| entry.offset);
+            *offset > stream.after && entry.is_err()
+        };
+        ensure(
+            is_rising(stream.unchanged.iter().copied(), stream.through)
+                && stream.unchanged.iter().all(is_alone),
+            "order of unchanged entries",
+        )?;
+        let is_within = |entry: &Entry| !entry.is_touched_after(stream.last);
+        ensure(stream.entries.iter().all(is_within), "offset of a change")?;
+        Ok(stream)
+    }
+}
+
+impl Wire for ResumePoint {
+    type Proto = proto::ResumePoint;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::ResumePoint {
+            stream: Some(self.stream.into_proto()),
+            through: self.through,
+            end: self.end,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            stream: required(proto.stream)?,
+            through: number(proto.through)?,
+            end: number(proto.end)?,
+        })
+    }
+}
+
+impl Wire for Entry {
+    type Proto = proto::Entry;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Entry {
+            offset: self.offset,
+            at_ms: self.at_ms,
+            number: self.number,
+            version: self.version.into_proto(),
+            is_restored: self.is_restored(),
+            rewritten_at: self.rewritten_at(),
+            revision: self.revision().map(write_revision).map(Box::new),
+            message: Some(self.message.into_proto()),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let (offset, at_ms) = (number(proto.offset)?, number(proto.at_ms)?);
+        let (message, version) = (required(proto.message)?, Wire::from_proto(proto.version)?);
+        let mut entry = Self::new(offset, at_ms, message, version, proto.is_restored);
+        entry.number = number(proto.number)?;
+        if proto.rewritten_at > 0 {
+            entry.set_rewritten_at(number(proto.rewritten_at)?);
+        }
+        if let Some(revision) = proto.revision {
+            read_revision(*revision, &mut entry)?;
+        }
+        Ok(entry)
+    }
+}
+
+impl Wire for SnapshotMeta {
+    type Proto = proto::SnapshotMeta;
+
+    fn into_proto(self) -> Self::Proto {
+        let floor = |(StreamHash(stream), offset)| snapshot_meta::Floor { stream, offset };
+        let [webhook_events, archive_events, reader_events] = self.feed;
+        proto::SnapshotMeta {
+            webhook_events,
+            archive_events,
+            reader_events,
+            streams: self.streams.into_proto(),
+            floors: self.floors.into_iter().map(floor).collect(),
+            horizon: self.horizon,
+            clock: self.clock.into_proto(),
+            forgotten: Some(self.forgotten.into_proto()),
+            timeline: self.timeline.into_proto(),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let feed = [
+            proto.webhook_events,
+            proto.archive_events,
+            proto.reader_events,
+        ];
+        ensure(
+            feed.iter().all(|offsets| offsets.is_sorted()),
+            "order of events",
+        )?;
+        Ok(Self {
+            feed,
+            streams: Vec::from_proto(proto.streams)?,
+            floors: list(proto.floors, |floor| {
+                Ok((StreamHash(floor.stream), number(floor.offset)?))
+            })?,
+            horizon: number(proto.horizon)?,
+            clock: Wire::from_proto(proto.clock)?,
+            forgotten: required(proto.forgotten)?,
+            timeline: Wire::from_proto(proto.timeline)?,
+        })
+    }
+}
+
+impl Wire for Forgotten {
+    type Proto = snapshot_meta::Forgotten;
+
+    fn into_proto(self) -> Self::Proto {
+        snapshot_meta::Forgotten {
+            through: self.through,
+            offset: self.offset,
+            ids: self.ids,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            through: number(proto.through)?,
+            offset: number(proto.offset)?,
+            ids: number(proto.ids)?,
+        })
+    }
+}
+
+impl Wire for Timeline {
+    type Proto = Vec<snapshot_meta::Point>;
+
+    fn into_proto(self) -> Self::Proto {
+        let point = |AgePoint { age_ms, offset }| snapshot_meta::Point { age_ms, offset };
+        self.0.into_iter().map(point).collect()
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let points = list(proto, |point| {
+            let (age_ms, offset) = (number(point.age_ms)?, number(point.offset)?);
+            Ok(AgePoint { age_ms, offset })
+        })?;
+        let is_in_order =
+            points.is_sorted_by(|one, next| one.age_ms >= next.age_ms && one.offset < next.offset);
+        ensure(is_in_order, "order of the timeline")?;
+        Ok(Self(points))
+    }
+}
+
+impl Wire for Chunk {
+    type Proto = proto::Chunk;
+
+    fn into_proto(self) -> Self::Proto {
+        let accepted = |(key, offset): (MessageKey, _)| chunk::Accepted {
+            key: Some(key.into_proto()),
+            offset,
+        };
+        proto::Chunk {
+            streams: self.streams.into_proto(),
+            keyed: self.keyed.into_proto(),
+            feed: self.feed.into_proto(),
+            ids: self.ids.into_iter().map(accepted).collect(),
+            meta: self.meta.map(Wire::into_proto),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            streams: Vec::from_proto(proto.streams)?,
+            keyed: Vec::from_proto(proto.keyed)?,
+            feed: Vec::from_proto(proto.feed)?,
+            ids: list(proto.ids, |id| Ok((required(id.key)?, number(id.offset)?)))?,
+            meta: optional(proto.meta)?,
+        })
+    }
+}

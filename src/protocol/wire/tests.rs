@@ -1,0 +1,672 @@
+use std::fmt::Write as _;
+
+use bytes::{BufMut as _, Bytes};
+use foca::Codec as _;
+use proptest::prelude::*;
+use prost::Message as _;
+
+use super::examples::map::{map_records, partition_map};
+use super::examples::{
+    changes, delivery, envelope, extent, follow, inbox, message, meta, order, position, replicas,
+    replies, requests, saved_stream, stream, user,
+};
+use super::{GossipCodec, Replies, Requests, Wire, WireError, proto};
+use crate::base::error::Outcome;
+use crate::base::id::{Generation, NodeId, SessionId, StreamKey};
+use crate::chat::{
+    CopyChange, CopyExtent, Count, Entry, EpochId, JournalRecord, Message, MessageKey, Meta,
+    Operation, SendCondition, SnapshotMeta, StreamHash, StreamState, Version,
+};
+use crate::cluster::membership::{Exchange, Identity, Opinion, Record};
+use crate::cluster::ring::view::{Disk, DiskState, Member, MemberState, Unsteady};
+use crate::cluster::ring::{Digest, PartitionId, Partitions};
+use crate::protocol::api::backup::Block;
+use crate::protocol::client::presence::{ClientChanges, Profile};
+use crate::protocol::link::Contents;
+use crate::protocol::link::{
+    Answer, Append, ClientReport, Delivery, Envelope, PresenceState, Registration, Reply, Request,
+};
+use crate::replication::{Follow, ReplicaMessage};
+
+fn encoded(value: &(impl Wire<Proto: prost::Message> + Clone)) -> Bytes {
+    value.clone().encode_to_vec().into()
+}
+
+/// Decodes as tonic does: the `bytes` fields are slices of the received buffer.
+fn decode<T: Wire<Proto: prost::Message + Default>>(received: &Bytes) -> Result<T, WireError> {
+    T::from_proto(T::Proto::decode(received.clone())?)
+}
+
+/// Changes a value, then converts it to protobuf and back.
+fn changed<T: Wire>(mut value: T, change: fn(&mut T)) -> Result<T, WireError> {
+    change(&mut value);
+    T::from_proto(value.into_proto())
+}
+
+/// Changes the protobuf form of a value, as only another program could, and converts it back.
+fn forged<T: Wire>(value: T, change: impl FnOnce(&mut T::Proto)) -> Result<T, WireError> {
+    let mut proto = value.into_proto();
+    change(&mut proto);
+    T::from_proto(proto)
+}
+
+fn all_requests() -> Vec<Request> {
+    let named = requests().into_iter().map(|(_, request)| request);
+    named.chain(replicas()).collect()
+}
+
+#[test]
+fn requests_and_replies_survive_encoding() {
+    let requests: Vec<_> = (1..).zip(all_requests()).collect();
+    let sent = Requests::new(requests.clone()).encode_to_vec();
+    let received = Requests::decode(&sent).unwrap();
+    assert_eq!(received.items, requests);
+    assert!(received.refused.is_empty(), "{:?}", received.refused);
+
+    let replies: Vec<_> = replies().into_iter().map(|(_, reply)| reply).collect();
+    let sent = Replies::new(replies.clone()).encode_to_vec();
+    let received = Replies::decode(&sent).unwrap();
+    assert_eq!((received.items, received.refused), (replies, Vec::new()));
+}
+
+#[test]
+fn the_changes_of_a_journal_survive_encoding() {
+    assert_eq!(
+        JournalRecord::decode(&changes().encode_to_vec()),
+        Ok(changes())
+    );
+}
+
+#[test]
+fn the_partition_map_and_its_records_survive_encoding() {
+    assert_eq!(decode(&encoded(&partition_map())), Ok(partition_map()));
+    for record in map_records() {
+        assert_eq!(decode(&encoded(&record)), Ok(record));
+    }
+}
+
+#[test]
+fn a_partition_map_with_an_invalid_member_is_refused() {
+    let forgeries: [fn(&mut proto::map::PartitionMap); 5] = [
+        |map| map.members.push(map.members[0].clone()),
+        |map| map.members[0].node = "n 1".to_owned(),
+        |map| map.members[0].place = None,
+        |map| map.members[0].version = u64::MAX,
+        |map| map.stamp = None,
+    ];
+    for forgery in forgeries {
+        assert!(forged(partition_map(), forgery).is_err());
+    }
+}
+
+#[test]
+fn the_meta_of_a_message_survives_the_journal_and_a_backup() {
+    let meta = Meta {
+        session: Some(SessionId(7)),
+        session_info: "\"Zoë\"",
+        room_info: "[1]",
+        tags: r#"{"a":"b"}"#,
+        is_unsigned: true,
+        ..Meta::default()
+    };
+    let message = Message::joined("alice", "m1", meta, "1", 300, false);
+    assert_eq!(message.meta_and_body(), (meta, "1"));
+    let (mut journal, mut state) = (changes(), stream());
+    state.entries[0].message = message.clone();
+    let append = Operation::Append {
+        reactions: crate::chat::Reactions::default(),
+        stream: inbox("bob"),
+        key: MessageKey([1; 16]),
+        message: message.clone(),
+        version: Version(301),
+        age_ms: 0,
+        count: Count::default(),
+        is_restored: false,
+    };
+    for (_, change) in &mut journal.all {
+        match change {
+            CopyChange::Apply { operation, .. } => *operation = append.clone(),
+            CopyChange::Part { chunk, .. } => chunk.streams = vec![state.clone()],
+            _ => {}
+        }
+    }
+    assert_eq!(JournalRecord::decode(&encoded(&journal)), Ok(journal));
+    let mut saved = saved_stream();
+    saved.messages[0].message = message;
+    let block = Block(vec![saved]);
+    assert_eq!(decode(&encoded(&block)), Ok(block));
+}
+
+#[test]
+fn only_a_gap_is_a_change_without_clients() {
+    let gap = ClientChanges::gap(inbox("bob"));
+    assert_eq!(decode(&encoded(&gap)), Ok(gap.clone()));
+    assert!(forged(gap, |proto| proto.is_gap = false).is_err());
+}
+
+#[test]
+fn a_report_says_whether_infos_follow() {
+    let report = ClientReport {
+        session: SessionId(7),
+        standing: PresenceState::There,
+        profile: Some(Profile::default()),
+        infos_follow: true,
+    };
+    assert_eq!(decode(&encoded(&report)), Ok(report));
+}
+
+/// Shows a change of the encoding, which needs a new `PROTOCOL_VERSION`, or a new format on disk if the journal has it.
+#[test]
+fn the_encoding_of_all_messages_is_unchanged() {
+    let replication = replicas()
+        .into_iter()
+        .map(|request| ("replication", request));
+    let requests = requests().into_iter().chain(replication);
+    let requests = requests.map(|(name, request)| (name, encoded(&(300_u64, request))));
+    let replies = replies().into_iter();
+    let replies = replies.map(|(name, reply)| (name, encoded(&reply)));
+    let headers = headers()
+        .into_iter()
+        .map(|header| ("gossip", encoded(&header)));
+    let others = [
+        ("record", encoded(&record())),
+        ("disk", encoded(&disk())),
+        (
+            "opinion",
+            proto::MemberList::from(answer()).encode_to_vec().into(),
+        ),
+        ("journal", encoded(&changes())),
+        ("partition map", encoded(&partition_map())),
+    ];
+    let records = map_records().into_iter();
+    let records = records.map(|record| ("map record", encoded(&record)));
+    let lines = requests
+        .chain(replies)
+        .chain(headers)
+        .chain(others)
+        .chain(records)
+        .map(|(name, bytes)| {
+            let mut line = format!("{name}: ");
+            for byte in bytes {
+                write!(line, "{byte:02x}").unwrap();
+            }
+            line + "\n"
+        });
+    let found: String = lines.collect();
+    assert!(found == include_str!("golden.txt"), "found:\n{found}");
+}
+
+#[test]
+fn the_nodes_of_version_0_3_0_are_accepted_as_peers() {
+    assert_eq!(super::PROTOCOL_VERSION, 37);
+}
+
+#[test]
+fn unknown_fields_are_skipped_and_an_unknown_request_is_refused_alone() {
+    // Field 15 with one byte.
+    let unknown = [&encoded(&delivery())[..], b"\x7a\x01x"].concat();
+    assert_eq!(Delivery::decode(&unknown), Ok(delivery()));
+
+    // A batch with one request, which has the number 7 and an empty field 100.
+    let unknown = b"\x0a\x05\x08\x07\xa2\x06\x00";
+    let known = (8, Request::UnderReplicated(1, Digest(7)));
+    let requests = Requests::new(vec![known.clone()]).encode_to_vec();
+    let received = Requests::decode(&[&unknown[..], &requests].concat()).unwrap();
+    assert_eq!(received.items, [known]);
+    assert_eq!(received.refused, [(7, WireError::UnknownKind("request"))]);
+}
+
+#[test]
+fn a_malformed_or_too_long_batch_is_refused() {
+    let request = (7, Request::UnderReplicated(1, Digest(7)));
+    let batch = |count| Requests::new(vec![request.clone(); count]).encode_to_vec();
+    assert!(Requests::decode(&batch(1024)).is_ok());
+    assert!(Requests::decode(&batch(1025)).is_err());
+    assert!(Requests::decode(&batch(1)[..3]).is_err());
+    assert!(Requests::decode(&[&b"\x08\x00"[..], &batch(1)].concat()).is_err());
+}
+
+#[test]
+fn a_list_that_is_too_long_is_refused() {
+    let online = |count| Answer::Online(vec![false; count]);
+    assert!(changed(online(1 << 24), |_| {}).is_ok());
+    assert!(changed(online((1 << 24) + 1), |_| {}).is_err());
+}
+
+#[test]
+fn the_protobuf_form_of_a_message_shares_its_body() {
+    let message = message();
+    let body = message.clone().into_proto().body;
+    assert_eq!(body.as_ptr(), message.body().as_ptr());
+}
+
+/// Returns the message bodies in a request.
+fn bodies(request: &Request) -> Vec<&[u8]> {
+    match request {
+        Request::Append(append) => {
+            let messages = append.messages.iter();
+            messages.map(|message| message.body().as_bytes()).collect()
+        }
+        Request::Deliver(delivery) => {
+            let messages = delivery.messages.iter();
+            messages
+                .map(|(_, message)| message.body().as_bytes())
+                .collect()
+        }
+        Request::Replica(_, message) => match &**message {
+            ReplicaMessage::Append { operations, .. } => {
+                let messages = operations.iter().filter_map(|operation| match operation {
+                    Operation::Append { message, .. } => Some(message.body().as_bytes()),
+                    _ => None,
+                });
+                messages.collect()
+            }
+            ReplicaMessage::Snapshot(Some(chunk)) => {
+                let entries = chunk
+                    .content
+                    .streams
+                    .iter()
+                    .flat_map(|stream| &stream.entries);
+                entries
+                    .map(|entry| entry.message.body().as_bytes())
+                    .collect()
+            }
+            _ => Vec::new(),
+        },
+        _ => Vec::new(),
+    }
+}
+
+#[test]
+fn stored_bodies_do_not_keep_the_received_buffer() {
+    let lies_in = |body: &[u8], received: &Bytes| received.as_ptr_range().contains(&body.as_ptr());
+    let mut checked = 0;
+    for request in all_requests() {
+        let received = encoded(&(1, request));
+        let (_, request): (u64, Request) = decode(&received).unwrap();
+        for body in bodies(&request) {
+            assert!(!lies_in(body, &received), "{request:?}");
+            checked += 1;
+        }
+    }
+    assert_eq!(checked, 20);
+
+    let received = encoded(&envelope());
+    let envelope: Envelope = decode(&received).unwrap();
+    assert!(
+        matches!(&envelope.payload, Contents::Messages(messages) if !lies_in(messages.text().as_bytes(), &received)),
+        "transient messages do not keep it either"
+    );
+}
+
+#[test]
+fn a_replicated_message_is_little_larger_than_the_message_itself() {
+    let (from, id) = (
+        user("user-000000000001"),
+        "6f1e0c9a-5b1d-4a7e-9c3f-2d8b7a6e5f40",
+    );
+    let message = Message::new(&from, id, &"1".repeat(128), message().ts_ms, true);
+    let stream = inbox("user-000000000002");
+    let operation = Operation::Append {
+        reactions: crate::chat::Reactions::default(),
+        key: message.key(&stream),
+        stream,
+        message,
+        version: super::examples::VERSION,
+        age_ms: 0,
+        count: Count::default(),
+        is_restored: false,
+    };
+    let message = ReplicaMessage::Append {
+        attempt: 1000,
+        before: 1_000_000,
+        committed: 1_000_000,
+        operations: vec![operation],
+    };
+    let bytes = encoded(&(0, Request::Replica(PartitionId(1000), Box::new(message)))).len();
+    assert!(bytes < 280, "{bytes} bytes");
+}
+
+#[test]
+fn invalid_requests_are_refused() {
+    let with = |change: fn(&mut proto::TransientMessages)| {
+        forged(envelope(), |proto| match &mut proto.payload {
+            Some(proto::envelope::Payload::Messages(messages)) => change(messages),
+            other => panic!("{other:?}"),
+        })
+    };
+    assert!(with(|_| {}).is_ok());
+    assert!(with(|messages| messages.items.clear()).is_err());
+    assert!(with(|messages| messages.items = vec![messages.items[0].clone(); 1024]).is_ok());
+    assert!(with(|messages| messages.items = vec![messages.items[0].clone(); 1025]).is_err());
+    assert!(with(|messages| messages.items[1].body = Bytes::new()).is_err());
+    assert!(with(|messages| messages.sender.clear()).is_err());
+    assert!(with(|messages| messages.items[1].id = Bytes::new()).is_err());
+    assert!(with(|messages| messages.items[1].body = Bytes::from_static(b"\xff")).is_err());
+
+    assert!(forged(envelope(), |proto| proto.payload = None).is_err());
+    assert!(forged(envelope(), |proto| proto.hops = 256).is_err());
+    assert!(forged(envelope(), |proto| proto.to = None).is_err());
+
+    let append = Append {
+        to: inbox("bob"),
+        messages: vec![message()],
+        previous: None,
+        failed: Vec::new(),
+        condition: SendCondition::Always,
+        trace: None,
+    };
+    assert!(changed(append.clone(), |_| {}).is_ok());
+    assert!(changed(append.clone(), |append| append.messages.clear()).is_err());
+    assert!(forged(append, |proto| proto.traceparent = Some("00-1".into())).is_err());
+
+    let with = |change: fn(&mut Delivery)| changed(delivery(), change);
+    assert!(with(|_| {}).is_ok());
+    assert!(with(|delivery| delivery.messages.reverse()).is_err());
+    assert!(with(|delivery| delivery.messages[0].0 = 0).is_err());
+    assert!(with(|delivery| delivery.position = position(19)).is_err());
+
+    let with = |change: fn(&mut Registration)| changed(registration(), change);
+    assert!(with(|_| {}).is_ok());
+    assert!(with(|registration| registration.since_ms = 1 << 53).is_err());
+    assert!(with(|registration| registration.leaving_ms = u64::MAX).is_err());
+
+    let remove = |partition| {
+        let message = ReplicaMessage::Drop(order());
+        let request = Request::Replica(PartitionId(partition), Box::new(message));
+        changed(request, |_| {})
+    };
+    let count = Partitions::DEFAULT.count();
+    assert!(remove(count - 1).is_ok());
+    assert!(remove(count).is_err());
+}
+
+fn registration() -> Registration {
+    let requests = requests().into_iter();
+    let mut registrations = requests.filter_map(|(_, request)| match request {
+        Request::Register(registration) => Some(registration),
+        _ => None,
+    });
+    registrations.next().unwrap()
+}
+
+#[test]
+fn invalid_names_are_refused() {
+    let key = |name: &[u8]| {
+        let kind = Some(proto::stream_key::Kind::Inbox(Bytes::copy_from_slice(name)));
+        StreamKey::from_proto(proto::StreamKey { kind })
+    };
+    assert_eq!(key(b"bob"), Ok(inbox("bob")));
+    for wrong in [
+        &b""[..],
+        b"eve\n",
+        b"\xff",
+        "e\u{85}".as_bytes(),
+        &[b'a'; 257],
+    ] {
+        assert!(key(wrong).is_err(), "{wrong:?}");
+    }
+    let message = |from: &str, id: &str| {
+        let message = Message::joined(from, id, crate::chat::Meta::default(), "1", 7, true);
+        decode::<Message>(&encoded(&message))
+    };
+    assert!(message("alice", "m").is_ok() && message("alice", &"m".repeat(64)).is_ok());
+    assert!(message("alice", "").is_err() && message("alice", &"m".repeat(65)).is_err());
+    assert!(message("alice\n", "m").is_err());
+    let valid = self::message;
+    assert!(forged(valid(), |proto| proto.sender = Bytes::new()).is_err());
+    assert!(forged(valid(), |proto| proto.id = vec![b'm'; 70_000].into()).is_err());
+    assert!(forged(valid(), |proto| proto.body = Bytes::from_static(b"\xff")).is_err());
+}
+
+#[test]
+fn invalid_copies_are_refused() {
+    let with = |change: fn(&mut StreamState)| changed(stream(), change);
+    assert!(with(|_| {}).is_ok());
+    assert!(with(|state| state.read = 1 << 53).is_err());
+    assert!(
+        with(|state| state.last = 19).is_err(),
+        "`last` is below the last offset"
+    );
+    assert!(with(|state| state.entries.clear()).is_ok());
+    assert!(with(|state| state.after = 18).is_err());
+    assert!(with(|state| state.through = 19).is_err());
+    assert!(with(|state| (state.entries, state.after) = (Vec::new(), 23)).is_err());
+    assert!(
+        changed(crate::replication::SnapshotChunk::default(), |chunk| {
+            chunk.content.ids = vec![(message().key(&stream().key), 1 << 53)];
+        })
+        .is_err()
+    );
+    assert!(with(|state| state.entries.reverse()).is_err());
+    assert!(with(|state| state.unchanged = vec![19, 19]).is_err());
+    assert!(with(|state| state.unchanged = vec![20]).is_err());
+    assert!(with(|state| state.unchanged = vec![23]).is_err());
+    assert!(
+        with(
+            |state| state.entries[0] = Entry::new(0, 7, message(), super::examples::VERSION, false)
+        )
+        .is_err()
+    );
+
+    let with = |change: fn(&mut SnapshotMeta)| changed(meta(), change);
+    assert!(with(|_| {}).is_ok());
+    assert!(with(|meta| meta.horizon = 1 << 53).is_err());
+    assert!(with(|meta| meta.floors[0].0 = StreamHash(u64::MAX)).is_ok());
+
+    let with = |change: fn(&mut Follow)| changed(follow(), change);
+    assert!(with(|_| {}).is_ok());
+    assert!(with(|follow| follow.order.epoch.number += 1).is_err());
+    assert!(with(|follow| follow.history.0.clear()).is_err());
+    assert!(with(|follow| follow.history.0[0].first = 2).is_err());
+    assert!(with(|follow| follow.start = follow.history.end() + 1).is_err());
+    assert!(forged(follow(), |follow| follow.if_behind = 0).is_err());
+
+    let with = |change: fn(&mut CopyExtent)| changed(extent(), change);
+    assert!(with(|_| {}).is_ok());
+    assert!(with(|extent| extent.tail = 1 << 53).is_err());
+    assert!(with(|extent| extent.history.0[1].first = 9).is_err());
+    assert!(with(|extent| extent.history.0[1].last = 7).is_err());
+    assert!(with(|extent| extent.history.0.reverse()).is_err());
+    assert!(with(|extent| extent.history.0[0].id = EpochId::ZERO).is_err());
+}
+
+#[test]
+fn an_epoch_given_by_a_client_may_have_any_value() {
+    let epoch = EpochId {
+        generation: u32::MAX,
+        number: 0,
+        began_us: u64::MAX,
+    };
+    assert_eq!(decode(&encoded(&epoch)), Ok(epoch));
+}
+
+fn node(id: &str) -> Member {
+    Member {
+        id: NodeId::new(id).unwrap(),
+        generation: Generation(1_732_350_000_123),
+        revision: 7,
+        peer: "127.0.0.1:7101".into(),
+        url: "ws://127.0.0.1:7001".into(),
+        weight: 3,
+        zone: None,
+        replicas: 2,
+        draining: true,
+        leaving: false,
+        restarts: false,
+        unsteady: None,
+        disk: None,
+        state: MemberState::Alive,
+    }
+}
+
+fn disk() -> Disk {
+    let state = DiskState::Refusing;
+    Disk { state }
+}
+
+#[test]
+fn a_disk_survives_encoding() {
+    assert_eq!(decode(&encoded(&disk())), Ok(disk()));
+}
+
+fn record() -> Record {
+    Record::new(Identity::new(node("n1")), 9, foca::State::Suspect)
+}
+
+/// Returns the answer of an unsteady node in an exchange.
+fn answer() -> Exchange {
+    let (is_late, falls) = (true, 3);
+    let from = Member {
+        unsteady: Some(Unsteady::Flapping),
+        ..node("n1")
+    };
+    Exchange {
+        from: Record::alive(Identity::new(from)),
+        digest: 0,
+        members: Vec::new(),
+        opinion: Opinion { is_late, falls },
+    }
+}
+
+#[test]
+fn unsteadiness_and_opinions_survive_encoding() {
+    let read = Exchange::try_from(proto::MemberList::from(answer())).unwrap();
+    assert_eq!((read.from, read.opinion), (answer().from, answer().opinion));
+}
+
+/// Returns a header of every kind.
+fn headers() -> Vec<foca::Header<Identity>> {
+    use foca::Message as Kind;
+    let (probe_number, n3) = (200, Identity::new(node("n3")));
+    let (target, origin) = (n3.clone(), n3);
+    let kinds = [
+        Kind::Ping(probe_number),
+        Kind::Ack(probe_number),
+        Kind::PingReq {
+            target: target.clone(),
+            probe_number,
+        },
+        Kind::IndirectPing {
+            origin: origin.clone(),
+            probe_number,
+        },
+        Kind::IndirectAck {
+            target,
+            probe_number,
+        },
+        Kind::ForwardedAck {
+            origin,
+            probe_number,
+        },
+        Kind::Announce,
+        Kind::Feed,
+        Kind::Gossip,
+        Kind::Broadcast,
+        Kind::TurnUndead,
+    ];
+    let header = |message| foca::Header {
+        src: Identity::new(node("n1")),
+        src_incarnation: 65_535,
+        dst: Identity::new(node("n2")),
+        message,
+    };
+    kinds.map(header).into()
+}
+
+#[test]
+fn gossip_packets_survive_encoding() {
+    for header in headers() {
+        let mut packet = Vec::new();
+        GossipCodec.encode_header(&header, &mut packet).unwrap();
+        packet.extend_from_slice(b"rest");
+        let mut rest = packet.as_slice();
+        assert_eq!(GossipCodec.decode_header(&mut rest).unwrap(), header);
+        assert_eq!(rest, b"rest", "exactly one item is read");
+    }
+}
+
+#[test]
+fn a_member_that_does_not_fit_leaves_the_buffer_unchanged() {
+    let member = record();
+    let mut whole = Vec::new();
+    GossipCodec.encode_member(&member, &mut whole).unwrap();
+    for room in 0..whole.len() {
+        let mut buffer = Vec::new().limit(room);
+        assert!(GossipCodec.encode_member(&member, &mut buffer).is_err());
+        assert!(buffer.get_ref().is_empty());
+    }
+    let read = GossipCodec.decode_member(whole.as_slice()).unwrap();
+    assert_eq!(read, member);
+}
+
+#[test]
+fn invalid_members_are_refused() {
+    let with = |change: fn(&mut Member)| {
+        let mut member = node("n1");
+        change(&mut member);
+        changed(Identity::new(member), |_| {})
+    };
+    assert!(with(|_| {}).is_ok());
+    assert!(with(|member| member.weight = 0).is_err());
+    assert!(with(|member| member.weight = 65).is_err());
+    assert!(with(|member| member.replicas = 0).is_err());
+    assert!(with(|member| member.replicas = 6).is_err());
+    assert!(with(|member| member.generation = Generation(1 << 53)).is_err());
+    assert!(with(|member| member.url = "x".repeat(1025).into()).is_err());
+    assert!(with(|member| member.url = "ws://n1\r\nSet-Cookie: a=b".into()).is_err());
+    assert!(with(|member| member.peer = "n1:7101\u{1b}[2J".into()).is_err());
+    let in_zone =
+        with(|member| member.zone = crate::base::id::ZoneName::new("eu-1a").ok()).unwrap();
+    assert_eq!(in_zone.zone.as_ref().unwrap().as_str(), "eu-1a");
+    assert!(forged(in_zone, |proto| proto.zone = "eu\n1a".into()).is_err());
+    assert!(forged(record(), |proto| proto.liveness = 0).is_err());
+    assert!(forged(record(), |proto| proto.incarnation = 1 << 16).is_err());
+    assert!(GossipCodec.decode_header(&b"\xff\xff\xff\x7f"[..]).is_err());
+}
+
+proptest! {
+    #[test]
+    fn a_damaged_message_is_refused_or_decodes_to_a_valid_value(
+        which in any::<prop::sample::Index>(), at in any::<prop::sample::Index>(),
+        byte in any::<u8>(), cut in any::<bool>(),
+    ) {
+        let damage = |bytes: &Bytes| {
+            let mut bytes = bytes.to_vec();
+            let at = at.index(bytes.len());
+            bytes[at] = byte;
+            if cut {
+                bytes.truncate(at + 1);
+            }
+            Bytes::from(bytes)
+        };
+        // A decoded value must survive another encoding.
+        let request = (7, which.get(&all_requests()).clone());
+        if let Ok(request) = decode::<(u64, Request)>(&damage(&encoded(&request))) {
+            prop_assert_eq!(decode(&encoded(&request)), Ok(request));
+        }
+        if let Ok(reply) = decode::<Reply>(&damage(&encoded(&which.get(&replies()).1))) {
+            prop_assert_eq!(decode(&encoded(&reply)), Ok(reply));
+        }
+    }
+}
+
+#[test]
+fn an_empty_reply_is_refused() {
+    let reply = Reply {
+        cpu_us: 0,
+        seq: 7,
+        outcome: Outcome::Done,
+        answer: Answer::None,
+    };
+    let bytes = encoded(&reply);
+    assert_eq!(decode(&bytes), Ok(reply));
+    assert!(decode::<Reply>(&bytes.slice(..2)).is_err());
+}
+
+#[test]
+fn a_reply_with_an_unknown_kind_of_answer_is_refused() {
+    // The number 7, the outcome `Done`, and an empty field 100.
+    let unknown = Reply::decode(b"\x08\x07\x10\x01\xa2\x06\x00");
+    assert_eq!(unknown, Err(WireError::UnknownKind("answer")));
+}

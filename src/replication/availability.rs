@@ -1,0 +1,83 @@
+//! How many partitions are unavailable or being copied. One node computes this for operators, from
+//! its map and its view alone.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::placement::Placement;
+use super::step::HolderStatus;
+use crate::base::id::NodeId;
+use crate::cluster::map::{Entry, PartitionMap};
+use crate::cluster::ring::view::View;
+
+/// Numbers of partitions.
+#[derive(Debug, Default)]
+pub struct Availability {
+    pub total: usize,
+    /// Those without a live owner that is in sync.
+    pub unavailable: usize,
+    /// For each node, the number of unavailable partitions that wait for it or for its missing data
+    /// directory. A partition may wait for several nodes.
+    pub waiting_for: BTreeMap<NodeId, usize>,
+    /// For each live member, the number of available partitions of which the ring gives it a copy
+    /// that is not in sync yet.
+    pub copying: BTreeMap<NodeId, usize>,
+}
+
+impl Availability {
+    /// Counts the partitions. `placement` must be that of this view and this map.
+    pub fn new(view: &View, placement: &Placement, map: &PartitionMap) -> Self {
+        let mut counts = Self::default();
+        let members = &placement.holders;
+        for partition in view.partitions.all() {
+            let entry = map.entries.of(partition);
+            counts.total += 1;
+            if !is_served(entry, members) {
+                counts.unavailable += 1;
+                for node in awaited(entry, members, map) {
+                    *counts.waiting_for.entry(node.clone()).or_default() += 1;
+                }
+                continue;
+            }
+            let wanted = placement.preference(view, partition);
+            for process in wanted.iter().take(placement.replicas) {
+                let member = members.iter().find(|member| member.process == *process);
+                if let Some(member) = member.filter(|member| !entry.is_in_sync(member.holder)) {
+                    *counts.copying.entry(member.node.clone()).or_default() += 1;
+                }
+            }
+        }
+        counts
+    }
+}
+
+/// Returns true if a partition has a live owner that is in sync.
+fn is_served(entry: &Entry, members: &[HolderStatus]) -> bool {
+    entry.owner.is_some_and(|owner| {
+        let is_owner = |member: &HolderStatus| member.is_live && member.process == owner.process;
+        entry.is_in_sync(owner.holder) && members.iter().any(is_owner)
+    })
+}
+
+/// Returns the nodes for which an unavailable partition waits. There are none if it only waits for
+/// an election.
+fn awaited<'a>(
+    entry: &Entry,
+    members: &'a [HolderStatus],
+    map: &'a PartitionMap,
+) -> BTreeSet<&'a NodeId> {
+    if members
+        .iter()
+        .any(|member| member.is_live && entry.is_in_sync(member.holder))
+    {
+        return BTreeSet::new();
+    }
+    let absent = members
+        .iter()
+        .filter(|member| !member.is_live && entry.mentions(&member.node));
+    let missing = map
+        .missing
+        .iter()
+        .filter(|(_, member)| entry.refers_to(member.directory));
+    let absent = absent.map(|member| &member.node);
+    absent.chain(missing.map(|(node, _)| node)).collect()
+}

@@ -1,0 +1,147 @@
+//! A replica as its owner knows it: how far it is, and whether it still answers.
+
+use super::message::{Attempt, ReplicaMessage};
+use super::snapshot::OutgoingSnapshot;
+use super::step::{Members, Output, Step};
+use crate::chat::{KeptOperation, Millis, Offset, Process};
+use crate::cluster::map::Holder;
+
+/// A replica is replaced if it owes an answer for longer than this.
+const SILENT_MS: Millis = 1500;
+/// Maximum number of operations in one message to a replica.
+const APPEND_OPERATIONS_MAX: usize = 64;
+/// An operation of this size, in bytes, begins a new message.
+const OWN_APPEND_BYTES: usize = 4096;
+
+/// How a replica has responded to its owner's last `Follow`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Progress {
+    /// It has not answered yet.
+    Asked,
+    /// It has refused for now, or messages were lost. It gets nothing before the next `Follow`.
+    Broken,
+    /// Its copy cannot continue the owner's history, but the owner still awaits it. It has to be
+    /// taken out of the entry before it may be reset (rule 6).
+    Unfit,
+    /// It has applied the operations up to `offset`. `tail` is 0 if its copy is whole. Otherwise
+    /// the copy has all operations only from `tail` on.
+    Acked { offset: Offset, tail: Offset },
+}
+
+/// A node that the owner has told to follow.
+#[derive(Debug)]
+pub(super) struct Follower {
+    pub(super) holder: Holder,
+    pub(super) process: Process,
+    pub(super) attempt: Attempt,
+    pub(super) progress: Progress,
+    /// Time of the last `Follow`.
+    pub(super) ordered_ms: Millis,
+    /// Last time when the replica answered or owed no answer.
+    pub(super) heard_ms: Millis,
+    /// The number of the owner's last `Confirm` when it sent `Follow`. An acknowledgement of that
+    /// `Follow` proves that the replica still obeys this owner, and so counts as the answer.
+    pub(super) asked_before: u64,
+    /// The number of the last `Confirm` that the replica has answered.
+    pub(super) confirmed: u64,
+    /// The last commit of which the replica was told.
+    pub(super) told_committed: Offset,
+    /// The owner has reported that the replica is silent.
+    pub(super) is_reported: bool,
+    /// The transfer of old data to it.
+    pub(super) transfer: Option<Box<OutgoingSnapshot>>,
+}
+
+impl Follower {
+    /// Returns a follower that still has to get its `Follow`.
+    pub(super) fn new(now: Millis, holder: Holder, process: Process) -> Self {
+        Self {
+            holder,
+            process,
+            attempt: 0,
+            progress: Progress::Broken,
+            ordered_ms: 0,
+            heard_ms: now,
+            asked_before: 0,
+            confirmed: 0,
+            told_committed: 0,
+            is_reported: false,
+            transfer: None,
+        }
+    }
+
+    /// Returns the last operation that the replica has acknowledged under the present attempt.
+    pub(super) fn acked(&self) -> Option<Offset> {
+        match self.progress {
+            Progress::Acked { offset, .. } => Some(offset),
+            _ => None,
+        }
+    }
+
+    /// Returns the offset from which the replica has all operations: 0 if its copy is whole.
+    pub(super) fn tail(&self) -> Option<Offset> {
+        match self.progress {
+            Progress::Acked { tail, .. } => Some(tail),
+            _ => None,
+        }
+    }
+
+    /// Returns true if the replica has the operation at this offset, or gets it before any later
+    /// message.
+    pub(super) fn gets(&self, offset: Offset) -> bool {
+        self.tail().is_some_and(|tail| offset >= tail)
+    }
+
+    /// Returns true if the replica takes operations and questions.
+    pub(super) fn is_listening(&self) -> bool {
+        matches!(self.progress, Progress::Asked | Progress::Acked { .. })
+    }
+
+    /// Restarts the replica's timeout if it owes no answer: it has all operations up to `end`, and
+    /// has confirmed `question`. Otherwise an idle replica would count as silent as soon as the
+    /// next operation is sent.
+    pub(super) fn reset_timeout_if_idle(&mut self, now: Millis, end: Offset, question: u64) {
+        if self.acked() == Some(end) && self.confirmed == question {
+            self.heard_ms = now;
+        }
+    }
+
+    /// Returns true if another node should take the place of this one. Call
+    /// [`Self::reset_timeout_if_idle`] first.
+    pub(super) fn is_failing(&self, members: &Members<'_>) -> bool {
+        self.progress == Progress::Unfit
+            || members.is_silent(self.process, self.heard_ms, SILENT_MS)
+    }
+
+    /// Sends an operation. It is added to the last `Append` that this step has for the replica, if
+    /// there is space, so that a batch of operations travels in one message.
+    pub(super) fn send<T>(
+        &mut self,
+        step: &mut Step<'_, T>,
+        kept: &KeptOperation,
+        committed: Offset,
+    ) {
+        let KeptOperation { before, operation } = kept;
+        self.told_committed = committed;
+        if let Some(Output::Send { message, .. }) = (step.out.iter_mut())
+            .rfind(|output| matches!(output, Output::Send { to, .. } if *to == self.process))
+            && let ReplicaMessage::Append {
+                operations,
+                committed: told,
+                ..
+            } = message
+            && operations.len() < APPEND_OPERATIONS_MAX
+            && operation.size() < OWN_APPEND_BYTES
+        {
+            *told = committed;
+            return operations.push(operation.clone());
+        }
+        let message = ReplicaMessage::Append {
+            attempt: self.attempt,
+            before: *before,
+            committed,
+            operations: vec![operation.clone()],
+        };
+        step.send(self.process, message);
+    }
+}

@@ -1,0 +1,52 @@
+//! The part of a partition map that routing needs.
+
+use indexmap::IndexSet;
+
+use crate::chat::Process;
+use crate::cluster::map::{PartitionMap, Stamp};
+use crate::cluster::ring::PartitionId;
+
+/// The owner of each partition according to some committed map. It only decides where requests go,
+/// and gives no node a role in replication.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OwnerTable {
+    /// See [`Self::version_of`].
+    pub version: Stamp,
+    pub processes: Vec<Process>,
+    /// For each partition, an index into `processes`. It is out of range if there is no owner.
+    pub indexes: Vec<u32>,
+}
+
+impl OwnerTable {
+    /// Extracts the owners from a map.
+    pub fn new(map: &PartitionMap) -> Self {
+        let mut processes = IndexSet::new();
+        let indexes = map.entries.all.iter().map(|entry| {
+            let index = entry
+                .owner
+                .map(|owner| processes.insert_full(owner.process).0);
+            index
+                .and_then(|index| u32::try_from(index).ok())
+                .unwrap_or(u32::MAX)
+        });
+        Self {
+            version: Self::version_of(map),
+            indexes: indexes.collect(),
+            processes: processes.into_iter().collect(),
+        }
+    }
+
+    /// Returns the stamp of a map's last election. Maps with the same one have the same owners.
+    pub fn version_of(map: &PartitionMap) -> Stamp {
+        Stamp {
+            index: map.entries.last_election,
+            ..map.stamp
+        }
+    }
+
+    /// Returns the owner of a partition, which may be down.
+    pub fn owner(&self, partition: PartitionId) -> Option<Process> {
+        let index = *self.indexes.get(partition.get())?;
+        self.processes.get(index as usize).copied()
+    }
+}

@@ -1,0 +1,335 @@
+//! The work of an owner that is not in sync: it finds out what is left of the partition, by rules 9
+//! and 10 of `docs/concepts/replication.md`.
+//!
+//! The epoch of the rebuilding owner fences all copies that report to it. From the reports it
+//! decides on one of three actions:
+//!
+//! - It hands the partition over to a node with a better copy.
+//! - It completes its own copy with the operations of others, and proposes it as the only in-sync
+//!   copy.
+//! - It waits for more reports, or for absent nodes.
+
+use std::collections::BTreeMap;
+
+use super::message::{Attempt, ReplicaMessage, Report};
+use super::orders::Orders;
+use super::replica::Replica;
+use super::step::{HolderStatus, Members, Output, Step};
+use crate::chat::{CopyExtent, Millis, Offset, PartitionLog, Position, Process};
+use crate::cluster::map::{Entry, EntryChangeKind, Holder};
+
+/// Interval at which a member is asked again. A new connection triggers it at once.
+const REPEAT_MS: Millis = 1000;
+/// Time to wait for the report of a member that the entry does not mention.
+const PATIENCE_MS: Millis = 4000;
+
+/// The state of the `Query` to one member.
+#[derive(Debug)]
+struct QueryState {
+    /// The first attempt whose answer counts. Later ones only repeat the question.
+    attempt: Attempt,
+    since: Millis,
+    asked: Option<Millis>,
+    report: Option<Report>,
+}
+
+impl QueryState {
+    fn new(now: Millis, attempt: Attempt) -> Self {
+        Self {
+            attempt,
+            since: now,
+            asked: None,
+            report: None,
+        }
+    }
+}
+
+/// A copy that a member has reported.
+#[derive(Debug, Clone, Copy)]
+struct ReportedCopy<'a> {
+    at: &'a HolderStatus,
+    extent: &'a CopyExtent,
+    is_former: bool,
+}
+
+/// The decision that follows from the reports so far.
+#[derive(Debug)]
+enum Decision {
+    Wait,
+    /// This member has a better copy than this node.
+    HandOver(Holder),
+    /// This node goes on, from its present copy or from its former one.
+    GoOn {
+        from_former: bool,
+        is_loss: bool,
+    },
+}
+
+/// Whether this node's disk has the rebuilt copy, up to which position. That matters only under
+/// `--sync always`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum OnDisk {
+    No,
+    Awaited(Position),
+    Yes(Position),
+}
+
+/// The state of one attempt to rebuild a partition, for one epoch.
+#[derive(Debug)]
+pub(super) struct Rebuild {
+    queries: BTreeMap<Process, QueryState>,
+    on_disk: OnDisk,
+    /// The operations of others go to this node's former copy, which replaces the present one once
+    /// the loss is decided.
+    extends_former: bool,
+}
+
+impl Rebuild {
+    /// Begins without a report. [`Self::advance`] has to follow.
+    pub(super) fn new() -> Self {
+        Self {
+            queries: BTreeMap::new(),
+            on_disk: OnDisk::No,
+            extends_former: false,
+        }
+    }
+
+    /// Asks a member again soon, unless it has answered.
+    pub(super) fn connected(&mut self, node: Process) {
+        if let Some(query) = self.queries.get_mut(&node) {
+            query.asked = None;
+        }
+    }
+
+    /// Takes a member's answer.
+    pub(super) fn handle_report(&mut self, from: Process, report: Report) {
+        let query = self.queries.get_mut(&from);
+        if let Some(query) = query.filter(|query| report.attempt >= query.attempt) {
+            query.report = Some(report);
+        }
+    }
+
+    /// See [`super::Partition::written`].
+    pub(super) fn written(&mut self, through: Position) {
+        if self.on_disk == OnDisk::Awaited(through) {
+            self.on_disk = OnDisk::Yes(through);
+        }
+    }
+
+    /// Does what has become possible. Returns what this node proposes, once it knows.
+    pub(super) fn advance<T>(
+        &mut self,
+        step: &mut Step<'_, T>,
+        entry: &Entry,
+        orders: &mut Orders,
+        replica: &mut Replica,
+    ) -> Option<EntryChangeKind> {
+        self.ask(step, entry, orders, replica);
+        let own = replica.report(0, Offset::MAX);
+        let (from_former, is_loss) = match self.decide(step, entry, &own) {
+            Decision::Wait => return None,
+            Decision::HandOver(to) => return Some(EntryChangeKind::HandOver(to)),
+            Decision::GoOn {
+                from_former,
+                is_loss,
+            } => (from_former, is_loss),
+        };
+        // Without a loss only a stand-in's operations may be taken. Those of another copy could
+        // contradict them.
+        let is_source = |holder| is_loss || entry.names(holder);
+        if let Some(former) = replica.former.as_mut().filter(|_| from_former) {
+            // The present copy will be replaced by the former one, so the former one takes its
+            // operations first.
+            let is_taken = step.me.is_some_and(is_source) && is_continued(former, &own);
+            if let Some(copy) = replica.copy.as_ref().filter(|_| is_taken) {
+                let kept: Vec<_> = copy.kept_after(former.end()).cloned().collect();
+                former.continue_with(step.now, copy.history(), &kept);
+            }
+            // After a loss the copies are swapped only when the map has recorded it. Until then the
+            // present copy may be a named stand-in. A former copy in its place would pass for that
+            // stand-in by rule 9, and the loss would not be marked.
+            if !is_loss {
+                replica.copy = replica.former.take();
+            }
+        }
+        self.extends_former = from_former && is_loss;
+        let sources = step.others().filter(|member| is_source(member.holder));
+        let sources: Vec<Process> = sources.map(|member| member.process).collect();
+        if let Some(copy) = self.chosen(replica)
+            && !self.take_operations(step.now, copy, &sources)
+        {
+            self.ask(step, entry, orders, replica);
+            return None;
+        }
+        let end = Position {
+            epoch: entry.epoch,
+            offset: self.chosen(replica).map_or(0, |copy| copy.end()),
+        };
+        // Propose the copy only when it is on disk. After a crash this node would return as the
+        // same holder, and the map would have it as the only in-sync copy.
+        let is_strict = replica
+            .journal
+            .as_ref()
+            .is_some_and(|(journal, _)| journal.is_strict);
+        if is_strict && end.offset > 0 && self.on_disk != OnDisk::Yes(end) {
+            if std::mem::replace(&mut self.on_disk, OnDisk::Awaited(end)) != OnDisk::Awaited(end) {
+                step.out.push(Output::AwaitDisk(end));
+            }
+            return None;
+        }
+        Some(EntryChangeKind::Rebuilt { is_loss })
+    }
+
+    /// Returns the copy from which this node would go on.
+    fn chosen<'a>(&self, replica: &'a mut Replica) -> Option<&'a mut PartitionLog> {
+        if self.extends_former {
+            replica.former.as_deref_mut()
+        } else {
+            replica.copy.as_deref_mut()
+        }
+    }
+
+    /// Asks the live members that may have a copy and have not answered.
+    fn ask<T>(
+        &mut self,
+        step: &mut Step<'_, T>,
+        entry: &Entry,
+        orders: &mut Orders,
+        replica: &mut Replica,
+    ) {
+        let (now, after) = (step.now, self.chosen(replica).map_or(0, |copy| copy.end()));
+        self.queries.retain(|node, _| step.is_live(*node));
+        for member in step.others().filter(|member| may_have_copy(entry, member)) {
+            let query = self
+                .queries
+                .entry(member.process)
+                .or_insert(QueryState::new(now, orders.upcoming()));
+            if query.report.is_none() && query.asked.is_none_or(|asked| now >= asked + REPEAT_MS) {
+                query.asked = Some(now);
+                let order = orders.next(step, entry.epoch);
+                step.send(member.process, ReplicaMessage::Query { order, after });
+            }
+        }
+    }
+
+    /// Applies the operations of the source that continues `copy` furthest. Returns false if that
+    /// source has more operations than its report had space for, and has to be asked again.
+    fn take_operations(
+        &mut self,
+        now: Millis,
+        copy: &mut PartitionLog,
+        sources: &[Process],
+    ) -> bool {
+        let continuing = sources.iter().filter_map(|node| {
+            let report = self.queries.get(node)?.report.as_ref()?;
+            let history = &report.copy.as_ref()?.history;
+            is_continued(copy, report).then_some((*node, report, history))
+        });
+        let best = continuing.max_by_key(|(.., history)| history.position(history.end()));
+        let Some((node, report, history)) = best else {
+            return true;
+        };
+        copy.continue_with(now, history, &report.operations);
+        let has_all = copy.end() == history.end();
+        if !has_all {
+            self.queries
+                .insert(node, QueryState::new(now, report.attempt + 1));
+        }
+        has_all
+    }
+
+    /// Decides from the reports so far. `own` describes the copies of this node.
+    fn decide(&self, members: &Members<'_>, entry: &Entry, own: &Report) -> Decision {
+        let report_of = |member: &HolderStatus| match self.queries.get(&member.process) {
+            _ if Some(member.holder) == members.me => Some(own),
+            query => query?.report.as_ref(),
+        };
+        let reports = members
+            .holders
+            .iter()
+            .filter_map(|member| Some((member, report_of(member)?)));
+        let found = reports.clone().flat_map(|(at, report)| {
+            let both = [(&report.copy, false), (&report.former, true)].into_iter();
+            both.filter_map(move |(extent, is_former)| {
+                let extent = extent.as_ref()?;
+                Some(ReportedCopy {
+                    at,
+                    extent,
+                    is_former,
+                })
+            })
+        });
+        let is_own = |found: &ReportedCopy<'_>| Some(found.at.holder) == members.me;
+        let decision = |best: Option<ReportedCopy<'_>>, is_loss| match best {
+            Some(found) if !is_own(&found) => Decision::HandOver(found.at.holder),
+            _ => Decision::GoOn {
+                from_former: best.is_some_and(|found| found.is_former),
+                is_loss,
+            },
+        };
+
+        // Rule 9: a whole copy and the operations of a stand-in are the whole partition.
+        let stand_ins = reports.filter(|(member, _)| entry.names(member.holder));
+        let is_enough = |found: &ReportedCopy<'_>| {
+            // A node that goes on from its former copy gives up its present one. If that is a
+            // stand-in, the former copy must reach up to this very stand-in, so that none of its
+            // operations is lost.
+            let is_witness = |member: &HolderStatus| {
+                !entry.names(found.at.holder) || member.holder == found.at.holder
+            };
+            let mut stand_ins = stand_ins.clone().filter(|(member, _)| is_witness(member));
+            !found.extent.has_gap() && stand_ins.any(|(_, report)| reaches(found.extent, report))
+        };
+        let whole = found.clone().filter(is_enough);
+        if let Some(best) = whole.max_by_key(|found| (is_own(found), !found.is_former)) {
+            return decision(Some(best), false);
+        }
+
+        // Rule 10: the partition goes on with a loss, but only when no better copy can appear any
+        // more.
+        let is_awaited = |member: &HolderStatus| match self.queries.get(&member.process) {
+            _ if report_of(member).is_some() => false,
+            _ if entry.mentions(&member.node) => true,
+            Some(query) => !members.is_silent(member.process, query.since, PATIENCE_MS),
+            None => false,
+        };
+        let may_return =
+            |member: &HolderStatus| entry.is_in_sync(member.holder) || is_awaited(member);
+        let best = found.max_by_key(|found| (found.extent.rank(), is_own(found), !found.is_former));
+        let is_loss = entry.has_past || best.is_some();
+        let awaits_directory = members
+            .missing
+            .iter()
+            .any(|missing| entry.refers_to(*missing));
+        if awaits_directory
+            || members.holders.iter().any(may_return)
+            || (is_loss && members.awaits_leases)
+        {
+            return Decision::Wait;
+        }
+        decision(best, is_loss)
+    }
+}
+
+/// Returns false for a member that is known to have no copy of a partition. This lets a new cluster
+/// begin without any queries.
+fn may_have_copy(entry: &Entry, member: &HolderStatus) -> bool {
+    entry.has_past || member.had_copies
+}
+
+/// Returns true if a copy has all operations of the reported one, or can take them from it.
+fn reaches(extent: &CopyExtent, report: &Report) -> bool {
+    let Some(other) = &report.copy else {
+        return false;
+    };
+    let can_take =
+        extent.history.is_prefix_of(&other.history) && report.kept_from <= extent.history.end();
+    can_take || other.history.is_prefix_of(&extent.history)
+}
+
+/// Returns true if the operations that the reported copy keeps continue this one.
+fn is_continued(copy: &PartitionLog, report: &Report) -> bool {
+    let other = report.copy.as_ref();
+    report.kept_from <= copy.end()
+        && other.is_some_and(|other| copy.history().is_prefix_of(&other.history))
+}

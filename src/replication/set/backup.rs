@@ -1,0 +1,104 @@
+//! Saves and restores the streams of a partition.
+
+use super::{Effect, PartitionSet, refusal, writable};
+use crate::base::config::millis;
+use crate::base::error::Outcome;
+use crate::base::id::StreamKey;
+use crate::chat::{Cursor, Key, Part, PartitionLog, SavedStream, SentMark, Skipped};
+use crate::cluster::ring::PartitionId;
+use crate::replication::context::Context;
+
+impl<T> PartitionSet<T> {
+    /// Returns the part of a backup at a cursor.
+    ///
+    /// # Errors
+    /// [`Outcome::NotOwner`] and [`Outcome::Busy`] if this node does not serve the partition now,
+    /// or has to wait for a commit. [`Outcome::Unreachable`] if the partition waits for absent
+    /// nodes.
+    pub fn save(&mut self, ctx: &Context<'_>, cursor: &Cursor) -> Result<Part, Outcome> {
+        let partition = cursor.partition;
+        let machine = &self.all[self.index_of(partition)];
+        let served = machine.served().filter(|_| ctx.has_majority);
+        let (copy, committed) = served.ok_or_else(|| refusal(ctx, partition))?;
+        self.listings.read(ctx, copy, committed, cursor)
+    }
+
+    /// Like [`Self::save`], for a partition without an owner: returns a part of this node's best
+    /// copy, which may lack data.
+    pub fn save_unserved(&mut self, ctx: &Context<'_>, cursor: &Cursor) -> Result<Part, Outcome> {
+        match self.all[self.index_of(cursor.partition)].copy() {
+            Some(copy) => Ok(Part {
+                may_lack: true,
+                ..self.listings.read(ctx, copy, copy.end(), cursor)?
+            }),
+            None => Ok(Part {
+                streams: Vec::new(),
+                next: None,
+                may_lack: true,
+            }),
+        }
+    }
+
+    /// Restores parts of streams, which belong to this partition. `waiter` gets the numbers of
+    /// messages that are left out. The sender that it returns is answered once enough disks have
+    /// the rest. After any other outcome than [`Outcome::Done`] some streams may be restored, and a
+    /// repeat does no harm.
+    pub fn restore(
+        &mut self,
+        ctx: &Context<'_>,
+        partition: PartitionId,
+        streams: Vec<SavedStream>,
+        waiter: impl FnOnce(Skipped) -> T,
+    ) {
+        let has_sent =
+            |saved: &&SavedStream| saved.keyed.iter().any(|entry| entry.key == Key::Sent);
+        let senders = streams.iter().filter(has_sent);
+        let senders: Vec<StreamKey> = senders.map(|saved| saved.stream.clone()).collect();
+        self.change(ctx, partition, |machine, step| {
+            step.feed = step.feed.for_restore();
+            let mut skipped = Skipped::default();
+            let restored = streams.into_iter().try_fold(0, |_, saved| {
+                let (copy, _) = writable(ctx, partition, machine)?;
+                if ctx.partition(&saved.stream) != partition {
+                    return Err(Outcome::Unreachable);
+                }
+                let is_conversation = saved.has_tally() || copy.is_conversation(&saved.stream);
+                let age_max_ms = ctx.limits_as(&saved.stream, is_conversation).age_max_ms;
+                let (operations, more) =
+                    copy.restore_operations(saved, ctx.unix_ms(), age_max_ms, ctx.sent)?;
+                skipped += more;
+                machine.append_all(step, &operations);
+                // A repeat adds nothing, but has to wait for the copies of the first attempt.
+                Ok(machine.copy().map_or(0, PartitionLog::end))
+            });
+            match restored {
+                Ok(0) => machine.wait(step, waiter(skipped), vec![(0, Outcome::Done)]),
+                Ok(end) => machine.wait_for_disks(step, waiter(skipped), end),
+                Err(outcome) => machine.wait(step, waiter(skipped), vec![(0, outcome)]),
+            }
+        });
+        // Add the restored marks about senders to the node's index. Only the inboxes of this part
+        // are read, because a search of all keyed entries for each part would take quadratic time.
+        let (copy, left_ms) = (
+            self.of(partition).copy(),
+            ctx.config.sent_marks_ms(ctx.rules),
+        );
+        let marks = senders.into_iter().filter_map(|inbox| {
+            let version = copy?.keyed(&inbox, &Key::Sent)?.version;
+            match inbox {
+                StreamKey::Inbox(sender) => Some(SentMark {
+                    sender,
+                    version,
+                    left_ms,
+                }),
+                StreamKey::Room(_) => None,
+            }
+        });
+        let new: Vec<_> = marks
+            .filter(|mark| ctx.sent.add(millis(ctx.now), mark))
+            .collect();
+        if !new.is_empty() {
+            self.effects.push_back(Effect::SentMarks(new));
+        }
+    }
+}

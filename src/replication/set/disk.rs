@@ -1,0 +1,129 @@
+//! Actions that wait for the node's disk: acknowledgements, commits and flushes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::{DiskWait, Effect, PartitionSet};
+use crate::chat::{Journal, PartitionLog, Process};
+use crate::cluster::ring::PartitionId;
+use crate::replication::context::Context;
+use crate::replication::message::ReplicaMessage;
+
+impl<T> PartitionSet<T> {
+    /// Handles [`crate::replication::Output::Acknowledge`].
+    pub(super) fn acknowledge(
+        &mut self,
+        partition: PartitionId,
+        to: Process,
+        ack: ReplicaMessage,
+        is_just_filled: bool,
+    ) {
+        // Wait for the disk if the journal demands it. Also wait if the copy has just become whole:
+        // the owner may then drop other copies, so this one must survive a crash.
+        let needs_disk = self.journal.as_ref().is_some_and(|journal| {
+            journal.count() > journal.written() && (is_just_filled || journal.delays_acks())
+        });
+        // No acknowledgement overtakes another one of its partition.
+        let is_before = |(_, id, step): &(_, _, DiskWait)| {
+            *id == partition && matches!(step, DiskWait::Ack(..))
+        };
+        if !needs_disk && !self.unwritten.iter().rev().any(is_before) {
+            return self.effects.push_back(Effect::Send(to, partition, ack));
+        }
+        if self.journal.iter().any(|journal| journal.refuses()) {
+            // With a failed disk the node acknowledges nothing. But it keeps the acknowledgement of
+            // a copy that has just become whole, because that is given only once. It replaces the
+            // earlier ones that wait.
+            if !is_just_filled {
+                return;
+            }
+            (self.unwritten)
+                .retain(|(_, id, step)| *id != partition || matches!(step, DiskWait::Own(_)));
+        }
+        if needs_disk {
+            self.await_disk(partition, DiskWait::Ack(to, ack));
+        } else {
+            // This acknowledgement only keeps its order. If it waited for a write of its own, it
+            // would hold back the next one in turn, and so on for as long as operations come.
+            self.unwritten
+                .push_back((0, partition, DiskWait::Ack(to, ack)));
+        }
+    }
+
+    /// Lets an action wait until all changes so far are on disk.
+    pub(super) fn await_disk(&mut self, partition: PartitionId, step: DiskWait) {
+        if let Some(journal) = &self.journal {
+            journal.hurry();
+            self.unwritten.push_back((journal.count(), partition, step));
+        }
+    }
+
+    /// Continues with what has waited for the disk.
+    pub fn changes_written(&mut self, ctx: &Context<'_>) {
+        let written = self.journal.as_ref().map_or(0, |journal| journal.written());
+        let done = self.unwritten.iter();
+        let done = done.take_while(|(count, ..)| *count <= written).count();
+        let mut owned = BTreeMap::new();
+        for (_, partition, waiting) in self.unwritten.drain(..done).collect::<Vec<_>>() {
+            match waiting {
+                DiskWait::Ack(to, ack) => self.effects.push_back(Effect::Send(to, partition, ack)),
+                DiskWait::Own(position) => _ = owned.insert(partition, position),
+                DiskWait::Flushed(..)
+                    if self.journal.iter().any(|journal| journal.has_failed()) => {}
+                DiskWait::Flushed(to, message) => self.confirm_flush(ctx, partition, to, message),
+            }
+        }
+        for (partition, through) in owned {
+            self.change(ctx, partition, |machine, step| {
+                machine.written(step, through);
+            });
+        }
+    }
+
+    /// Handles [`crate::replication::Output::Flush`].
+    pub(super) fn flush(
+        &mut self,
+        ctx: &Context<'_>,
+        partition: PartitionId,
+        to: Option<Process>,
+        answer: ReplicaMessage,
+    ) {
+        match &self.journal {
+            Some(journal) if journal.has_failed() => {}
+            Some(journal) if journal.count() > journal.written() => {
+                self.await_disk(partition, DiskWait::Flushed(to, answer));
+            }
+            _ => self.confirm_flush(ctx, partition, to, answer),
+        }
+    }
+
+    fn confirm_flush(
+        &mut self,
+        ctx: &Context<'_>,
+        partition: PartitionId,
+        to: Option<Process>,
+        message: ReplicaMessage,
+    ) {
+        let me = self.me;
+        match to {
+            Some(to) => self.effects.push_back(Effect::Send(to, partition, message)),
+            None => self.change(ctx, partition, |machine, step| {
+                machine.receive(step, me, message);
+            }),
+        }
+    }
+
+    /// Keeps all copies on disk from now on. Takes this shard's part of `copies`; see
+    /// [`crate::replication::Partition::attach_journal`].
+    pub fn attach_journal(
+        &mut self,
+        journal: &Arc<Journal>,
+        copies: &mut BTreeMap<PartitionId, Vec<PartitionLog>>,
+    ) {
+        for (id, partition) in self.ids().zip(&mut self.all) {
+            let copies = copies.remove(&id).unwrap_or_default();
+            partition.attach_journal(journal, copies);
+        }
+        self.journal = Some(Arc::clone(journal));
+    }
+}

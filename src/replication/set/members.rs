@@ -1,0 +1,448 @@
+//! Changes the members of rooms, their read positions, and the indexes of users.
+//!
+//! Unless it says otherwise, each function fails with [`Outcome::NotOwner`] or [`Outcome::Busy`] if
+//! this node does not serve the partition now, and one that writes fails with
+//! [`Outcome::Unreachable`] if too few replicas follow. A function that fails has changed nothing.
+
+use std::collections::BTreeSet;
+
+use super::removal::{finish_removal, is_repeat};
+use super::{PartitionSet, refusal, writable};
+use crate::base::error::Outcome;
+use crate::base::id::{RoomName, StreamKey, UserId};
+use crate::chat::{
+    Data, Grant, IndexChange, Key, MessageKey, Offset, PartitionLog, Position, Served, Value,
+    Version, size_of_member,
+};
+use crate::cluster::ring::PartitionId;
+use crate::replication::context::Context;
+use crate::replication::conversation::Conversation;
+use crate::replication::machine::Partition;
+
+/// A backend's change of the members of one room. A user is in at most one of the lists.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MemberUpdate {
+    pub add: Vec<UserId>,
+    /// What those in `add` get.
+    pub grant: Grant,
+    pub remove: Vec<UserId>,
+    /// All changes get a higher version than this one.
+    pub above: Version,
+    /// A member with a higher version than this one is not removed. Its membership becomes pending
+    /// instead, so that it is written to the user's index again.
+    pub only_up_to: Option<Version>,
+}
+
+/// Why a read position has not moved.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReadError {
+    /// The user is no member of the room.
+    NotMember,
+    /// The position is in no history that the owner knows, or it is ahead of it.
+    UnknownPosition,
+    /// The owner cannot write now; see the module's documentation.
+    Refused(Outcome),
+}
+
+/// The index of a user's rooms at the user's owner. It is a hint, so it includes what is not
+/// committed yet.
+#[derive(Debug, Clone, Copy)]
+pub struct UserIndex<'a> {
+    user: &'a UserId,
+    copy: &'a PartitionLog,
+}
+
+impl<'a> UserIndex<'a> {
+    /// Returns the rooms by name, each with the version of the membership.
+    pub fn rooms(&self) -> impl Iterator<Item = (&'a RoomName, Version)> + use<'a> {
+        self.copy.rooms_of(self.user)
+    }
+
+    /// Returns the number of rooms.
+    pub fn count(&self) -> usize {
+        self.copy.count_live(&self.user.into())
+    }
+
+    /// Returns true if the index has this room.
+    pub fn has(&self, room: &RoomName) -> bool {
+        let inbox = StreamKey::from(self.user);
+        let state = self.copy.keyed(&inbox, &Key::Room(room.clone()));
+        state.is_some_and(|state| {
+            !state.value.is_mark() && Some(state.version) > self.copy.erased(&inbox)
+        })
+    }
+
+    /// Returns the highest version that the index has for a room, or in its mark "all rooms".
+    pub fn version(&self, room: &RoomName) -> Version {
+        let inbox = StreamKey::from(self.user);
+        let state = self.copy.keyed(&inbox, &Key::Room(room.clone()));
+        (state
+            .map(|state| state.version)
+            .max(self.copy.erased(&inbox)))
+        .unwrap_or_default()
+    }
+
+    /// Returns the memberships that still have to be removed because the mark "all rooms" covers
+    /// them; see [`PartitionSet::covered_rooms`].
+    pub fn covered(&self) -> impl Iterator<Item = IndexChange> + use<'a> {
+        let user = self.user;
+        (self.copy.covered(Offset::MAX)).filter(move |change| change.user == *user)
+    }
+
+    /// Returns true if the node has memory for this room in the index.
+    pub fn has_space_for(&self, room: &RoomName) -> bool {
+        self.copy.check_fits(size_of_member(room.as_str())).is_ok()
+    }
+}
+
+/// Returns the copy of a partition that [`writable`] has accepted in this step.
+fn owner_copy<T>(machine: &Partition<T>) -> &PartitionLog {
+    machine.copy().expect("an owner has a copy")
+}
+
+/// Checks the limit of members and the budget for an update as a whole.
+fn admit(
+    copy: &PartitionLog,
+    room: &StreamKey,
+    update: &MemberUpdate,
+    members_max: usize,
+) -> Result<(), Outcome> {
+    let is_member = |user: &&UserId| copy.member(room, user).is_some();
+    let new: BTreeSet<_> = update.add.iter().filter(|user| !is_member(user)).collect();
+    let gone: BTreeSet<_> = update.remove.iter().filter(is_member).collect();
+    if new.len() > gone.len() && copy.count_live(room) + new.len() - gone.len() > members_max {
+        return Err(Outcome::TooMany);
+    }
+    let all = update.add.iter().chain(&update.remove);
+    let unknown = all.filter(|user| copy.keyed(room, &Key::Member((*user).clone())).is_none());
+    let data = update.add.len() * update.grant.data.as_ref().map_or(0, Data::size);
+    match unknown
+        .map(|user| size_of_member(user.as_str()))
+        .sum::<usize>()
+        + data
+    {
+        0 => Ok(()),
+        bytes => copy.check_fits(bytes),
+    }
+}
+
+impl<T> PartitionSet<T> {
+    /// Returns the committed state of a room's members.
+    pub fn conversation(
+        &self,
+        ctx: &Context<'_>,
+        room: &RoomName,
+    ) -> Result<Conversation<'_>, Outcome> {
+        let partition = ctx.view.partition(room.as_str());
+        let conversation = self.live_conversation(ctx, room);
+        conversation.ok_or_else(|| refusal(ctx, partition))
+    }
+
+    /// Like [`Self::conversation`], for deliveries. It exists whenever [`Self::served`] does.
+    pub fn live_conversation(
+        &self,
+        ctx: &Context<'_>,
+        room: &RoomName,
+    ) -> Option<Conversation<'_>> {
+        let machine = self.of(ctx.view.partition(room.as_str()));
+        let ((copy, committed), log) = machine.served().zip(machine.member_log())?;
+        Some(Conversation {
+            room: StreamKey::Room(room.clone()),
+            copy,
+            log,
+            committed,
+        })
+    }
+
+    /// Like [`Self::live_conversation`], for any stream that is `served`. It is `None` unless that
+    /// has or had members.
+    pub fn members_of(
+        &self,
+        ctx: &Context<'_>,
+        served: &Served<'_>,
+        key: &StreamKey,
+    ) -> Option<Conversation<'_>> {
+        match key {
+            StreamKey::Room(room) if served.copy.members_changed(key) > 0 => {
+                self.live_conversation(ctx, room)
+            }
+            _ => None,
+        }
+    }
+
+    /// Adds and removes members. `waiter` gets the changes, which are pending now. The sender that
+    /// it returns gets one outcome: when they are committed, and if there is a removal, when enough
+    /// disks have them.
+    ///
+    /// # Errors
+    /// Also [`Outcome::TooMany`] if the room would have too many members, and
+    /// [`Outcome::NodeFull`].
+    pub fn change_members(
+        &mut self,
+        ctx: &Context<'_>,
+        room: &RoomName,
+        update: &MemberUpdate,
+        waiter: impl FnOnce(Vec<IndexChange>) -> T,
+    ) -> Result<(), Outcome> {
+        let stream = StreamKey::Room(room.clone());
+        let partition = ctx.partition(&stream);
+        self.change(ctx, partition, |machine, step| {
+            let (copy, _) = writable(ctx, partition, machine)?;
+            admit(copy, &stream, update, ctx.config.room_members_max)?;
+            let version = copy.next_version(step.clock.max(update.above.next()));
+            let removal = |user| match copy.member(&stream, user) {
+                Some(later) if update.only_up_to.is_some_and(|bound| later.version > bound) => {
+                    copy.add_member_operation(&stream, user, &Grant::default(), later.version)
+                }
+                // A removal with a bound gets that version instead of a new one, so that a later
+                // addition which is still on its way wins over it.
+                _ => {
+                    let known = copy.index_change(room, user).map(|change| change.version);
+                    let bound = update
+                        .only_up_to
+                        .map(|bound| bound.max(known.unwrap_or(bound)));
+                    PartitionLog::remove_member_operation(&stream, user, bound.unwrap_or(version))
+                }
+            };
+            let mut operations: Vec<_> = update.remove.iter().map(removal).collect();
+            if !update.add.is_empty() {
+                operations.extend(copy.start_tally_operation(&stream, version));
+            }
+            machine.append_all(step, &operations);
+            let addition = |user| {
+                owner_copy(machine).add_member_operation(&stream, user, &update.grant, version)
+            };
+            let operations: Vec<_> = update.add.iter().map(addition).collect();
+            machine.append_all(step, &operations);
+            let (copy, users) = (owner_copy(machine), update.add.iter().chain(&update.remove));
+            let changes = users.filter_map(|user| copy.index_change(room, user));
+            let (to, end) = (waiter(changes.collect()), copy.end());
+            if update.remove.is_empty() {
+                machine.wait(step, to, vec![(end, Outcome::Done)]);
+            } else {
+                machine.wait_for_disks(step, to, end);
+            }
+            Ok(())
+        })
+    }
+
+    /// Removes the members, the data and all committed messages of a room. The members become
+    /// [pending](Self::pending_changes) removals. `waiter` gets the numbers of messages and of
+    /// members. The sender that it returns is answered once enough disks have the marks. A repeat,
+    /// which has a known `id`, removes nothing.
+    ///
+    /// # Errors
+    /// Also [`Outcome::NodeFull`] if the marks free nothing and have no space.
+    pub fn erase_room(
+        &mut self,
+        ctx: &Context<'_>,
+        room: &RoomName,
+        id: Option<MessageKey>,
+        waiter: impl FnOnce(u64, u64) -> T,
+    ) -> Result<(), Outcome> {
+        let stream = StreamKey::Room(room.clone());
+        let partition = ctx.partition(&stream);
+        self.change(ctx, partition, |machine, step| {
+            let (copy, committed) = writable(ctx, partition, machine)?;
+            if is_repeat(machine, id) {
+                let end = finish_removal(machine, step, id)?;
+                machine.wait_for_disks(step, waiter(0, 0), end);
+                return Ok(());
+            }
+            let entries = copy.messages(&stream);
+            let messages = entries
+                .take_while(|entry| entry.offset <= committed)
+                .count();
+            let members = copy.count_live(&stream);
+            if messages + members == 0 && copy.erased(&stream).is_none() {
+                copy.check_fits(2 * size_of_member(room.as_str()))?;
+            }
+            let has_data = copy.keyed(&stream, &Key::Data).is_some();
+            machine.put(step, &stream, Key::Members, Value::Removed);
+            if has_data {
+                machine.put(step, &stream, Key::Data, Value::Removed);
+            }
+            machine.put(step, &stream, Key::Messages, Value::Removed);
+            let end = finish_removal(machine, step, id)?;
+            machine.wait_for_disks(step, waiter(messages as u64, members as u64), end);
+            Ok(())
+        })
+    }
+
+    /// Moves a member's read position forward to what a client has seen at a position. `waiter`
+    /// gets the read position, also if it has not moved. The sender that it returns is answered
+    /// when that is committed.
+    pub fn mark_read(
+        &mut self,
+        ctx: &Context<'_>,
+        room: &RoomName,
+        user: &UserId,
+        position: Position,
+        waiter: impl FnOnce(Position) -> T,
+    ) -> Result<(), ReadError> {
+        let stream = StreamKey::Room(room.clone());
+        let partition = ctx.partition(&stream);
+        self.change(ctx, partition, |machine, step| {
+            let (copy, committed) =
+                writable(ctx, partition, machine).map_err(ReadError::Refused)?;
+            let before = copy.member(&stream, user).ok_or(ReadError::NotMember)?;
+            let through = copy.read_at(copy.with_epoch(position), committed);
+            let through = through.ok_or(ReadError::UnknownPosition)?;
+            if let Some(operation) = copy.read_operation(&stream, user, through) {
+                machine.append(step, &operation);
+            }
+            let copy = owner_copy(machine);
+            let read = copy.member(&stream, user).unwrap_or(before).read;
+            let offset = copy.keyed_offset(&stream, &Key::Member(user.clone()));
+            // Do not wait for an operation that is committed already. A replica that is being
+            // filled may lack it, and the outcome would then be unknown.
+            let offset = if offset > committed { offset } else { 0 };
+            let to = waiter(copy.history().position(read));
+            machine.wait(step, to, vec![(offset, Outcome::Done)]);
+            Ok(())
+        })
+    }
+
+    /// Lets the conversations of a partition count again, if a loss has taken their tallies.
+    pub(super) fn restart_tallies(&mut self, ctx: &Context<'_>, partition: PartitionId) {
+        if let Some((copy, _)) = self.of(partition).served() {
+            let operations = copy.missing_tally_operations(ctx.clock());
+            self.apply(ctx, partition, operations);
+        }
+    }
+
+    /// Returns the served copies that [need repair](PartitionLog::needs_repair), each with its last
+    /// committed offset.
+    fn copies_to_repair(&self) -> impl Iterator<Item = (&PartitionLog, Offset)> {
+        self.repairing.iter().filter_map(|id| self.of(*id).served())
+    }
+
+    /// Returns the committed changes of members that their users' indexes are not known to have, in
+    /// all partitions that this node serves. It takes time only for those that the caller takes.
+    pub fn pending_changes(&self) -> impl Iterator<Item = IndexChange> {
+        (self.copies_to_repair()).flat_map(|(copy, committed)| copy.pending(committed))
+    }
+
+    /// Returns the committed memberships of a partition by room and user, from the first one or
+    /// from the one that follows `after`, to repair indexes. Returns none if this node does not
+    /// serve the partition.
+    pub fn memberships(
+        &self,
+        partition: PartitionId,
+        after: Option<(&RoomName, &UserId)>,
+    ) -> impl Iterator<Item = IndexChange> + use<'_, T> {
+        let after =
+            after.map(|(room, user)| (StreamKey::Room(room.clone()), Key::Member(user.clone())));
+        let served = self.of(partition).served().into_iter();
+        served.flat_map(move |(copy, committed)| {
+            let entries = copy.keyed_entries(after.as_ref());
+            // Each read also changes the entry, so an uncommitted offset does not mean an
+            // uncommitted membership. Only a pending one can be that.
+            let entries = entries.filter(move |entry| {
+                entry.offset <= committed
+                    || matches!(&entry.state.value, Value::Member(record) if !record.is_pending)
+            });
+            entries.filter_map(|entry| match (&entry.stream, &entry.key) {
+                (StreamKey::Room(room), Key::Member(user)) => copy
+                    .index_change(room, user)
+                    .filter(|change| change.is_member),
+                _ => None,
+            })
+        })
+    }
+
+    /// Records that the users' indexes have these changes, whose rooms belong to this shard. A
+    /// change stays pending if this node cannot write now. Nothing happens to a membership that has
+    /// changed again.
+    pub fn clear_pending(&mut self, ctx: &Context<'_>, changes: &[IndexChange]) {
+        for changes in changes.chunk_by(|one, next| one.room == next.room) {
+            let partition = ctx.view.partition(changes[0].room.as_str());
+            let machine = self.of(partition);
+            if let Some((copy, _)) = machine.served().and(machine.accepting()) {
+                let operations = changes
+                    .iter()
+                    .filter_map(|change| copy.clear_pending_operation(change));
+                self.apply(ctx, partition, operations.collect());
+            }
+        }
+    }
+
+    /// Returns the index of a user's rooms.
+    pub fn user_index<'a>(
+        &'a self,
+        ctx: &Context<'_>,
+        user: &'a UserId,
+    ) -> Result<UserIndex<'a>, Outcome> {
+        let partition = ctx.view.partition(user.as_str());
+        let served = self.of(partition).served();
+        let (copy, _) = served.ok_or_else(|| refusal(ctx, partition))?;
+        Ok(UserIndex { user, copy })
+    }
+
+    /// Writes changes into the indexes of users, who belong to this partition. Each entry keeps the
+    /// higher version. `waiter` gets one outcome when all are committed. No limit applies, because
+    /// the rooms have accepted the changes.
+    pub fn write_index(
+        &mut self,
+        ctx: &Context<'_>,
+        partition: PartitionId,
+        changes: &[IndexChange],
+        waiter: impl FnOnce() -> T,
+    ) -> Result<(), Outcome> {
+        self.change(ctx, partition, |machine, step| {
+            let (_, committed) = writable(ctx, partition, machine)?;
+            if (changes.iter()).any(|change| ctx.view.partition(change.user.as_str()) != partition)
+            {
+                return Err(Outcome::NotOwner);
+            }
+            for change in changes {
+                if let Some(operation) = owner_copy(machine).index_operation(change) {
+                    machine.append(step, &operation);
+                }
+            }
+            // A repeat adds nothing, but has to wait for the commit of the first attempt.
+            let end = Some(owner_copy(machine).end()).filter(|end| *end > committed);
+            machine.wait(step, waiter(), vec![(end.unwrap_or(0), Outcome::Done)]);
+            Ok(())
+        })
+    }
+
+    /// Sets a user's mark "all rooms". `waiter` gets the removals that it asks for. The sender that
+    /// it returns is answered once enough disks have the mark. A repeat, which has a known `id`,
+    /// leaves the mark as it is.
+    ///
+    /// # Errors
+    /// Also [`Outcome::NodeFull`] if the mark frees nothing and has no space.
+    pub fn erase_index(
+        &mut self,
+        ctx: &Context<'_>,
+        user: &UserId,
+        id: Option<MessageKey>,
+        waiter: impl FnOnce(Vec<IndexChange>) -> T,
+    ) -> Result<(), Outcome> {
+        let inbox = StreamKey::from(user);
+        let partition = ctx.partition(&inbox);
+        self.change(ctx, partition, |machine, step| {
+            let (copy, _) = writable(ctx, partition, machine)?;
+            if !is_repeat(machine, id) {
+                if copy.count_live(&inbox) == 0 && copy.erased(&inbox).is_none() {
+                    copy.check_fits(size_of_member(user.as_str()))?;
+                }
+                let put = machine.put(step, &inbox, Key::Rooms, Value::Removed);
+                put.ok_or(Outcome::Busy)?;
+            }
+            let offset = finish_removal(machine, step, id)?;
+            let copy = owner_copy(machine);
+            let to = waiter(UserIndex { user, copy }.covered().collect());
+            machine.wait_for_disks(step, to, offset);
+            Ok(())
+        })
+    }
+
+    /// Returns the entries that committed marks "all rooms" cover, in all partitions that this node
+    /// serves. Each is a removal to ask the room for, with the version for
+    /// [`MemberUpdate::only_up_to`].
+    pub fn covered_rooms(&self) -> impl Iterator<Item = IndexChange> {
+        (self.copies_to_repair()).flat_map(|(copy, committed)| copy.covered(committed))
+    }
+}

@@ -1,0 +1,463 @@
+mod changes;
+mod feed;
+mod last_messages;
+mod members;
+mod shares;
+
+use std::time::Duration;
+
+use super::*;
+use crate::base::config::{MinCopies, Shares};
+use crate::base::id::{Generation, NodeId, ZoneName};
+use crate::chat::{
+    Bookmark, Count, Cursor, History, Key, Message, Offset, Resume, SavedStream, SendCondition,
+    SentMarks, StreamLimits, Version, Versioned, WhenFull,
+};
+use crate::cluster::map::{PartitionMap, fixture};
+use crate::cluster::ring::Seed;
+use crate::cluster::ring::view::MemberState::{Alive, Down};
+use crate::cluster::ring::view::{Member, MemberState, View};
+use crate::messaging::auth::access::Rules;
+use crate::replication::context::PartitionConfig;
+use crate::replication::placement::{Owners, Placement};
+use crate::replication::{Follow, IfBehind, LocalDisk, Order};
+
+const LIMITS: StreamLimits = StreamLimits {
+    waiting_max: 100,
+    waiting_bytes_max: 1 << 20,
+    read_max: 100,
+    read_bytes_max: 1 << 20,
+    age_max_ms: 20_000,
+    ids_max: 100,
+    when_full: WhenFull::Refuse,
+};
+
+/// Returns the view of `n1`.
+fn view(members: &[(&str, MemberState)]) -> View {
+    let members = members.iter().map(|(name, state)| Member {
+        id: NodeId::new(name).unwrap(),
+        generation: Generation(1),
+        revision: 0,
+        peer: Arc::from("127.0.0.1:1"),
+        url: Arc::from("ws://127.0.0.1:2"),
+        weight: 1,
+        zone: None,
+        replicas: 2,
+        draining: false,
+        leaving: false,
+        restarts: false,
+        unsteady: None,
+        disk: None,
+        state: *state,
+    });
+    View::new(
+        NodeId::new("n1").unwrap(),
+        Seed(7),
+        Partitions(10),
+        members.collect(),
+    )
+}
+
+/// Returns the placement of a view whose members have all joined the map.
+fn placement(view: &View) -> Placement {
+    let map = Arc::new(fixture::elected(view));
+    Placement::new(view, &fixture::standing(&map, &view.me))
+}
+
+/// Everything that a [`Context`] refers to.
+struct World {
+    now: Duration,
+    view: View,
+    map: PartitionMap,
+    is_cut_off: bool,
+    placement: Placement,
+    owners: Arc<Owners>,
+    budget: Arc<Budget>,
+    config: PartitionConfig,
+    rules: Rules,
+    sent: SentMarks,
+}
+
+impl World {
+    fn new(members: &[&str]) -> Self {
+        let members: Vec<_> = members.iter().map(|name| (*name, Alive)).collect();
+        let view = view(&members);
+        Self {
+            now: Duration::from_secs(1000),
+            map: fixture::begun(&view),
+            is_cut_off: false,
+            placement: placement(&view),
+            owners: Arc::new(Owners::new(view.partitions)),
+            view,
+            budget: Arc::new(Budget::new(1 << 20, 100)),
+            config: PartitionConfig {
+                feed: crate::replication::FeedConfig::default(),
+                min_copies: MinCopies::Fixed(1),
+                inboxes: LIMITS,
+                rooms: LIMITS,
+                conversations: LIMITS,
+                room_members_max: 100,
+                repair_after_ms: Some(0),
+                ids_ms: 40_000,
+                absence_ms: 30 * 24 * 3_600_000,
+                node_bytes_max: 1 << 20,
+                message_bytes_max: 64 * 1024,
+                open_bytes_max: 512 * 1024,
+                shares: Shares {
+                    user_of_node: 100,
+                    user_of_inbox: 100,
+                },
+            },
+            rules: Rules::default(),
+            sent: SentMarks::default(),
+        }
+    }
+
+    fn partitions(&self) -> PartitionSet<()> {
+        let me = Process::from(&self.view.members[0]);
+        let mut partitions = PartitionSet::new(me, (0, 1), &self.budget, self.view.partitions);
+        partitions.update(&self.context(), true);
+        partitions
+    }
+
+    fn context(&self) -> Context<'_> {
+        Context {
+            now: self.now,
+            unix_us: 1000 * millis(self.now),
+            sent: &self.sent,
+            view: &self.view,
+            map: &self.map,
+            has_majority: !self.is_cut_off,
+            is_cut_off: self.is_cut_off,
+            placement: &self.placement,
+            owners: &self.owners,
+            config: &self.config,
+            rules: &self.rules,
+            disk: LocalDisk::Usual,
+        }
+    }
+}
+
+fn effects(partitions: &mut PartitionSet<()>) -> Vec<Effect<()>> {
+    std::iter::from_fn(|| partitions.next_effect()).collect()
+}
+
+#[test]
+fn the_zones_of_the_view_decide_which_node_stands_in_for_a_silent_one() {
+    let mut world = World::new(&["n1", "n2", "n3", "n4"]);
+    for (member, zone) in world.view.members.iter_mut().zip(["a", "b", "a", "b"]) {
+        member.zone = ZoneName::new(zone).ok();
+    }
+    world.placement = placement(&world.view);
+    let all = &world.placement.processes;
+    let wanted = members(&world.context(), all, &[]).wanted_without(&[all[1]]);
+    assert_eq!(wanted, [all[0], all[3]]);
+}
+
+#[test]
+fn a_message_its_id_and_its_floor_are_forgotten_in_time() {
+    let mut world = World::new(&["n1"]);
+    let mut partitions = world.partitions();
+    let user = UserId::new("alice").unwrap();
+    let inbox = StreamKey::from(&user);
+    let message = Message::new(&user, "m", "1", 0, false);
+    let key = message.key(&inbox);
+    partitions.append(
+        &world.context(),
+        &inbox,
+        vec![message],
+        None,
+        SendCondition::Always,
+        (),
+    );
+    let partition = world.context().partition(&inbox);
+    // For each second: whether the message is still stored, and whether its id is still known.
+    let mut seconds = Vec::new();
+    let mut expired = 0;
+    for _ in 0..150 {
+        world.now += Duration::from_secs(1);
+        partitions.tick(&world.context());
+        let counts = effects(&mut partitions)
+            .into_iter()
+            .map(|effect| match effect {
+                Effect::Expired(count) => count,
+                _ => 0,
+            });
+        expired += counts.sum::<usize>();
+        let copy = partitions.of(partition).copy().unwrap();
+        seconds.push((copy.stream(&inbox).is_some(), copy.accepted(&key).is_some()));
+    }
+    let last = |is_there: fn(&(bool, bool)) -> bool| seconds.iter().rposition(is_there).unwrap();
+    assert_eq!(expired, 1);
+    assert!((19..23).contains(&last(|(message, _)| *message)));
+    assert!((39..55).contains(&last(|(_, id)| *id)));
+    assert!(partitions.of(partition).copy().unwrap().is_empty());
+    assert_eq!(world.budget.usage().total(), 0);
+}
+
+#[test]
+fn a_refused_message_stops_the_new_ones_behind_it() {
+    let world = World::new(&["n1"]);
+    let mut partitions = world.partitions();
+    let user = UserId::new("alice").unwrap();
+    let inbox = StreamKey::from(&user);
+    let mut append = |ids: &[&str]| {
+        let body = |id: &str| "1".repeat(if id == "large" { 2 << 20 } else { 1 });
+        let new = |id: &&str| Message::new(&user, id, &body(id), 0, false);
+        let messages = ids.iter().map(new).collect();
+        partitions.append(
+            &world.context(),
+            &inbox,
+            messages,
+            None,
+            SendCondition::Always,
+            (),
+        );
+        let answers = effects(&mut partitions)
+            .into_iter()
+            .filter_map(|effect| match effect {
+                Effect::Settled { outcomes, .. } => Some(outcomes),
+                _ => None,
+            });
+        answers.flatten().collect::<Vec<_>>()
+    };
+    assert_eq!(append(&["old"]), [Outcome::Done]);
+    assert_eq!(
+        append(&["first", "large", "second", "old", "third"]),
+        [
+            Outcome::Done,
+            Outcome::OverNodeShare,
+            Outcome::OutOfOrder,
+            Outcome::Repeated,
+            Outcome::OutOfOrder,
+        ]
+    );
+    assert_eq!(append(&["second", "third"]), [Outcome::Done; 2]);
+}
+
+#[test]
+fn the_highest_replica_count_of_all_live_nodes_applies() {
+    let mut view = view(&[("n1", Alive), ("n2", Alive), ("n3", Down)]);
+    view.members[1].replicas = 3;
+    view.members[2].replicas = 5;
+    assert_eq!(placement(&view).replicas, 3);
+}
+
+#[test]
+fn without_a_known_live_owner_the_first_node_on_the_ring_counts_as_owner() {
+    let all = view(&[("n1", Alive), ("n2", Alive), ("n3", Alive)]);
+    let without_n3 = view(&[("n1", Alive), ("n2", Alive), ("n3", Down)]);
+    let owners = Owners::new(all.partitions);
+    let owner = |view: &View, partition| {
+        let owner = Placement::new(view, &crate::cluster::map::Standing::default())
+            .owner(view, &owners, partition);
+        owner.unwrap().id.clone()
+    };
+    let first = |view: &View, partition| {
+        let place = view.home(partition).next().unwrap();
+        view.members[place].id.clone()
+    };
+    let n3 = Process::from(&all.members[2]);
+    for partition in all.partitions.all().take(20) {
+        assert_eq!(owner(&all, partition), first(&all, partition));
+        owners.set(partition, Some(n3), true);
+        assert_eq!(owner(&all, partition).as_str(), "n3");
+        assert!(owners.is_ready(partition));
+        assert_eq!(owner(&without_n3, partition), first(&without_n3, partition));
+    }
+}
+
+#[test]
+fn a_mark_about_a_sender_removes_earlier_messages_but_no_later_ones_whatever_the_clock_says() {
+    let world = World::new(&["n1"]);
+    let (mut partitions, ctx) = (world.partitions(), world.context());
+    let (sender, inbox) = (
+        UserId::new("ann").unwrap(),
+        StreamKey::Inbox(UserId::new("bob").unwrap()),
+    );
+    let message = |id| vec![Message::new(&sender, id, "1", 0, false)];
+    partitions.append(
+        &ctx,
+        &inbox,
+        message("earlier"),
+        None,
+        SendCondition::Always,
+        (),
+    );
+    let mark = SentMark {
+        sender: sender.clone(),
+        version: Version::at_ms(ctx.unix_ms() + 60_000),
+        left_ms: 1000,
+    };
+    assert!(world.sent.add(0, &mark));
+    partitions.append(
+        &ctx,
+        &inbox,
+        message("later"),
+        None,
+        SendCondition::Always,
+        (),
+    );
+    partitions.remove_sent(&ctx);
+    let copy = partitions.of(ctx.partition(&inbox)).copy().unwrap();
+    let ids: Vec<&str> = copy
+        .messages(&inbox)
+        .map(|entry| entry.message.id())
+        .collect();
+    assert_eq!(ids, ["later"]);
+}
+
+/// Returns whether the first part of a backup may lack something.
+fn save(partitions: &mut PartitionSet<()>, world: &World) -> Result<bool, Outcome> {
+    let cursor = Cursor {
+        backup: 1,
+        partition: PartitionId(0),
+        place: Bookmark::Start,
+    };
+    let part = partitions.save(&world.context(), &cursor);
+    part.map(|part| part.may_lack)
+}
+
+#[test]
+fn a_backup_lacks_nothing_and_needs_a_majority() {
+    let mut world = World::new(&["n1"]);
+    let mut partitions = world.partitions();
+    assert_eq!(save(&mut partitions, &world), Ok(false));
+    world.is_cut_off = true;
+    assert_eq!(save(&mut partitions, &world), Err(Outcome::Unreachable));
+}
+
+#[test]
+fn a_restored_mark_about_a_sender_is_passed_on_once() {
+    let world = World::new(&["n1"]);
+    let (mut partitions, ctx) = (world.partitions(), world.context());
+    let inbox = StreamKey::Inbox(UserId::new("ann").unwrap());
+    let partition = ctx.partition(&inbox);
+    let mark = SavedStream::of_entry(inbox, Key::Sent, Versioned::removed(Version(5)));
+    for expected in [1, 0] {
+        partitions.restore(&ctx, partition, vec![mark.clone()], |_| ());
+        let effects = effects(&mut partitions).into_iter();
+        let passed = effects.filter(|effect| matches!(effect, Effect::SentMarks(_)));
+        assert_eq!(
+            (passed.count(), world.sent.newest()),
+            (expected, Version(5))
+        );
+    }
+}
+
+/// Returns the partitions of a node whose disk writes nothing by itself.
+fn with_journal(world: &World) -> (PartitionSet<()>, Arc<Journal>) {
+    let me = Process::from(&world.view.members[0]);
+    let mut partitions = PartitionSet::new(me, (0, 1), &world.budget, world.view.partitions);
+    let journal = Arc::new(Journal::new(false));
+    partitions.attach_journal(&journal, &mut BTreeMap::new());
+    (partitions, journal)
+}
+
+#[test]
+fn an_owner_whose_disk_is_behind_is_busy_for_a_flood_and_accepts_other_messages() {
+    let mut world = World::new(&["n1"]);
+    world.budget = Arc::default();
+    let (mut partitions, journal) = with_journal(&world);
+    partitions.update(&world.context(), true);
+    let mut send = |from: &str, number: usize| {
+        let from = UserId::new(from).unwrap();
+        let inbox = StreamKey::Inbox(UserId::new(&format!("user{number}")).unwrap());
+        let message = Message::new(&from, "m", &"1".repeat(100_000), 0, false);
+        partitions.append(
+            &world.context(),
+            &inbox,
+            vec![message],
+            None,
+            SendCondition::Always,
+            (),
+        );
+        let copy = partitions.of(world.context().partition(&inbox)).copy();
+        copy.unwrap().stream(&inbox).is_some()
+    };
+    let accepted = (0..200).take_while(|number| send("loud", *number)).count();
+    assert!((60..90).contains(&accepted), "{accepted}");
+    assert!(send("quiet", 200) && !send("loud", 201));
+    journal.take(usize::MAX, 0);
+    assert!(send("loud", 201));
+}
+
+#[test]
+fn a_replica_whose_disk_is_behind_holds_back_its_acks_and_then_takes_no_operations() {
+    let mut world = World::new(&["n1", "n2"]);
+    world.budget = Arc::default();
+    let (mut partitions, journal) = with_journal(&world);
+    let (ctx, owner) = (world.context(), Process::from(&world.view.members[1]));
+    let is_theirs = |partition: &PartitionId| world.view.home(*partition).next() == Some(1);
+    let partition = world.view.partitions.all().find(is_theirs).unwrap();
+    let order = Order {
+        map: world.map.stamp.map.name,
+        epoch: world.map.entries.of(partition).epoch,
+        attempt: 1,
+    };
+    let mut history = History::default();
+    history.open(order.epoch, false);
+    let follow = ReplicaMessage::Follow(Box::new(Follow {
+        order,
+        history,
+        start: 0,
+        earlier: Vec::new(),
+        forgotten: 0,
+        if_behind: IfBehind::Fill,
+    }));
+    partitions.receive(&ctx, owner, partition, vec![follow]);
+    let user = UserId::new("alice").unwrap();
+    let message = Message::new(&user, "m", &"1".repeat(1 << 20), 0, false);
+    let stream = StreamKey::from(&user);
+    let operation = Operation::Append {
+        reactions: crate::chat::Reactions::default(),
+        key: message.key(&stream),
+        stream,
+        message,
+        version: Version::default(),
+        age_ms: 0,
+        count: Count::default(),
+        is_restored: false,
+    };
+    for before in 0..60 {
+        let append = ReplicaMessage::Append {
+            attempt: order.attempt,
+            before,
+            committed: 0,
+            operations: vec![operation.clone()],
+        };
+        partitions.receive(&ctx, owner, partition, vec![append]);
+    }
+    let acked = |partitions: &mut PartitionSet<()>| -> Vec<Offset> {
+        let offsets = effects(partitions)
+            .into_iter()
+            .filter_map(|effect| match effect {
+                Effect::Send(_, _, ReplicaMessage::Acked { offset, .. }) => Some(offset),
+                _ => None,
+            });
+        offsets.collect()
+    };
+    assert_eq!(acked(&mut partitions), (0..24).collect::<Vec<_>>());
+    assert_eq!(partitions.of(partition).copy().unwrap().end(), 48);
+    journal.set_written(journal.take(usize::MAX, 0).count);
+    partitions.changes_written(&ctx);
+    assert_eq!(acked(&mut partitions), (24..=48).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_node_that_is_cut_off_takes_no_reader_and_no_message() {
+    let mut world = World::new(&["n1"]);
+    let mut partitions = world.partitions();
+    let user = UserId::new("alice").unwrap();
+    let (inbox, from) = (StreamKey::from(&user), Resume::After(Position::START));
+    for (is_cut_off, expected) in [(true, Outcome::Unreachable), (false, Outcome::Done)] {
+        world.is_cut_off = is_cut_off;
+        let ctx = world.context();
+        let resumed = partitions.subscribe(&ctx, &inbox, from, false);
+        assert_eq!(resumed.err().unwrap_or(Outcome::Done), expected);
+        let messages = vec![Message::new(&user, "m", "1", 0, false)];
+        partitions.append(&ctx, &inbox, messages, None, SendCondition::Always, ());
+        let is_told = |effect: &Effect<()>| matches!(effect, Effect::Settled { outcomes, .. } if *outcomes == [expected]);
+        assert!(effects(&mut partitions).iter().any(is_told));
+    }
+}

@@ -1,0 +1,654 @@
+//! What an owner does with changes: refusals, folds, silent senders, marks and backups.
+
+use super::*;
+use crate::base::id::RoomName;
+use crate::chat::ChangeKind::{Append, Cancel, Delete, Edit, Finish};
+use crate::chat::{
+    ChangeKind, Entry, EpochId, MessageChange, MessageState, Meta, OpenTimeout, SavedMessage,
+    Summary,
+};
+use crate::replication::MemberUpdate;
+
+fn room() -> StreamKey {
+    StreamKey::Room(RoomName::new("r").unwrap())
+}
+
+fn open(id: &str, body: &str) -> Message {
+    let state = Some(MessageState::Open);
+    Message::joined(
+        "ann",
+        id,
+        Meta {
+            state,
+            ..Meta::default()
+        },
+        body,
+        0,
+        false,
+    )
+}
+
+fn change(id: &str, kind: ChangeKind, target: &str, body: &str) -> Message {
+    let change = Some(MessageChange::new(kind, target));
+    Message::joined(
+        "ann",
+        id,
+        Meta {
+            change,
+            ..Meta::default()
+        },
+        body,
+        0,
+        false,
+    )
+}
+
+/// A node that is alone.
+struct Node {
+    world: World,
+    partitions: PartitionSet<()>,
+}
+
+impl Node {
+    fn new() -> Self {
+        let mut world = World::new(&["n1"]);
+        world.config.rooms.age_max_ms = 1_000_000;
+        let partitions = world.partitions();
+        Self { world, partitions }
+    }
+
+    fn send(&mut self, to: &StreamKey, messages: &[Message]) -> Vec<Outcome> {
+        (self.partitions).append(
+            &self.world.context(),
+            to,
+            messages.to_vec(),
+            None,
+            SendCondition::Always,
+            (),
+        );
+        let answers = effects(&mut self.partitions)
+            .into_iter()
+            .filter_map(|effect| match effect {
+                Effect::Settled { outcomes, .. } => Some(outcomes),
+                _ => None,
+            });
+        answers.flatten().collect()
+    }
+
+    fn pass(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.world.now += Duration::from_secs(1);
+            self.partitions.tick(&self.world.context());
+        }
+    }
+
+    fn partition(&self) -> PartitionId {
+        self.world.context().partition(&room())
+    }
+
+    fn copy(&self) -> &PartitionLog {
+        self.partitions.of(self.partition()).copy().unwrap()
+    }
+
+    fn first(&self) -> &Entry {
+        self.copy().messages(&room()).next().unwrap()
+    }
+}
+
+#[test]
+fn a_refused_change_changes_nothing_and_only_an_append_stops_those_behind_it() {
+    use Outcome::{Closed, Done, NotFound, OutOfOrder, Repeated, TooLarge, WrongForm};
+    let mut node = Node::new();
+    (
+        node.world.config.message_bytes_max,
+        node.world.config.open_bytes_max,
+    ) = (6, 4);
+    let first = [
+        (change("1", Edit, "m", "1"), NotFound),
+        (open("m", r#""a""#), Done),
+        (change("2", Append, "m", r#""b""#), Done),
+        (change("2", Append, "m", r#""b""#), Repeated),
+        (change("p", Append, "m", r#"{"parts":[{}]}"#), WrongForm),
+        (change("e", Edit, "m", "1234567"), TooLarge),
+        (change("3", Append, "m", r#""cde""#), TooLarge),
+        (change("4", Finish, "m", r#""cd""#), OutOfOrder),
+    ];
+    let second = [
+        (change("4", Finish, "m", r#""cd""#), Done),
+        (change("5", Append, "m", r#""""#), Closed(None)),
+        (change("6", Cancel, "m", "null"), Closed(None)),
+        (change("7", Delete, "2", "null"), NotFound),
+    ];
+    for batch in [&first[..], &second] {
+        let (messages, outcomes): (Vec<_>, Vec<_>) = batch.iter().cloned().unzip();
+        assert_eq!(node.send(&room(), &messages), outcomes);
+    }
+    node.pass(3);
+    let message = &node.first().message;
+    assert_eq!((message.body(), message.state()), (r#""abcd""#, None));
+    assert!(!node.copy().is_changing() && node.partitions.changing.is_empty());
+}
+
+#[test]
+fn an_open_message_times_out_after_its_last_append_and_says_so() {
+    for seconds in [60, 200] {
+        let mut node = Node::new();
+        let meta = Meta {
+            state: Some(MessageState::Open),
+            timeout: OpenTimeout::from_seconds(seconds).unwrap(),
+            ..Meta::default()
+        };
+        node.send(
+            &room(),
+            &[Message::joined("ann", "m", meta, r#""a""#, 0, false)],
+        );
+        node.pass(50);
+        node.send(&room(), &[change("1", Append, "m", r#""b""#)]);
+        node.pass(50);
+        node.send(&room(), &[change("2", Append, "m", r#""""#)]);
+        node.pass(seconds);
+        assert!(node.first().is_open());
+        node.pass(1);
+        let (message, timed_out) = (
+            node.first().as_of(Offset::MAX),
+            Some(MessageState::TimedOut),
+        );
+        assert_eq!((message.body(), message.state()), (r#""ab""#, timed_out));
+        let late = change("3", Append, "m", r#""c""#);
+        assert_eq!(node.send(&room(), &[late]), [Outcome::Closed(timed_out)]);
+    }
+}
+
+impl Node {
+    /// Begins a new epoch of the room's partition with the same replica.
+    fn reelect(&mut self, is_loss: bool) {
+        let partition = self.partition();
+        let entry = Arc::make_mut(&mut self.world.map.entries.all[partition.get()]);
+        entry.epoch.number += 1;
+        entry.version += 1;
+        if is_loss {
+            entry.loss = Some(entry.epoch);
+        }
+        self.partitions.update(&self.world.context(), false);
+    }
+}
+
+const INTERRUPTED: Outcome = Outcome::Closed(Some(MessageState::TimedOut));
+
+#[test]
+fn a_loss_closes_the_messages_that_were_open_and_a_failover_does_not() {
+    let mut node = Node::new();
+    node.send(&room(), &[open("m", r#""a""#)]);
+    node.reelect(false);
+    let append = change("1", Append, "m", r#""b""#);
+    assert_eq!(node.send(&room(), &[append]), [Outcome::Done]);
+
+    node.reelect(true);
+    let late = [
+        change("2", Append, "m", r#""d""#),
+        change("3", Finish, "m", r#""""#),
+    ];
+    assert_eq!(node.send(&room(), &late), [INTERRUPTED; 2]);
+    assert_eq!(node.first().as_of(Offset::MAX).body(), r#""ab""#);
+
+    node.send(&room(), &[open("later", r#""a""#)]);
+    node.reelect(false);
+    let changes = [
+        change("4", Append, "later", r#""b""#),
+        change("5", Edit, "m", r#""abcd""#),
+    ];
+    assert_eq!(node.send(&room(), &changes), [Outcome::Done; 2]);
+}
+
+#[test]
+fn an_open_message_is_closed_even_if_the_first_owner_after_the_loss_failed_to() {
+    let mut node = Node::new();
+    node.send(&room(), &[open("m", r#""a""#)]);
+    let mut replica = node.copy().duplicate();
+    replica.open(EpochId::numbered(8), true);
+    replica.open(EpochId::numbered(9), false);
+    assert_eq!(replica.interrupt_operations(Version(0)).len(), 1);
+}
+
+#[test]
+fn a_long_answer_is_not_copied_for_each_few_words() {
+    let mut node = Node::new();
+    let rooms = &mut node.world.config.rooms;
+    (rooms.ids_max, rooms.read_bytes_max) = (10_000, 1 << 20);
+    let text = "x".repeat(400_000);
+    node.send(&room(), &[open("m", &format!(r#"[{{"text":"{text}"}}]"#))]);
+    let mut folds = BTreeSet::new();
+    for number in 0..500 {
+        let append = change(&number.to_string(), Append, "m", r#""y""#);
+        assert_eq!(node.send(&room(), &[append]), [Outcome::Done]);
+        node.pass(1);
+        folds.insert(node.first().rewritten_at());
+    }
+    assert!((2..=4).contains(&folds.len()), "{folds:?}");
+    node.send(&room(), &[change("end", Finish, "m", r#"{"parts":[{}]}"#)]);
+    node.pass(3);
+    let whole = format!(r#"[{{"text":"{text}{}"}},{{}}]"#, "y".repeat(500));
+    assert!(node.first().message.body() == whole && !node.copy().is_changing());
+}
+
+#[test]
+fn an_unread_message_grows_only_within_the_limits_of_its_inbox() {
+    let mut node = Node::new();
+    node.world.config.inboxes.waiting_bytes_max = 100;
+    let (inbox, text) = (
+        StreamKey::from(&UserId::new("bob").unwrap()),
+        format!("\"{:60}\"", ""),
+    );
+    let messages = [
+        open("m", r#""""#),
+        change("1", Append, "m", &text),
+        change("2", Append, "m", &text),
+    ];
+    assert_eq!(
+        node.send(&inbox, &messages),
+        [Outcome::Done, Outcome::Done, Outcome::InboxFull]
+    );
+}
+
+#[test]
+fn a_deleted_text_leaves_the_memory_at_once_and_its_mark_with_its_id() {
+    let mut node = Node::new();
+    node.send(
+        &room(),
+        &[open("m", r#""secret""#), change("1", Delete, "m", "null")],
+    );
+    assert!(!format!("{:?}", node.copy()).contains("secret"));
+    assert_eq!(
+        node.send(&room(), &[change("2", Edit, "m", "1")]),
+        [Outcome::NotFound]
+    );
+    let (author, _) = open("m", "1").charge();
+    assert_eq!(node.copy().marks(), 1);
+    assert!(node.world.budget.usage_of(author).promised > 0);
+    node.pass(2200);
+    assert!(node.copy().stream(&room()).is_none() && node.copy().marks() == 0);
+    assert_eq!(node.world.budget.usage_of(author).total(), 0);
+}
+
+#[test]
+fn a_mark_deletes_the_text_of_a_backup_in_any_order() {
+    let mut node = Node::new();
+    node.send(&room(), &[open("m", r#""secret""#)]);
+    let cursor = Cursor {
+        backup: 1,
+        partition: node.partition(),
+        place: Bookmark::Start,
+    };
+    let save = |node: &mut Node| {
+        let part = node
+            .partitions
+            .save_unserved(&node.world.context(), &cursor);
+        part.unwrap().streams
+    };
+    let text = save(&mut node);
+    node.send(&room(), &[change("1", Delete, "m", "null")]);
+    let mut mark = save(&mut node);
+    mark.retain(|part| part.messages.is_empty());
+    for parts in [[text.clone(), mark.clone()], [mark, text]] {
+        let mut restored = Node::new();
+        for part in parts {
+            (restored.partitions).restore(
+                &restored.world.context(),
+                cursor.partition,
+                part,
+                |_| (),
+            );
+        }
+        assert!(restored.first().as_of(Offset::MAX).is_deleted());
+    }
+}
+
+#[test]
+fn a_replica_that_lacks_an_append_takes_no_later_one() {
+    let mut node = Node::new();
+    node.send(&room(), &[open("m", r#""a""#)]);
+    let mut replica = node.copy().duplicate();
+    node.send(&room(), &[change("1", Append, "m", r#""b""#)]);
+    replica.skip_to(node.copy().history(), node.copy().end());
+    let change = change("2", Append, "m", r#""c""#);
+    let key = change.key(&room());
+    let operation = Operation::Change {
+        stream: room(),
+        key: Some(key),
+        target: node.first().offset,
+        after: node.first().last_change(),
+        change,
+        version: Version(1),
+    };
+    replica.apply(1, &operation);
+    let message = replica.messages(&room()).next().unwrap().as_of(Offset::MAX);
+    assert_eq!((message.body(), replica.accepted(&key)), (r#""a""#, None));
+}
+
+/// A room of which ann and bob are members.
+struct Chat(Node);
+
+impl Chat {
+    fn new() -> Self {
+        let mut chat = Self(Node::new());
+        chat.0.world.config.rooms.ids_max = 1000;
+        chat.add("ann", false);
+        chat.add("bob", false);
+        chat
+    }
+
+    fn add(&mut self, user: &str, hides_history: bool) {
+        let mut update = MemberUpdate {
+            add: vec![UserId::new(user).unwrap()],
+            ..MemberUpdate::default()
+        };
+        update.grant.hides_history = Some(hides_history);
+        let (name, ctx) = (RoomName::new("r").unwrap(), self.0.world.context());
+        (self
+            .0
+            .partitions
+            .change_members(&ctx, &name, &update, |_| ()))
+        .unwrap();
+        effects(&mut self.0.partitions);
+    }
+
+    /// Sends a message or a change, and returns a position that is not before it.
+    fn send(&mut self, message: Message) -> Position {
+        assert_eq!(self.0.send(&room(), &[message]), [Outcome::Done]);
+        self.0.copy().history().position(self.0.copy().end())
+    }
+
+    fn say(&mut self, from: &str, id: &str) -> Position {
+        self.send(Message::new(&UserId::new(from).unwrap(), id, "1", 0, false))
+    }
+
+    fn read(&mut self, user: &str, position: Position) {
+        let (name, user) = (RoomName::new("r").unwrap(), UserId::new(user).unwrap());
+        (self.0.partitions)
+            .mark_read(&self.0.world.context(), &name, &user, position, |_| ())
+            .unwrap();
+        effects(&mut self.0.partitions);
+    }
+
+    fn summary(&self, user: &str) -> Summary {
+        let conversation =
+            (self.0.partitions).conversation(&self.0.world.context(), &RoomName::new("r").unwrap());
+        conversation
+            .unwrap()
+            .summary(&UserId::new(user).unwrap())
+            .unwrap()
+    }
+
+    fn unread<const N: usize>(&self, users: [&str; N]) -> [u64; N] {
+        users.map(|user| self.summary(user).unread)
+    }
+}
+
+#[test]
+fn a_message_moves_the_read_position_of_its_sender_only_if_nothing_before_it_is_unread() {
+    let mut chat = Chat::new();
+    let start = chat.summary("ann").read;
+    let [first, ..] = [("bob", "1"), ("ann", "2"), ("bob", "3"), ("ann", "4")]
+        .map(|(from, id)| chat.say(from, id));
+    assert_eq!(chat.unread(["ann", "bob"]), [2, 2]);
+    assert_eq!(
+        [chat.summary("ann").read, chat.summary("bob").read],
+        [start, first]
+    );
+    chat.send(change("d", Delete, "2", "null"));
+    assert_eq!(chat.unread(["ann", "bob"]), [2, 1]);
+    chat.read("ann", first);
+    assert_eq!(chat.unread(["ann"]), [1]);
+    // The own messages do not begin to count when they are dropped.
+    let last = chat.say("bob", "5");
+    chat.0.pass(1100);
+    assert_eq!(
+        (
+            chat.0.copy().messages(&room()).count(),
+            chat.unread(["ann", "bob"])
+        ),
+        (1, [2, 1])
+    );
+    chat.read("ann", last);
+    let own = chat.say("ann", "6");
+    assert_eq!((chat.summary("ann").read, chat.unread(["ann"])), (own, [0]));
+}
+
+#[test]
+fn an_open_message_is_unread_from_its_end_until_a_read_of_that() {
+    let mut chat = Chat::new();
+    chat.add("away", false);
+    let beginning = chat.send(open("m", r#""a""#));
+    chat.send(change("1", Append, "m", r#""b""#));
+    chat.read("bob", beginning);
+    chat.add("new", false);
+    chat.add("blind", true);
+    let all = ["ann", "bob", "away", "new", "blind"];
+    assert_eq!(chat.unread(all), [0; 5]);
+    let end = chat.send(change("2", Finish, "m", r#""c""#));
+    chat.add("late", false);
+    assert_eq!(
+        (chat.unread(all), chat.unread(["late"])),
+        ([0, 1, 1, 1, 0], [0])
+    );
+    chat.send(change("3", Edit, "m", "1"));
+    chat.0.pass(3);
+    chat.read("bob", end);
+    chat.read("away", beginning);
+    assert_eq!(chat.unread(all), [0, 0, 1, 1, 0]);
+    chat.send(change("4", Delete, "m", "null"));
+    assert_eq!(chat.unread(all), [0; 5]);
+}
+
+#[test]
+fn a_restore_keeps_own_messages_out_of_the_count_and_the_end_of_an_answer_in_it() {
+    let mut chat = Chat::new();
+    let _ = [("bob", "1"), ("ann", "2"), ("bob", "3")].map(|(from, id)| chat.say(from, id));
+    chat.add("cy", false);
+    let beginning = chat.send(open("m", r#""a""#));
+    chat.read("cy", beginning);
+    chat.say("cy", "4");
+    chat.send(change("end", Finish, "m", r#""b""#));
+    assert_eq!(restored(&mut chat).unread(["ann", "bob", "cy"]), [3, 3, 1]);
+}
+
+#[test]
+fn a_restore_does_not_make_a_long_talk_unread_for_the_end_of_an_answer_before_it() {
+    let mut chat = Chat::new();
+    let config = &mut chat.0.world.config;
+    (config.rooms.waiting_max, config.conversations.read_max) = (1000, 1000);
+    chat.send(open("m", r#""a""#));
+    for number in 0..256 {
+        let last = chat.say("ann", &number.to_string());
+        chat.read("bob", last);
+    }
+    chat.send(change("end", Finish, "m", r#""b""#));
+    assert_eq!(chat.unread(["bob"]), [1]);
+    assert_eq!(restored(&mut chat).unread(["bob"]), [0]);
+}
+
+/// Returns a new node with a backup of the room.
+fn restored(chat: &mut Chat) -> Chat {
+    let cursor = Cursor {
+        backup: 1,
+        partition: chat.0.partition(),
+        place: Bookmark::Start,
+    };
+    let saved = chat
+        .0
+        .partitions
+        .save_unserved(&chat.0.world.context(), &cursor);
+    let mut restored = Chat(Node::new());
+    for part in saved.unwrap().streams {
+        let ctx = restored.0.world.context();
+        restored
+            .0
+            .partitions
+            .restore(&ctx, cursor.partition, vec![part], |_| ());
+    }
+    restored
+}
+
+#[test]
+fn a_member_cannot_cancel_or_find_an_answer_that_is_hidden_from_it() {
+    let mut chat = Chat::new();
+    chat.send(open("m", r#""a""#));
+    chat.add("cy", true);
+    let meta = Meta {
+        change: Some(MessageChange {
+            author: "ann",
+            ..MessageChange::new(ChangeKind::Cancel, "m")
+        }),
+        ..Meta::default()
+    };
+    let cancels = [("cy", "1"), ("bob", "2"), ("cy", "3")];
+    let cancels = cancels.map(|(from, id)| Message::joined(from, id, meta, "null", 0, false));
+    assert_eq!(
+        chat.0.send(&room(), &cancels),
+        [Outcome::NotFound, Outcome::Done, Outcome::NotFound]
+    );
+}
+
+#[test]
+fn the_top_in_a_list_is_the_last_message_or_change_of_the_room() {
+    let mut node = Node::new();
+    let (name, bob) = (RoomName::new("r").unwrap(), UserId::new("bob").unwrap());
+    let mut tops = Vec::new();
+    for (message, user) in [
+        (open("m", r#""a""#), "ann"),
+        (change("1", Append, "m", r#""b""#), "carl"),
+    ] {
+        node.send(&room(), &[message]);
+        node.partitions.opened.clear();
+        let ctx = node.world.context();
+        let sent = node.partitions.served(&ctx, &room()).unwrap().committed;
+        let update = MemberUpdate {
+            add: vec![bob.clone(), UserId::new(user).unwrap()],
+            ..MemberUpdate::default()
+        };
+        (node.partitions.change_members(&ctx, &name, &update, |_| ())).unwrap();
+        let conversation = node.partitions.conversation(&ctx, &name).unwrap();
+        let top = conversation.summary(&bob).unwrap().top;
+        assert!(sent < conversation.committed);
+        let page = (node.partitions)
+            .history(
+                &ctx,
+                &room(),
+                Resume::After(top),
+                1024,
+                crate::chat::Viewer::default(),
+            )
+            .unwrap();
+        assert!(page.recovered && page.messages.is_empty() && top.offset <= sent);
+        tops.push(top);
+    }
+    assert!(tops[0] < tops[1]);
+}
+
+#[test]
+fn a_message_is_recognised_as_long_as_it_is_stored_and_a_change_only_within_the_window() {
+    // A short stream is searched in another way than a long one.
+    for others in [0, 40] {
+        let (mut node, ann) = (Node::new(), UserId::new("ann").unwrap());
+        (
+            node.world.config.rooms.waiting_max,
+            node.world.config.rooms.ids_max,
+        ) = (100, 100);
+        let message = |id: &str| Message::new(&ann, id, "1", 0, false);
+        let first = [
+            message("kept"),
+            message("deleted"),
+            change("1", Edit, "kept", "2"),
+            change("2", Delete, "deleted", "null"),
+        ];
+        assert_eq!(node.send(&room(), &first), [Outcome::Done; 4]);
+        for number in 0..others {
+            assert_eq!(
+                node.send(&room(), &[message(&format!("m{number}"))]),
+                [Outcome::Done]
+            );
+        }
+        node.pass(100);
+        let (repeated, done) = (Outcome::Repeated, Outcome::Done);
+        assert_eq!(
+            node.send(&room(), &first),
+            [repeated, repeated, done, Outcome::NotFound]
+        );
+        let of_bob = Message::new(&UserId::new("bob").unwrap(), "kept", "1", 0, false);
+        assert_eq!(node.send(&room(), &[of_bob]), [done]);
+        node.pass(1200);
+        assert_eq!(node.send(&room(), &first[..1]), [done]);
+    }
+}
+
+/// Returns a node with two messages that have the id `m`, as a backup can bring them.
+fn with_reused_id() -> Node {
+    let (mut node, ann) = (Node::new(), UserId::new("ann").unwrap());
+    let (partition, ctx) = (node.partition(), node.world.context());
+    let saved = |(version, body)| SavedMessage {
+        reactions: crate::chat::Reactions::default(),
+        message: Message::new(&ann, "m", body, 0, false),
+        version: Version(version),
+        accepted_ms: ctx.unix_ms(),
+        is_acked: false,
+        number: version,
+    };
+    let part = SavedStream {
+        stream: room(),
+        messages: [(1, r#""first secret""#), (2, r#""second secret""#)]
+            .map(saved)
+            .into(),
+        keyed: Vec::new(),
+    };
+    node.partitions.restore(&ctx, partition, vec![part], |_| ());
+    effects(&mut node.partitions);
+    node
+}
+
+#[test]
+fn a_delete_and_its_mark_take_all_messages_with_a_reused_id() {
+    let mut node = with_reused_id();
+    let mut other = node.copy().duplicate();
+    let deletes = ["1", "2"].map(|id| change(id, Delete, "m", "null"));
+    assert_eq!(
+        node.send(&room(), &deletes),
+        [Outcome::Done, Outcome::NotFound]
+    );
+    assert_eq!(node.copy().messages(&room()).count(), 2);
+    assert!(!format!("{:?}", node.copy()).contains("secret"));
+    let mark = node.copy().keyed_entries(None).next().unwrap();
+    let saved = SavedStream::of_entry(mark.stream, mark.key, mark.state);
+    let (operations, _) = other
+        .restore_operations(saved, 0, 1, &SentMarks::default())
+        .unwrap();
+    for operation in &operations {
+        other.apply(1, operation);
+    }
+    assert!((other.messages(&room())).all(|entry| entry.as_of(Offset::MAX).is_deleted()));
+}
+
+#[test]
+fn a_user_takes_over_the_unread_messages_of_a_backend_only_within_its_share_of_the_inbox() {
+    for (bytes, count, fitting) in [(1, 30, 20), (30_000, 3, 2)] {
+        let mut node = Node::new();
+        node.world.config.inboxes.waiting_max = 40;
+        node.world.config.inboxes.waiting_bytes_max = 128 * 1024;
+        node.world.config.inboxes.ids_max = 1000;
+        node.world.config.shares.user_of_inbox = 50;
+        let inbox = StreamKey::Inbox(UserId::new("bob").unwrap());
+        let body = format!("{:?}", "a".repeat(bytes));
+        let mut outcomes = Vec::new();
+        for number in 0..count {
+            let mut message = open(&format!("m{number}"), &body);
+            message.mark_of_backend();
+            assert_eq!(node.send(&inbox, &[message]), [Outcome::Done]);
+        }
+        for number in 0..count {
+            let append = change(&number.to_string(), Append, &format!("m{number}"), r#""""#);
+            outcomes.extend(node.send(&inbox, &[append]));
+        }
+        let mut expected = vec![Outcome::Done; fitting];
+        expected.resize(count, Outcome::OverInboxShare);
+        assert_eq!(outcomes, expected);
+    }
+}

@@ -1,0 +1,698 @@
+//! The events that an owner adds to the feed, their bounds, and pages that go on in an archive.
+
+mod fairness;
+mod large_rooms;
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::base::config::WebhookEvent;
+use crate::base::id::RoomName;
+use crate::chat::ChangeKind::{Append, Delete, Edit};
+use crate::chat::Consumer::{Archive, Webhook};
+use crate::chat::{
+    ArchivePage, ChangeKind, Coverage, EventKind, FeedEvent, FeedFilter, FeedSurvey, Mentions,
+    MessageChange, MessageRecord, MessageState, Meta, PageQuery, SortKey,
+};
+use crate::messaging::feed::event_id;
+use crate::replication::MarkScope;
+use crate::replication::MemberUpdate;
+
+fn user(name: &str) -> UserId {
+    UserId::new(name).unwrap()
+}
+
+fn name() -> RoomName {
+    RoomName::new("r").unwrap()
+}
+
+fn room() -> StreamKey {
+    StreamKey::Room(name())
+}
+
+/// A node that is alone, and whose rooms keep three messages.
+struct Node {
+    world: World,
+    set: PartitionSet<()>,
+    changes: usize,
+    /// The archive of the room.
+    rows: BTreeMap<SortKey, MessageRecord>,
+}
+
+impl Node {
+    fn new(events: &[WebhookEvent]) -> Self {
+        Self::of(World::new(&["n1"]), events)
+    }
+
+    fn of(mut world: World, events: &[WebhookEvent]) -> Self {
+        let config = &mut world.config;
+        config.feed.bytes_max = 1 << 18;
+        config.inboxes.age_max_ms = 10_000_000;
+        config.rooms = StreamLimits {
+            read_max: 3,
+            ids_max: 1000,
+            ..config.inboxes
+        };
+        config.conversations = config.rooms;
+        (config.feed.filter, config.feed.unread_after_ms) = (FeedFilter::new(events, true), 10_000);
+        let set = world.partitions();
+        let mut node = Self {
+            world,
+            set,
+            changes: 0,
+            rows: BTreeMap::new(),
+        };
+        node.set.opened.clear();
+        node.pass(1);
+        node
+    }
+
+    fn pass(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.world.now += Duration::from_secs(1);
+            self.set.tick(&self.world.context());
+        }
+    }
+
+    fn copy(&self, key: &StreamKey) -> &PartitionLog {
+        self.set
+            .of(self.world.context().partition(key))
+            .copy()
+            .unwrap()
+    }
+
+    fn end(&self, key: &StreamKey) -> Position {
+        self.copy(key).history().position(self.copy(key).end())
+    }
+
+    fn append(&mut self, to: &StreamKey, message: Message) -> Position {
+        let ctx = self.world.context();
+        self.set
+            .append(&ctx, to, vec![message], None, SendCondition::Always, ());
+        let end = self.end(to);
+        if to.is_room() {
+            self.set.delivered(&ctx, to, end.offset);
+        }
+        end
+    }
+
+    fn send(&mut self, to: &StreamKey, id: &str) -> Position {
+        self.append(to, Message::new(&user("ann"), id, "1", 0, false))
+    }
+
+    /// Changes a message of the room, also an archived one.
+    fn change(&mut self, kind: ChangeKind, target: &str, body: &str) {
+        self.changes += 1;
+        let meta = Meta {
+            change: Some(MessageChange::new(kind, target)),
+            ..Meta::default()
+        };
+        let change = Message::joined("ann", &format!("c{}", self.changes), meta, body, 0, false);
+        self.append(&room(), change.clone());
+        for effect in effects(&mut self.set) {
+            if let Effect::LookUp(lookup) = effect {
+                let all = self.copy(&room()).unarchived(&room(), Offset::MAX);
+                let found = all
+                    .chain(self.rows.values())
+                    .find(|record| record.message.id() == target)
+                    .cloned();
+                self.set
+                    .targets
+                    .answer(lookup.change, found.ok_or(Outcome::NotFound));
+                self.append(&room(), change.clone());
+            }
+        }
+    }
+
+    fn add_members(&mut self, names: impl IntoIterator<Item = UserId>) {
+        let update = MemberUpdate {
+            add: names.into_iter().collect(),
+            ..MemberUpdate::default()
+        };
+        self.set
+            .change_members(&self.world.context(), &name(), &update, |_| ())
+            .unwrap();
+    }
+
+    fn take(&mut self, consumer: Consumer, key: &StreamKey, count: usize) -> Vec<Arc<FeedEvent>> {
+        let ctx = self.world.context();
+        let waiting = self
+            .set
+            .waiting_events(&ctx, consumer, key)
+            .into_iter()
+            .flatten();
+        let read =
+            |(at, _): (Position, _)| (at.offset, self.set.event(&ctx, consumer, key, at).unwrap());
+        let (offsets, events): (_, Vec<_>) = waiting.take(count).map(read).unzip();
+        self.set.settle(&ctx, consumer, key, offsets);
+        let parts = |event: Arc<FeedEvent>| (0..event.parts()).map(move |part| event.part(part));
+        events.into_iter().flat_map(parts).collect()
+    }
+
+    /// Takes all events of the webhook, each as a short text.
+    fn told(&mut self, key: &StreamKey) -> Vec<String> {
+        let text = |event: Arc<FeedEvent>| match (
+            &event.kind,
+            event.record().map(|record| &record.message),
+        ) {
+            (EventKind::Unread { users, .. }, Some(message)) => {
+                format!("{} {} {}", users[0].user, message.id(), users[0].count)
+            }
+            (EventKind::Gap(gap), _) => format!("gap {}", gap.count),
+            (_, Some(message)) => {
+                format!(
+                    "{} {} {}",
+                    event.name().as_str(),
+                    message.id(),
+                    message.body()
+                )
+            }
+            _ => event.name().as_str().to_owned(),
+        };
+        self.take(Webhook, key, usize::MAX)
+            .into_iter()
+            .map(text)
+            .collect()
+    }
+
+    fn archive(&mut self, count: usize) {
+        for record in self
+            .take(Archive, &room(), count)
+            .iter()
+            .filter_map(|event| event.record())
+        {
+            self.rows
+                .entry(record.sort_key())
+                .or_insert(record.clone())
+                .update(record);
+        }
+    }
+
+    /// Gives up all expendable events.
+    fn trim(&mut self) {
+        self.trim_to(0);
+    }
+
+    fn trim_to(&mut self, bytes_max: usize) {
+        let mut survey = FeedSurvey::default();
+        self.set
+            .copies()
+            .for_each(|(id, copy)| survey.read(id, copy));
+        for trim in survey.finish(bytes_max) {
+            self.set.trim_feed(&self.world.context(), &trim);
+        }
+    }
+
+    /// Builds a page. The archive takes `meanwhile` events while it is asked.
+    fn page(&mut self, before: Option<Position>, count: usize, meanwhile: usize) -> ArchivePage {
+        let query = PageQuery {
+            user: None,
+            stream: room(),
+            around: None,
+            before,
+            count,
+            bytes_max: 1000,
+            visible_from: Version::default(),
+            dedupe_ms: 40_000,
+        };
+        let served = self.set.served(&self.world.context(), &room()).unwrap();
+        let mut page = ArchivePage::new(query, &served);
+        if page.read_stream(&served) == Coverage::Whole {
+            return page;
+        }
+        page.search_feed(&served);
+        self.rows
+            .values()
+            .for_each(|record| page.offer(record.position, record));
+        page.read_stream(&served);
+        page.read_feed(&served, &self.world.sent);
+        self.archive(meanwhile);
+        let served = self.set.served(&self.world.context(), &room()).unwrap();
+        loop {
+            let is_before = |record: &&MessageRecord| {
+                page.rows_before().is_none_or(|end| record.sort_key() < end)
+            };
+            let rows: Vec<_> = self
+                .rows
+                .values()
+                .rev()
+                .filter(is_before)
+                .take(count + 1)
+                .cloned()
+                .collect();
+            if page.read_rows(&served, &self.world.sent, &rows, rows.len() > count) {
+                return page;
+            }
+        }
+    }
+}
+
+const OF_MESSAGES: [WebhookEvent; 3] = [
+    WebhookEvent::Message,
+    WebhookEvent::Changed,
+    WebhookEvent::Removed,
+];
+
+#[test]
+fn waiting_events_lose_a_deleted_text_also_in_snapshots_and_after_its_mark_is_forgotten() {
+    let mut node = Node::new(&OF_MESSAGES);
+    node.world.config.absence_ms = 4000;
+    node.send(&room(), "a");
+    node.send(&room(), "b");
+    node.change(Edit, "a", "2");
+    node.change(Delete, "a", "null");
+    let has_text =
+        |record: &MessageRecord| record.message.id() == "a" && record.message.body() != "null";
+    assert!(
+        !node
+            .copy(&room())
+            .feed_entries(0, None)
+            .any(|entry| entry.event.record().is_some_and(has_text))
+    );
+    node.pass(20);
+    assert_eq!(node.copy(&room()).marks(), 0);
+    assert_eq!(
+        node.told(&room()),
+        [
+            "message a null",
+            "message b 1",
+            "changed a null",
+            "changed a null"
+        ]
+    );
+}
+
+#[test]
+fn a_removal_of_a_sender_reaches_text_that_only_the_feed_has() {
+    let mut node = Node::new(&OF_MESSAGES);
+    node.append(&room(), Message::new(&user("eve"), "spam", "1", 0, false));
+    let _ = ["a", "b", "c"].map(|id| node.send(&room(), id));
+    let mark = SentMark {
+        sender: user("eve"),
+        version: node.world.context().clock().next(),
+        left_ms: 1,
+    };
+    node.world.sent.add(0, &mark);
+    node.set.remove_sent(&node.world.context());
+    node.world.sent = SentMarks::default();
+    assert_eq!(
+        node.told(&room())[..2],
+        ["message spam null", "message a 1"]
+    );
+}
+
+#[test]
+fn a_message_that_is_dropped_while_it_grows_is_reported_with_its_last_text() {
+    let mut node = Node::new(&[WebhookEvent::Changed]);
+    let open = Meta {
+        state: Some(MessageState::Open),
+        ..Meta::default()
+    };
+    node.append(
+        &room(),
+        Message::joined("ann", "m", open, r#""a""#, 0, false),
+    );
+    node.change(Append, "m", r#""b""#);
+    assert_eq!(node.told(&room()), [""; 0]);
+    // A room of one message has no place to keep an open one.
+    node.world.config.rooms.read_max = 1;
+    node.send(&room(), "x");
+    assert_eq!(node.told(&room()), [r#"changed m "ab""#]);
+}
+
+#[test]
+fn an_answer_outlasts_the_talk_of_a_busy_room_and_is_as_old_as_its_end() {
+    let mut node = Node::new(&[]);
+    let open = Meta {
+        state: Some(MessageState::Open),
+        ..Meta::default()
+    };
+    node.append(
+        &room(),
+        Message::joined("ann", "m", open, r#""a""#, 0, false),
+    );
+    let stored = |node: &Node| -> String {
+        let all = node.copy(&room()).messages(&room());
+        all.map(|entry| entry.message.id()).collect()
+    };
+    node.append(
+        &room(),
+        Message::joined("ann", "n", open, r#""a""#, 0, false),
+    );
+    let _ = ["1", "2", "3", "4"].map(|id| node.send(&room(), id));
+    assert_eq!(stored(&node), "m34", "open messages keep half of the room");
+    node.change(ChangeKind::Finish, "m", r#""b""#);
+    let _ = ["5", "6"].map(|id| node.send(&room(), id));
+    assert_eq!(stored(&node), "m56");
+    node.send(&room(), "7");
+    assert_eq!(stored(&node), "567");
+}
+
+#[test]
+fn a_page_has_a_silent_message_that_was_dropped_behind_an_answer() {
+    let mut node = Node::new(&[]);
+    node.world.config.conversations.read_max = 6;
+    node.add_members(["ann", "bob"].map(user));
+    for id in ["m", "n", "s", "1", "2", "3", "4"] {
+        let meta = Meta {
+            state: matches!(id, "m" | "n").then_some(MessageState::Open),
+            is_silent: id == "s",
+            ..Meta::default()
+        };
+        node.append(
+            &room(),
+            Message::joined("ann", id, meta, r#""a""#, 0, false),
+        );
+    }
+    let page = node.page(None, 5, 0);
+    let (records, _) = page.messages();
+    let ids: String = records.iter().map(|record| record.message.id()).collect();
+    assert_eq!(ids, "s1234");
+}
+
+#[test]
+fn the_latest_page_needs_no_archive_after_the_drop_of_an_edited_message() {
+    let mut node = Node::new(&[]);
+    let _ = ["1", "2", "3"].map(|id| node.send(&room(), id));
+    node.change(Edit, "1", "2");
+    node.send(&room(), "4");
+    let mut page = node.page(None, 2, 0);
+    let served = node.set.served(&node.world.context(), &room()).unwrap();
+    assert_eq!(page.read_stream(&served), Coverage::Whole);
+}
+
+#[test]
+fn an_answer_that_ends_empty_does_not_take_the_notice_of_the_message_before_it() {
+    for (body, told) in [
+        (r#""""#, "bob fire 2"),
+        ("[]", "bob fire 2"),
+        (r#""a""#, "bob m 2"),
+    ] {
+        let mut node = Node::new(&[WebhookEvent::Unread]);
+        node.add_members(["ann", "bob"].map(user));
+        node.send(&room(), "fire");
+        let open = Meta {
+            state: Some(MessageState::Open),
+            ..Meta::default()
+        };
+        node.append(&room(), Message::joined("ann", "m", open, body, 0, false));
+        node.change(ChangeKind::Cancel, "m", "null");
+        node.pass(30);
+        assert_eq!(node.told(&room()), [told]);
+    }
+}
+
+#[test]
+fn a_later_mention_and_other_alerts_cause_a_notice_for_a_message_that_had_none() {
+    let change = |from, id, kind, mentions, body| {
+        let meta = Meta {
+            change: Some(MessageChange::new(kind, "m")),
+            mentions,
+            ..Meta::default()
+        };
+        Message::joined(from, id, meta, body, 0, false)
+    };
+    let mention = change("ann", "e", ChangeKind::Edit, Some(Mentions("bob")), "2");
+    let unmute = change("bob", "q", ChangeKind::Prefs, None, r#"["all",{}]"#);
+    for later in [mention, unmute] {
+        let mut node = Node::new(&[WebhookEvent::Unread]);
+        node.add_members(["ann", "bob"].map(user));
+        let mute = change("bob", "p", ChangeKind::Prefs, None, r#"["mentions",{}]"#);
+        node.append(&room(), mute);
+        node.send(&room(), "m");
+        node.pass(30);
+        assert_eq!(node.told(&room()), [""; 0]);
+        node.append(&room(), later);
+        node.pass(11);
+        assert_eq!(node.told(&room()), ["bob m 1"]);
+    }
+}
+
+#[test]
+fn trims_leave_one_gap_before_the_later_events_and_spare_removals() {
+    let mut node = Node::new(&OF_MESSAGES);
+    node.send(&room(), "a");
+    node.change(Delete, "a", "null");
+    node.trim();
+    node.send(&room(), "b");
+    node.set
+        .remove(
+            &node.world.context(),
+            &room(),
+            Key::Messages,
+            MarkScope::ALL,
+            |_, _| (),
+        )
+        .unwrap();
+    node.trim();
+    node.send(&room(), "c");
+    assert_eq!(
+        node.told(&room()),
+        ["gap 2", "changed a null", "removed", "message c 1"]
+    );
+    node.archive(usize::MAX);
+    assert_eq!(node.world.budget.feed_usage().bytes, 0);
+}
+
+#[test]
+fn many_streams_share_a_gap_that_counts_all_their_events() {
+    let mut node = Node::new(&OF_MESSAGES);
+    let all = (0..).map(|number| StreamKey::Inbox(user(&format!("u{number}"))));
+    let ctx = node.world.context();
+    let inboxes: Vec<_> = all
+        .filter(|inbox| ctx.partition(inbox) == ctx.partition(&room()))
+        .take(20)
+        .collect();
+    for inbox in &inboxes {
+        node.send(inbox, "m");
+    }
+    node.trim();
+    let gaps = inboxes
+        .iter()
+        .flat_map(|inbox| node.take(Webhook, inbox, 9));
+    let gaps = gaps.map(|event| match &event.kind {
+        EventKind::Gap(gap) => (gap.count, event.only_stream().is_some()),
+        other => panic!("{other:?}"),
+    });
+    let mut gaps: Vec<_> = gaps.collect();
+    gaps.sort_unstable();
+    assert_eq!(gaps, [vec![(1, true); 7], vec![(13, false)]].concat());
+}
+
+#[test]
+fn an_id_that_is_used_again_after_its_message_is_forgotten_gives_another_event_id() {
+    let mut node = Node::new(&OF_MESSAGES);
+    let _ = ["a", "b", "c", "d"].map(|id| node.send(&room(), id));
+    node.pass(60);
+    node.send(&room(), "a");
+    let ids: Vec<_> = node
+        .take(Webhook, &room(), 9)
+        .iter()
+        .map(|event| event_id(event, 40_000))
+        .collect();
+    assert_ne!(ids[0], ids[4]);
+}
+
+#[test]
+fn an_inbox_is_reported_with_its_newest_message_and_again_for_a_newer_one() {
+    let (mut node, bob) = (
+        Node::new(&[WebhookEvent::Unread]),
+        StreamKey::Inbox(user("bob")),
+    );
+    let read = node.send(&bob, "read");
+    node.pass(5);
+    node.set.ack(&node.world.context(), &bob, read);
+    let first = node.send(&bob, "a");
+    node.pass(9);
+    node.send(&bob, "b");
+    assert_eq!(node.told(&bob), [""; 0]);
+    node.pass(1);
+    assert_eq!(node.told(&bob), ["bob b 2"]);
+    let ctx = node.world.context();
+    node.set.await_all_reads(&ctx, ctx.partition(&bob));
+    node.pass(20);
+    node.set.ack(&node.world.context(), &bob, first);
+    node.pass(20);
+    assert_eq!(node.told(&bob), [""; 0]);
+    for id in ["replaced", "d"] {
+        node.send(&bob, id);
+        node.pass(10);
+    }
+    assert_eq!(node.told(&bob), ["bob d 3"]);
+}
+
+#[test]
+fn a_member_gets_one_notice_in_each_period_as_long_as_messages_come() {
+    // Once the room has dropped each message before it is overdue.
+    for read_max in [3, 100] {
+        let mut node = Node::new(&[WebhookEvent::Unread]);
+        node.world.config.conversations.read_max = read_max;
+        node.add_members(["ann", "bob"].map(user));
+        let mut told = Vec::new();
+        for second in 0..60 {
+            if second < 25 {
+                node.send(&room(), &second.to_string());
+            }
+            node.pass(1);
+            told.extend(node.told(&room()).into_iter().map(|text| (second, text)));
+        }
+        assert!(
+            told.is_sorted_by(|one, next| one.0 + 10 <= next.0),
+            "{told:?}"
+        );
+        let texts: Vec<_> = told.iter().map(|(_, text)| text.as_str()).collect();
+        assert!(
+            matches!(texts[..], ["bob 9 10", .., "bob 24 25"]),
+            "{told:?}"
+        );
+    }
+}
+
+#[test]
+fn a_notice_replaces_the_waiting_one_of_its_user_and_costs_no_other_user_its_own() {
+    let mut node = Node::new(&[WebhookEvent::Unread]);
+    node.add_members(["ann", "bob", "cy"].map(user));
+    node.send(&room(), "a");
+    node.pass(10);
+    node.append(&room(), Message::new(&user("cy"), "b", "1", 0, false));
+    node.pass(10);
+    let mut told = node.told(&room());
+    told.sort();
+    assert_eq!(told, ["ann b 1", "bob b 2", "cy a 1"]);
+}
+
+#[test]
+fn an_open_message_causes_its_notice_when_it_ends_also_for_one_who_has_read_its_beginning() {
+    let bob = user("bob");
+    for (to, is_finished) in [
+        (room(), true),
+        (room(), false),
+        (StreamKey::from(&bob), false),
+    ] {
+        let mut node = Node::new(&[WebhookEvent::Unread]);
+        node.add_members([bob.clone()]);
+        let open = Meta {
+            state: Some(MessageState::Open),
+            ..Meta::default()
+        };
+        let beginning = node.append(&to, Message::joined("ann", "m", open, r#""a""#, 0, false));
+        let ctx = node.world.context();
+        if to.is_room() {
+            (node.set.mark_read(&ctx, &name(), &bob, beginning, |_| ())).unwrap();
+        } else {
+            node.set.ack(&ctx, &to, beginning);
+        }
+        node.pass(61 - u64::from(is_finished) * 30);
+        if is_finished {
+            node.change(ChangeKind::Finish, "m", r#""text""#);
+        }
+        node.pass(9);
+        assert_eq!(node.told(&to), [""; 0]);
+        node.pass(1);
+        assert_eq!(node.told(&to), ["bob m 1"]);
+    }
+}
+
+#[test]
+fn the_notice_of_a_long_answer_has_its_beginning() {
+    let mut node = Node::new(&[WebhookEvent::Unread]);
+    node.world.config.message_bytes_max = 5000;
+    node.add_members([user("bob")]);
+    node.append(
+        &room(),
+        Message::new(
+            &user("ann"),
+            "m",
+            &format!("{:?}", "x".repeat(4999)),
+            0,
+            false,
+        ),
+    );
+    node.pass(10);
+    let events = node.take(Webhook, &room(), 1);
+    let body = String::from_utf8(crate::messaging::feed::feed_body(
+        &NodeId::new("n1").unwrap(),
+        &events,
+        1,
+    ))
+    .unwrap();
+    assert!(
+        body.contains(&format!(
+            r#""body":{:?},"truncated":true"#,
+            "x".repeat(4094)
+        )),
+        "{body}"
+    );
+}
+
+#[test]
+fn only_rooms_of_up_to_1000_members_report_messages_without_mentions() {
+    for (members, events) in [(1000, 1000), (1001, 0)] {
+        let mut node = Node::new(&[WebhookEvent::Unread]);
+        node.world.config.room_members_max = members;
+        node.add_members((0..members).map(|number| user(&number.to_string())));
+        node.send(&room(), "a");
+        node.pass(10);
+        assert_eq!(node.told(&room()).len(), events);
+    }
+}
+
+#[test]
+fn readers_get_the_change_of_an_archived_message_for_an_hour_and_then_a_gap() {
+    let mut node = Node::new(&[]);
+    let [.., last] = ["a", "b", "c", "d"].map(|id| node.send(&room(), id));
+    node.archive(9);
+    node.change(Edit, "a", "2");
+    let read = |node: &Node| {
+        let (ctx, from) = (node.world.context(), Resume::After(last));
+        let page = node
+            .set
+            .history(&ctx, &room(), from, 1000, crate::chat::Viewer::default())
+            .unwrap();
+        let bodies = page.messages.iter().map(|(_, message)| message.body());
+        (page.recovered, bodies.collect::<String>())
+    };
+    assert_eq!(read(&node), (true, "2".into()));
+    node.pass(3700);
+    assert_eq!(read(&node), (false, String::new()));
+}
+
+proptest! {
+    #[test]
+    fn pages_have_each_message_once_with_its_last_text_wherever_the_borders_are(
+        writes in prop::collection::vec((0..8_u8, 0..20_usize), 1..60),
+        reads in prop::collection::vec((1..6_usize, 0..3_usize, 0..3_usize), 60),
+    ) {
+        let mut node = Node::new(&[]);
+        let mut bodies = BTreeMap::new();
+        for (number, (kind, other)) in writes.into_iter().enumerate() {
+            let body = bodies.get_mut(&other).filter(|body| *body != "null");
+            match (kind, body) {
+                (0, _) => node.archive(other),
+                (1 | 2, Some(body)) => {
+                    *body = if kind == 1 { number.to_string() } else { "null".to_owned() };
+                    node.change(if kind == 1 { Edit } else { Delete }, &other.to_string(), body);
+                }
+                (3, _) => _ = node.append(&room(), Message::new(&user("eve"), &number.to_string(), "0", 0, false)),
+                _ => {
+                    node.send(&room(), &number.to_string());
+                    bodies.insert(number, "1".to_owned());
+                }
+            }
+        }
+        // This archive never applies the removal.
+        node.set.remove(&node.world.context(), &room(), Key::MessagesFrom(user("eve")), MarkScope::ALL, |_, _| ()).unwrap();
+        let (mut before, mut found) = (None, Vec::new());
+        for (turn, (count, meanwhile, new)) in reads.into_iter().enumerate() {
+            let page = node.page(before, count, meanwhile);
+            let (records, more) = page.messages();
+            found.extend(records.iter().rev().map(|record| (record.message.id().parse().unwrap(), record.message.body().to_owned())));
+            if !more {
+                break;
+            }
+            before = Some(records[0].position);
+            (0..new).for_each(|number| _ = node.send(&room(), &format!("new {turn} {number}")));
+        }
+        prop_assert_eq!(found, bodies.into_iter().rev().collect::<Vec<(usize, _)>>());
+    }
+}

@@ -1,0 +1,321 @@
+//! The last messages of conversations in the budget of a node that is alone.
+
+use super::*;
+use crate::base::id::RoomName;
+use crate::chat::ChangeKind::{Append, Cancel, Delete, Edit};
+use crate::chat::{ChangeKind, Eviction, Evictor, MessageChange, MessageState, Meta, Usage};
+use crate::replication::MemberUpdate;
+
+const BUDGET: usize = 400_000;
+
+fn room(number: usize) -> RoomName {
+    RoomName::new(&format!("r{number}")).unwrap()
+}
+
+/// Returns the memory in a user's share that cannot be evicted.
+fn promised(budget: &Budget, user: &str) -> usize {
+    let (author, _) = Message::new(&UserId::new(user).unwrap(), "1", "1", 0, false).charge();
+    budget.usage_of(author).promised
+}
+
+/// Returns an open message with the id `m` that a backend sends in the name of `ann`.
+fn in_anns_name() -> Message {
+    let meta = Meta {
+        state: Some(MessageState::Open),
+        ..Meta::default()
+    };
+    let mut message = Message::joined("ann", "m", meta, r#""""#, 0, false);
+    message.mark_of_backend();
+    message
+}
+
+struct Node {
+    world: World,
+    set: PartitionSet<()>,
+    evictor: Evictor,
+    sent: usize,
+}
+
+impl Node {
+    /// Returns a node with 60 conversations, on which a user's share is a tenth.
+    fn new() -> Self {
+        Self::with(BUDGET, 60)
+    }
+
+    fn with(bytes_max: usize, conversations: usize) -> Self {
+        let mut world = World::new(&["n1"]);
+        world.budget = Arc::new(Budget::new(bytes_max, 10));
+        let mut node = Self {
+            set: world.partitions(),
+            world,
+            evictor: Evictor::default(),
+            sent: 0,
+        };
+        (0..conversations).for_each(|number| node.add_member(number));
+        node
+    }
+
+    fn add_member(&mut self, number: usize) {
+        let update = MemberUpdate {
+            add: vec![UserId::new("member").unwrap()],
+            ..MemberUpdate::default()
+        };
+        let ctx = self.world.context();
+        (self
+            .set
+            .change_members(&ctx, &room(number), &update, |_| ()))
+        .unwrap();
+        effects(&mut self.set);
+    }
+
+    /// Sends and delivers a message. The sender `shop` is a backend.
+    fn send(&mut self, from: &str, number: usize, bytes: usize) -> Outcome {
+        self.sent += 1;
+        let (id, body) = (self.sent.to_string(), "1".repeat(bytes));
+        let mut message = Message::new(&UserId::new(from).unwrap(), &id, &body, 0, false);
+        if from == "shop" {
+            message.mark_of_backend();
+        }
+        self.deliver(number, message)
+    }
+
+    /// Returns a change of a message of `ann`, with a text of so many bytes.
+    fn change(&mut self, kind: ChangeKind, target: &str, bytes: usize) -> Message {
+        self.sent += 1;
+        let meta = Meta {
+            change: Some(MessageChange::new(kind, target)),
+            ..Meta::default()
+        };
+        let (id, body) = (self.sent.to_string(), format!("{:?}", "a".repeat(bytes)));
+        Message::joined("ann", &id, meta, &body, 0, false)
+    }
+
+    /// Lets the time pass in which changes are folded.
+    fn fold(&mut self) {
+        for _ in 0..3 {
+            self.world.now += Duration::from_secs(1);
+            self.set.tick(&self.world.context());
+        }
+    }
+
+    fn deliver(&mut self, number: usize, message: Message) -> Outcome {
+        let (ctx, to) = (self.world.context(), StreamKey::Room(room(number)));
+        self.set
+            .append(&ctx, &to, vec![message], None, SendCondition::Always, ());
+        let (_, committed) = self.set.of(ctx.partition(&to)).served().unwrap();
+        self.set.delivered(&ctx, &to, committed);
+        let outcome = effects(&mut self.set)
+            .into_iter()
+            .find_map(|effect| match effect {
+                Effect::Settled { outcomes, .. } => Some(outcomes[0]),
+                _ => None,
+            });
+        outcome.unwrap()
+    }
+
+    /// Sends a first message to each conversation from `first` on. Returns the one that refuses it,
+    /// and the reason.
+    fn fill(&mut self, from: &str, first: usize) -> (usize, Outcome) {
+        let mut outcomes = (first..60).map(|number| (number, self.send(from, number, 8000)));
+        outcomes
+            .find(|(_, outcome)| *outcome != Outcome::Done)
+            .unwrap()
+    }
+
+    /// Evicts as a tick does.
+    fn evict(&mut self) {
+        let ctx = self.world.context();
+        let now = millis(ctx.now);
+        for mut survey in self.evictor.begin(now, &self.world.budget.shortages()) {
+            (self.set.copies()).for_each(|(id, copy)| survey.read(id, copy));
+            let plan = self.evictor.finish(now, survey);
+            for (partition, offset) in plan.conversations {
+                let history = self.set.of(partition).copy().unwrap().history();
+                let eviction = Eviction {
+                    partition,
+                    through: history.position(offset),
+                    user: plan.user.clone(),
+                    of_conversations: true,
+                };
+                self.set.evict(&ctx, &eviction, |_| true);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_node_that_last_messages_have_filled_says_so_and_its_conversations_go_on() {
+    let mut node = Node::new();
+    let (count, outcome) = node.fill("shop", 0);
+    assert_eq!(outcome, Outcome::NodeFull);
+    assert_eq!(node.world.budget.shortages(), []);
+    for number in 0..count {
+        assert_eq!(node.send("shop", number, 8000), Outcome::Done);
+        node.evict();
+        // The rest of the node is the backends', so a user has to free what it takes.
+        assert_eq!(node.send("ann", number, 8000), Outcome::NodeFull);
+        assert!(node.world.budget.usage().total() <= BUDGET + BUDGET / 16);
+    }
+    assert_eq!(node.send("ann", 0, 7000), Outcome::Done);
+}
+
+#[test]
+fn conversations_go_on_in_a_node_that_users_have_filled() {
+    let mut node = Node::new();
+    let (mut count, mut outcome) = (0, Outcome::OverNodeShare);
+    while outcome == Outcome::OverNodeShare {
+        (count, outcome) = node.fill(&format!("filler{count}"), count);
+    }
+    assert_eq!(outcome, Outcome::NodeFull);
+    for round in 0..90 {
+        let user = format!("user{round}");
+        let from = if round % 3 == 0 { "shop" } else { &user };
+        assert_eq!(node.send(from, round % count, 8000), Outcome::Done);
+        node.evict();
+        assert!(node.world.budget.usage().total() <= BUDGET + BUDGET / 16);
+    }
+    assert_eq!(node.send("carl", 0, 20_000), Outcome::NodeFull);
+    assert_eq!(node.send("shop", count, 20_000), Outcome::Done);
+}
+
+#[test]
+fn the_last_messages_of_one_user_fill_only_its_share_and_evict_nothing_of_others() {
+    let mut node = Node::new();
+    for number in (50..60).flat_map(|number| [number; 2]) {
+        assert_eq!(node.send("shop", number, 8000), Outcome::Done);
+    }
+    let before = node.world.budget.usage();
+    let (count, outcome) = node.fill("ann", 0);
+    node.evict();
+    let after = node.world.budget.usage();
+    assert!(after.history >= before.history, "{before:?} {after:?}");
+    assert!(after.promised - before.promised <= BUDGET / 10);
+    assert_eq!(outcome, Outcome::OverNodeShare);
+    // Otherwise two users could fill a node, if one takes over the last words of the other.
+    assert_eq!(node.send("ann", 50, 8000), Outcome::OverNodeShare);
+    assert_eq!(node.send("bob", count, 8000), Outcome::Done);
+}
+
+#[test]
+fn changes_let_last_messages_grow_only_within_the_share_whoever_has_sent_them() {
+    for (kind, is_of_backend) in [(Edit, false), (Append, false), (Edit, true), (Append, true)] {
+        let mut node = Node::new();
+        for number in 0..20 {
+            let mut message = in_anns_name();
+            if !is_of_backend {
+                message = Message::joined("ann", "m", message.meta_and_body().0, "\"\"", 0, false);
+            }
+            assert_eq!(node.deliver(number, message), Outcome::Done);
+        }
+        let before = node.world.budget.usage().promised;
+        let refusal = (0..20).find_map(|number| {
+            let change = node.change(kind, "m", 8000);
+            let outcome = node.deliver(number, change);
+            node.fold();
+            Some(outcome).filter(|outcome| *outcome != Outcome::Done)
+        });
+        let (case, budget) = ((kind, is_of_backend), &node.world.budget);
+        assert_eq!(refusal, Some(Outcome::OverNodeShare), "{case:?}");
+        assert!(budget.usage().promised - before <= BUDGET / 10, "{case:?}");
+        drop(node.set);
+        assert_eq!(promised(budget, "ann"), 0, "{case:?}");
+    }
+}
+
+#[test]
+fn a_message_of_a_backend_stays_out_of_the_share_unless_the_user_writes_into_it() {
+    let mut node = Node::new();
+    node.deliver(0, in_anns_name());
+    let mut append = node.change(Append, "m", 50_000);
+    append.mark_of_backend();
+    for change in [append, node.change(Cancel, "m", 0)] {
+        assert_eq!(node.deliver(0, change), Outcome::Done);
+        node.fold();
+    }
+    assert!(promised(&node.world.budget, "ann") < 100);
+}
+
+#[test]
+fn a_user_takes_over_a_large_message_of_a_backend_only_if_all_of_it_fits_the_share() {
+    let mut node = Node::new();
+    node.deliver(0, in_anns_name());
+    let mut append = node.change(Append, "m", 50_000);
+    append.mark_of_backend();
+    assert_eq!(node.deliver(0, append), Outcome::Done);
+    node.fill("ann", 1);
+    assert_eq!(node.send("bob", 1, 10), Outcome::Done);
+    let append = node.change(Append, "m", 1);
+    assert_eq!(node.deliver(0, append), Outcome::OverNodeShare);
+}
+
+#[test]
+fn a_full_share_is_freed_by_an_answer_by_a_shorter_message_and_by_a_delete() {
+    let mut node = Node::new();
+    let (count, _) = node.fill("ann", 0);
+    assert_eq!(node.send("ann", 0, 8000), Outcome::Done);
+    assert_eq!(node.send("bob", 0, 10), Outcome::Done);
+    assert_eq!(node.fill("ann", count), (count + 1, Outcome::OverNodeShare));
+    assert_eq!(node.send("ann", 1, 10), Outcome::Done);
+    assert_eq!(node.fill("ann", 20), (21, Outcome::OverNodeShare));
+    let delete = node.change(Delete, "3", 0);
+    assert_eq!(node.deliver(2, delete), Outcome::Done);
+    assert_eq!(node.fill("ann", 30), (31, Outcome::OverNodeShare));
+}
+
+#[test]
+fn a_user_whom_other_copies_have_put_far_over_its_share_can_still_free_it() {
+    let mut node = Node::new();
+    (0..4).for_each(|number| assert_eq!(node.send("ann", number, 8000), Outcome::Done));
+    let copies = || node.set.copies().map(|(_, copy)| copy.duplicate());
+    let _others: Vec<_> = copies().chain(copies()).chain(copies()).collect();
+    assert!(promised(&node.world.budget, "ann") > 3 * BUDGET / 10);
+    assert_eq!(node.send("ann", 4, 10), Outcome::OverNodeShare);
+    assert_eq!(node.send("ann", 0, 8000), Outcome::OverNodeShare);
+    assert_eq!(node.send("ann", 0, 10), Outcome::Done);
+    node.evict();
+    assert_eq!(node.send("ann", 1, 10), Outcome::Done);
+    let delete = node.change(Delete, "3", 0);
+    assert_eq!(node.deliver(2, delete), Outcome::Done);
+}
+
+#[test]
+fn the_last_word_in_2000_conversations_takes_a_small_part_of_the_default_share() {
+    let bytes_max = 1 << 30;
+    let mut node = Node::with(bytes_max, 2000);
+    for number in 0..2000 {
+        assert_eq!(node.send("agent", number, 500), Outcome::Done);
+    }
+    assert!(promised(&node.world.budget, "agent") < bytes_max / 10 / 40);
+}
+
+#[test]
+fn a_last_message_is_promised_as_long_as_its_room_has_members() {
+    let mut node = Node::new();
+    let history = |node: &Node| node.world.budget.usage().history / 8000;
+    node.send("ann", 99, 8000);
+    node.send("ann", 99, 8000);
+    assert_eq!(history(&node), 2);
+    node.add_member(99);
+    assert_eq!(history(&node), 1);
+    let (ctx, update) = (
+        node.world.context(),
+        MemberUpdate {
+            remove: vec![UserId::new("member").unwrap()],
+            ..MemberUpdate::default()
+        },
+    );
+    (node.set.change_members(&ctx, &room(99), &update, |_| ())).unwrap();
+    assert_eq!(history(&node), 2);
+    node.add_member(99);
+    let budget = &node.world.budget;
+    let (author, _) = Message::new(&UserId::new("ann").unwrap(), "1", "1", 0, false).charge();
+    let partition = node.world.context().partition(&StreamKey::Room(room(99)));
+    let (once, copy) = (budget.usage_of(author), node.set.of(partition).copy());
+    let double = copy.unwrap().duplicate();
+    assert_eq!(budget.usage_of(author), once + once);
+    drop((double, node.set));
+    assert_eq!(
+        [budget.usage(), budget.usage_of(author)],
+        [Usage::default(); 2]
+    );
+}

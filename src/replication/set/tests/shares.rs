@@ -1,0 +1,254 @@
+//! One user who does all that it may takes nothing from the others.
+
+use super::*;
+use crate::base::id::RoomName;
+use crate::chat::ChangeKind::{Append, Delete, Edit};
+use crate::chat::{
+    ChangeKind, Consumer, FeedFilter, MessageChange, MessageRecord, MessageState, Meta,
+};
+use crate::replication::MarkScope;
+use crate::replication::MemberUpdate;
+
+fn user(name: &str) -> UserId {
+    UserId::new(name).unwrap()
+}
+
+fn room(name: &str) -> StreamKey {
+    StreamKey::Room(RoomName::new(name).unwrap())
+}
+
+fn text(bytes: usize) -> String {
+    format!("{:?}", "x".repeat(bytes))
+}
+
+/// Returns a message of eve that takes appends.
+fn open(id: &str, body: &str) -> Message {
+    let meta = Meta {
+        state: Some(MessageState::Open),
+        ..Meta::default()
+    };
+    Message::joined("eve", id, meta, body, 0, false)
+}
+
+/// Returns a change of a message of eve.
+fn change(kind: ChangeKind, target: &str, body: &str) -> Message {
+    let meta = Meta {
+        change: Some(MessageChange::new(kind, target)),
+        ..Meta::default()
+    };
+    Message::joined("eve", &format!("{kind:?} {target}"), meta, body, 0, false)
+}
+
+/// A node that is alone. Its streams keep 100 messages and 256 KiB, of which one user has half.
+struct Node {
+    world: World,
+    set: PartitionSet<()>,
+}
+
+impl Node {
+    fn new(budget: Budget) -> Self {
+        let mut world = World::new(&["n1"]);
+        world.budget = Arc::new(budget);
+        let limits = StreamLimits {
+            read_bytes_max: 256 * 1024,
+            age_max_ms: 10_000_000,
+            ids_max: 100_000,
+            ..LIMITS
+        };
+        let config = &mut world.config;
+        (config.inboxes, config.rooms, config.conversations) = (limits, limits, limits);
+        config.shares.user_of_inbox = 50;
+        let mut set = world.partitions();
+        set.opened.clear();
+        Self { world, set }
+    }
+
+    /// Makes `chat` a conversation of bob, who reads nothing, and returns it.
+    fn conversation(&mut self) -> StreamKey {
+        let update = MemberUpdate {
+            add: vec![user("bob")],
+            ..MemberUpdate::default()
+        };
+        let (ctx, name) = (self.world.context(), RoomName::new("chat").unwrap());
+        (self.set.change_members(&ctx, &name, &update, |_| ())).unwrap();
+        room("chat")
+    }
+
+    fn copy(&self, key: &StreamKey) -> &PartitionLog {
+        let partition = self.world.context().partition(key);
+        self.set.of(partition).copy().unwrap()
+    }
+
+    /// Sends a message, which the readers of its stream get at once.
+    fn send(&mut self, to: &StreamKey, message: Message) -> Outcome {
+        let ctx = self.world.context();
+        (self.set).append(&ctx, to, vec![message], None, SendCondition::Always, ());
+        let end = self.copy(to).history().position(self.copy(to).end());
+        if to.is_room() {
+            self.set.delivered(&ctx, to, end.offset);
+        } else {
+            self.set.ack(&ctx, to, end);
+        }
+        let outcome = |effect| match effect {
+            Effect::Settled { outcomes, .. } => Some(outcomes[0]),
+            _ => None,
+        };
+        let mut effects = effects(&mut self.set).into_iter();
+        effects.find_map(outcome).unwrap()
+    }
+
+    fn accept(&mut self, to: &StreamKey, message: Message) {
+        assert_eq!(self.send(to, message), Outcome::Done);
+    }
+
+    /// Sends a change of a message that only the archive has.
+    fn amend(&mut self, to: &StreamKey, change: Message) -> Outcome {
+        assert_eq!(self.send(to, change.clone()), Outcome::Busy);
+        let target = MessageRecord {
+            cause: None,
+            reactions: crate::chat::Reactions::default(),
+            message: Message::new(&user("eve"), change.change().unwrap().target, "1", 0, false),
+            position: Position::START,
+            version: Version(1),
+            revision: Version::default(),
+        };
+        self.set.targets.answer(change.key(to), Ok(target));
+        let outcome = self.send(to, change);
+        let lane = self.copy(to).feed.lane(Consumer::Archive, to);
+        let written = lane.into_iter().flat_map(|lane| lane.keys().copied());
+        let (ctx, written) = (self.world.context(), written.collect());
+        self.set.settle(&ctx, Consumer::Archive, to, written);
+        outcome
+    }
+
+    fn pass(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.world.now += Duration::from_secs(1);
+            self.set.tick(&self.world.context());
+        }
+    }
+}
+
+#[test]
+fn no_flood_of_one_user_pushes_out_the_history_of_another() {
+    let floods: [fn(&str) -> Vec<Message>; 5] = [
+        |id| vec![open(id, &text(60_000))],
+        |id| vec![open(id, &text(0))],
+        |id| vec![open(id, &text(60_000)), change(Delete, id, "null")],
+        |id| vec![open(id, &text(0)), change(Edit, id, &text(60_000))],
+        |id| vec![open(id, &text(0)), change(Append, id, &text(60_000))],
+    ];
+    for (number, flood) in floods.into_iter().enumerate() {
+        let mut node = Node::new(Budget::default());
+        let inbox = StreamKey::from(&user("bob"));
+        for stream in [node.conversation(), room("lobby"), inbox] {
+            for id in 0..50 {
+                let message = Message::new(&user("ann"), &id.to_string(), "1", 0, false);
+                node.accept(&stream, message);
+            }
+            for id in 0..150 {
+                for message in flood(&id.to_string()) {
+                    node.accept(&stream, message);
+                }
+                node.pass(u64::from(id % 10 == 9) * 3);
+            }
+            let all = || node.copy(&stream).messages(&stream);
+            let of_ann = all().filter(|entry| entry.message.from() == "ann").count();
+            assert_eq!(of_ann, 50, "flood {number} in {stream:?}");
+            let bytes: usize = all().map(|entry| entry.message.size()).sum();
+            assert!(all().count() <= 102 && bytes <= 261 * 1024, "{number}");
+        }
+    }
+}
+
+#[test]
+fn the_holes_of_a_flood_leave_a_bounded_tally_and_nothing_unread_after_a_removal() {
+    let mut node = Node::new(Budget::default());
+    let chat = node.conversation();
+    node.accept(&chat, Message::new(&user("ann"), "old", "1", 0, false));
+    for number in 0..2000 {
+        let id = number.to_string();
+        node.accept(&chat, open(&id, &text(0)));
+        if number % 2 == 0 {
+            node.accept(&chat, change(Delete, &id, "null"));
+        }
+    }
+    assert!(node.copy(&chat).tally(&chat).unwrap().uncounted.len() < 400);
+    let ctx = node.world.context();
+    (node
+        .set
+        .remove(&ctx, &chat, Key::Messages, MarkScope::ALL, |_, _| ()))
+    .unwrap();
+    let tally = node.copy(&chat).tally(&chat).unwrap();
+    assert_eq!(
+        tally.uncounted,
+        [crate::chat::Run {
+            first: 1,
+            last: tally.number
+        }]
+    );
+}
+
+#[test]
+fn changes_of_archived_messages_stay_near_their_users_share_and_go_with_its_messages() {
+    for (kind, body) in [(Delete, "null".to_owned()), (Edit, text(5000))] {
+        let mut node = Node::new(Budget::new(1_000_000, 10));
+        node.world.config.feed.filter = FeedFilter::new(&[], true);
+        let lobby = room("lobby");
+        let changes = (0..2000).map(|id| change(kind, &id.to_string(), &body));
+        let mut outcomes = changes.map(|change| node.amend(&lobby, change));
+        let refusal = outcomes.find(|outcome| *outcome != Outcome::Done);
+        assert_eq!(refusal, Some(Outcome::OverNodeShare), "{kind:?}");
+        let promised = node.world.budget.usage().promised;
+        assert!((90_000..130_000).contains(&promised), "{promised}");
+
+        let mut of_backend = change(Delete, "other", "null");
+        of_backend.mark_of_backend();
+        assert_eq!(node.amend(&lobby, of_backend), Outcome::Done);
+
+        let mark = SentMark {
+            sender: user("eve"),
+            version: Version(u64::MAX / 2),
+            left_ms: 1_000_000,
+        };
+        node.world.sent.add(0, &mark);
+        node.set.remove_sent(&node.world.context());
+        // The ids go with the dedupe window.
+        node.pass(60);
+        let (eve, _) = open("m", "1").charge();
+        assert_eq!(node.world.budget.usage_of(eve).total(), 0);
+        assert!(node.world.budget.usage().promised < 1000);
+    }
+}
+
+#[test]
+fn a_user_deletes_the_messages_of_a_backend_only_within_its_share() {
+    let mut node = Node::new(Budget::new(1_000_000, 10));
+    let lobby = room("lobby");
+    let mut outcomes = (0..2000).map(|number| {
+        let (id, body) = (number.to_string(), text(0));
+        let mut message = open(&id, &body);
+        message.mark_of_backend();
+        node.accept(&lobby, message);
+        node.send(&lobby, change(Delete, &id, "null"))
+    });
+    let refusal = outcomes.find(|outcome| *outcome != Outcome::Done);
+    assert_eq!(refusal, Some(Outcome::OverNodeShare));
+}
+
+#[test]
+fn the_edits_of_one_user_take_only_its_share_of_the_amendments_of_a_stream() {
+    let mut node = Node::new(Budget::default());
+    node.world.config.feed.filter = FeedFilter::new(&[], true);
+    let lobby = room("lobby");
+    for id in 0..128 {
+        let outcome = node.amend(&lobby, change(Edit, &id.to_string(), "2"));
+        assert_eq!(outcome, Outcome::Done);
+    }
+    let mut edit = change(Edit, "more", "2");
+    assert_eq!(node.amend(&lobby, edit.clone()), Outcome::RateLimited);
+    edit.mark_of_backend();
+    assert_eq!(node.amend(&lobby, edit), Outcome::Done);
+    let delete = change(Delete, "other", "null");
+    assert_eq!(node.amend(&lobby, delete), Outcome::Done);
+}

@@ -1,0 +1,245 @@
+//! The input and output of one call of a partition's state machine.
+
+use super::message::{Attempt, ReplicaMessage};
+use super::transfers::ChunkPriority;
+use crate::base::error::Outcome;
+use crate::base::id::{NodeId, StreamKey, ZoneName};
+use crate::chat::{FeedFilter, Millis, Offset, Position, Process, Version};
+use crate::cluster::map::{DirectoryId, Entry, EntryChange, Holder};
+use crate::cluster::ring::view::Intent;
+use crate::cluster::ring::zones::spread;
+
+/// Maximum additional time for members that answer slowly, because they or the network have a lot
+/// to do.
+const SLOW_MAX_MS: Millis = 6000;
+
+/// What the state of this node's disk means for its partitions.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum LocalDisk {
+    /// The disk works, or the node has none, or the node goes on from memory.
+    #[default]
+    Usual,
+    /// The disk has failed under `--sync always`, so this node acknowledges and commits nothing.
+    Refusing,
+}
+
+/// A member of the partition map, with what gossip says about it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HolderStatus {
+    pub node: NodeId,
+    pub holder: Holder,
+    /// The last process that has joined.
+    pub process: Process,
+    /// That process lives, and has joined this generation of the map.
+    pub is_live: bool,
+    /// [`Intent::Stay`] unless that process lives.
+    pub intent: Intent,
+    pub has_disk: bool,
+    /// It had copies of partitions when it joined.
+    pub had_copies: bool,
+}
+
+/// The members and the ring's order for one partition, at one moment.
+#[derive(Debug, Clone, Copy)]
+pub struct Members<'a> {
+    /// Time of the node's own clock.
+    pub now: Millis,
+    /// The node's wall clock, as the lowest version for new messages and keyed entries.
+    pub clock: Version,
+    /// The name of the generation of this node's map.
+    pub map: u64,
+    /// This node's holder, once it has joined that generation.
+    pub me: Option<Holder>,
+    /// All members of the map, this node included.
+    pub holders: &'a [HolderStatus],
+    /// The data directories that may return; see [`crate::cluster::map::PartitionMap::missing`].
+    pub missing: &'a [DirectoryId],
+    /// This node has a lease, and sees a majority of the voters. Otherwise it commits and confirms
+    /// nothing.
+    pub has_majority: bool,
+    /// A holder that is gone may still run under its lease.
+    pub awaits_leases: bool,
+    /// Live members in the ring's order for this partition. Draining members come last, and are
+    /// left out in the end. Empty if all members drain.
+    pub preference: &'a [Process],
+    /// The zones of the members that have one. `preference` is already spread over them.
+    pub zones: &'a [(Process, ZoneName)],
+    /// Number of copies that a partition should have, the owner's included.
+    pub replicas: usize,
+    /// Number of copies that a message needs before its sender gets a receipt.
+    pub min_copies: usize,
+    /// `--repair-after`, if it is given.
+    pub repair_after_ms: Option<Millis>,
+    /// Size of one chunk of a copy, in bytes. Only a chunk with a single message, or with
+    /// [`crate::chat::SnapshotMeta`], is larger.
+    pub chunk_bytes: usize,
+    /// Time that each node has taken for its latest answer.
+    pub delays: &'a [(Process, Millis)],
+}
+
+impl<'a> Members<'a> {
+    /// Returns the live members of the map, without this node.
+    pub(super) fn others(&self) -> impl Iterator<Item = &'a HolderStatus> + use<'a> {
+        let me = self.me;
+        (self.holders.iter()).filter(move |member| member.is_live && Some(member.holder) != me)
+    }
+
+    fn live(&self, process: Process) -> Option<&'a HolderStatus> {
+        (self.holders.iter()).find(|member| member.process == process && member.is_live)
+    }
+
+    /// Returns true if this process lives, and has joined the map.
+    pub(super) fn is_live(&self, process: Process) -> bool {
+        self.live(process).is_some()
+    }
+
+    /// Like [`Self::is_live`], for the process of a holder.
+    pub(super) fn is_holder_live(&self, holder: Holder) -> bool {
+        (self.holders.iter()).any(|member| member.holder == holder && member.is_live)
+    }
+
+    /// Returns the member that has this holder, unless the holder is gone.
+    pub(super) fn of_holder(&self, holder: Holder) -> Option<&'a HolderStatus> {
+        (self.holders.iter()).find(|member| member.holder == holder)
+    }
+
+    /// Returns what the node of a holder is about to do.
+    pub(super) fn intent_of(&self, holder: Holder) -> Intent {
+        (self.of_holder(holder)).map_or(Intent::Stay, |member| member.intent)
+    }
+
+    /// Returns true if this node drains, and is expected back.
+    pub(super) fn is_restarting(&self) -> bool {
+        self.me.is_some_and(|me| self.intent_of(me).is_restart())
+    }
+
+    /// Returns the members that could take over as the owner, in the ring's order: they live, are
+    /// not about to stop, and are in sync.
+    pub(super) fn eligible_owners(&self, entry: &Entry) -> impl Iterator<Item = &'a HolderStatus> {
+        let members = self.preference.iter().filter_map(|node| self.live(*node));
+        members.filter(|member| member.intent == Intent::Stay && entry.is_in_sync(member.holder))
+    }
+
+    /// Returns the holder that should own the partition.
+    pub(super) fn first(&self) -> Option<Holder> {
+        Some(self.live(*self.preference.first()?)?.holder)
+    }
+
+    /// Returns true if there are nodes that should hold the partition, and all of them are in sync.
+    pub(super) fn are_wanted_in_sync(&self, entry: &Entry) -> bool {
+        let is_in_sync = |node: &Process| {
+            self.live(*node)
+                .is_some_and(|member| entry.is_in_sync(member.holder))
+        };
+        !self.preference.is_empty() && self.wanted().iter().all(is_in_sync)
+    }
+
+    /// Returns the nodes that should hold the partition.
+    pub(super) fn wanted(&self) -> &'a [Process] {
+        &self.preference[..self.replicas.min(self.preference.len())]
+    }
+
+    /// Returns the nodes that should hold the partition while some members are silent. The stand-in
+    /// for a silent node is the next one in a zone that has the fewest copies.
+    pub(super) fn wanted_without(&self, silent: &[Process]) -> Vec<Process> {
+        let answers = |node: &Process| !silent.contains(node);
+        let mut order: Vec<Process> = self.preference.iter().copied().filter(answers).collect();
+        let kept = self.wanted().iter().copied().filter(answers).count();
+        if kept < self.wanted().len() {
+            let zone_of = |node: &Process| self.zones.iter().find(|(member, _)| member == node);
+            spread(&mut order, kept, |node| zone_of(node).map(|(_, zone)| zone));
+        }
+        order.truncate(self.replicas);
+        order
+    }
+
+    /// Returns true if a member has owed an answer since `since` for too long: for more than `time`
+    /// plus twice the delay of its last answer. A busy member must not be replaced early, because
+    /// the work of replacing it and asking it again would make it busier still.
+    pub(super) fn is_silent(&self, node: Process, since: Millis, time: Millis) -> bool {
+        let delay = self.delays.iter().find(|(from, _)| *from == node);
+        let delay = delay.map_or(0, |(_, delay)| 2 * delay);
+        self.now > since + time + delay.min(SLOW_MAX_MS)
+    }
+}
+
+/// Input and output of one call of a partition.
+#[derive(Debug)]
+pub struct Step<'a, T> {
+    members: Members<'a>,
+    /// The events that an owner adds to the feed.
+    pub feed: FeedFilter,
+    /// What the caller has to do, in this order.
+    pub out: Vec<Output<T>>,
+}
+
+impl<'a, T> Step<'a, T> {
+    /// Begins a step without outputs, and without a feed.
+    pub fn new(members: Members<'a>) -> Self {
+        let (feed, out) = (FeedFilter::default(), Vec::new());
+        Self { members, feed, out }
+    }
+
+    /// Adds the output that sends a message.
+    pub(super) fn send(&mut self, to: Process, message: ReplicaMessage) {
+        self.out.push(Output::Send { to, message });
+    }
+}
+
+impl<'a, T> std::ops::Deref for Step<'a, T> {
+    type Target = Members<'a>;
+
+    fn deref(&self) -> &Members<'a> {
+        &self.members
+    }
+}
+
+/// An action for the caller. `T` identifies a sender that waits for the outcome of its message.
+#[derive(Debug)]
+pub enum Output<T> {
+    /// Send a message to another node, after all earlier ones to that node.
+    Send {
+        to: Process,
+        message: ReplicaMessage,
+    },
+    /// Send an acknowledgement, after all earlier ones. It waits for the disk if the node's journal
+    /// demands that. It also does if the copy `is_just_filled`, because the owner may then drop
+    /// other copies.
+    Acknowledge {
+        to: Process,
+        message: ReplicaMessage,
+        is_just_filled: bool,
+    },
+    /// Submit a change of the partition's entry to the map. It may get lost.
+    Propose(EntryChange),
+    /// Call [`super::Partition::written`] with this position when all changes so far are on disk.
+    AwaitDisk(Position),
+    /// Call [`super::Partition::next_chunk`] when [`super::Transfers`] has space for a chunk from
+    /// this node.
+    WantsChunk(Process, ChunkPriority),
+    /// Tell the sender the outcomes of its messages. It repeats those whose outcome is unknown,
+    /// with the same ids.
+    Settled {
+        to: T,
+        /// Number of nodes that hold all accepted ones.
+        copies: usize,
+        outcomes: Vec<Outcome>,
+        /// One for each outcome if the sender wants them, else none. Only those of accepted
+        /// messages mean something.
+        positions: Vec<Position>,
+    },
+    /// Send [`ReplicaMessage::Flushed`] with these fields when all changes so far are on disk: at
+    /// once if the node has no disk, and never if it has failed. If `to` is `None`, give it to
+    /// [`super::Partition::receive`] as from this node.
+    Flush {
+        to: Option<Process>,
+        attempt: Attempt,
+        offset: Offset,
+    },
+    /// Wake the readers of this stream: more of it is committed.
+    Committed(StreamKey),
+    /// Begin to serve readers. All readers of the partition subscribe anew.
+    Serving,
+    /// Report a replica that is replaced because it does not acknowledge.
+    Silent(Process),
+}

@@ -1,0 +1,363 @@
+//! Decides when this node asks another one for the next chunk of a copy.
+//!
+//! Chunks share their connection, and the network, with new messages. So all partitions together
+//! have one **window** for each node, which limits the bytes that are requested and have not
+//! arrived. Its size is what that node has delivered in its last round trip plus [`QUEUE_MS`]. So
+//! it grows while the network has spare capacity, and a new message waits behind at most about
+//! [`QUEUE_MS`] of old data, however many nodes send. LEDBAT (RFC 6817) yields to other traffic in
+//! the same way.
+//!
+//! All windows together stay within `--repair-rate`, because old data also costs processor time and
+//! writes to the disk.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use super::message::ReplicaMessage;
+use crate::chat::{Millis, Process};
+use crate::cluster::ring::PartitionId;
+
+/// Size of a chunk, in bytes: 10 ms at 50 Mbit/s.
+pub(super) const CHUNK_BYTES: usize = 64 * 1024;
+/// Time for which chunks may queue in the network.
+const QUEUE_MS: Millis = 50;
+/// A longer round trip is assumed to come from a queue and not from distance, so it does not
+/// enlarge the window.
+const ROUND_TRIP_MAX_MS: Millis = 250;
+/// The smallest window, in bytes: one chunk travels while the one before it is applied. That is 21
+/// ms at 50 Mbit/s.
+const WINDOW_BYTES_MIN: usize = 2 * CHUNK_BYTES;
+/// The largest window, in bytes. Flow control lets no more than this be under way on a link.
+const WINDOW_BYTES_MAX: usize = 1024 * 1024;
+/// After a pause, as much may arrive at once as `--repair-rate` allows in this time. It is two
+/// ticks, because only a tick ends a wait for the rate.
+const BURST_MS: Millis = 100;
+/// The transfers from a node are given up when it has owed a chunk, and has sent none at all, for
+/// this long.
+const STALLED_MS: Millis = 10_000;
+
+/// Returns the size of a transfer's first chunk. Most transfers are small, and many of these fit
+/// into a window at once.
+pub(super) const fn first_chunk_bytes(chunk_bytes: usize) -> usize {
+    chunk_bytes / 16
+}
+
+/// The priority of a partition's next chunk. The smallest value is served first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ChunkPriority {
+    /// Number of live copies that are in sync. The partition that is closest to a loss goes first.
+    pub copies: usize,
+    /// False for the first chunk of a transfer. That is small, so a copy that lacks little does not
+    /// wait for large ones.
+    pub has_begun: bool,
+}
+
+impl ChunkPriority {
+    /// Returns the size of the chunk, in bytes. A single large message may exceed it.
+    fn bytes(self) -> usize {
+        if self.has_begun {
+            CHUNK_BYTES
+        } else {
+            first_chunk_bytes(CHUNK_BYTES)
+        }
+    }
+}
+
+/// A request for a chunk that counts in the window.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ChunkRequest {
+    pub from: Process,
+    pub partition: PartitionId,
+    /// The bytes that it takes in the window.
+    pub bytes: usize,
+    asked_ms: Millis,
+}
+
+/// The transfers from one node.
+#[derive(Debug)]
+struct Window {
+    /// The partitions that want a chunk, with at most a few entries for each. Among equal
+    /// priorities the lowest partition goes first, so that copies become whole one after the other.
+    waiting: BTreeSet<(ChunkPriority, PartitionId)>,
+    /// The requests without an answer, the oldest first.
+    asked: VecDeque<ChunkRequest>,
+    /// Time and size of the chunks that count for the size of the window, the oldest first.
+    arrived: VecDeque<(Millis, usize)>,
+    /// The shortest time that an answer has taken.
+    round_trip_ms: Millis,
+    /// Time of the last answer.
+    answered_ms: Millis,
+}
+
+impl Window {
+    fn new() -> Self {
+        Self {
+            waiting: BTreeSet::new(),
+            asked: VecDeque::new(),
+            arrived: VecDeque::new(),
+            round_trip_ms: ROUND_TRIP_MAX_MS,
+            answered_ms: 0,
+        }
+    }
+
+    /// Returns the bytes that may still be asked for.
+    fn free_bytes(&mut self, now: Millis) -> usize {
+        let period_ms = self.round_trip_ms + QUEUE_MS;
+        let old = (self.arrived).partition_point(|(at, _)| at + period_ms <= now);
+        self.arrived.drain(..old);
+        let size: usize = self.arrived.iter().map(|(_, bytes)| bytes).sum();
+        let asked: usize = self.asked.iter().map(|request| request.bytes).sum();
+        (size.clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX)).saturating_sub(asked)
+    }
+
+    fn is_stalled(&self, now: Millis) -> bool {
+        let oldest = self.asked.front();
+        oldest.is_some_and(|oldest| now >= oldest.asked_ms.max(self.answered_ms) + STALLED_MS)
+    }
+}
+
+/// The transfers of copies to this node, for all its partitions. Times are those of the node's own
+/// clock.
+#[derive(Debug)]
+pub struct Transfers {
+    /// `--repair-rate`, in bytes a second.
+    rate: u64,
+    /// The time until which the chunks so far use up that rate, in microseconds.
+    used_until_us: u64,
+    /// Only for the nodes from which something is wanted.
+    windows: BTreeMap<Process, Window>,
+}
+
+impl Transfers {
+    /// Begins without a transfer. All of them together fetch at most `rate` bytes a second.
+    pub fn new(rate: usize) -> Self {
+        Self {
+            rate: rate.max(1) as u64,
+            used_until_us: 0,
+            windows: BTreeMap::new(),
+        }
+    }
+
+    /// Handles [`super::Output::WantsChunk`].
+    pub fn want(&mut self, from: Process, partition: PartitionId, priority: ChunkPriority) {
+        let window = self.windows.entry(from).or_insert_with(Window::new);
+        window.waiting.insert((priority, partition));
+    }
+
+    /// Takes a request that may be sent now. The caller calls [`super::Partition::next_chunk`], and
+    /// [`Self::withdraw`] if the partition no longer wants the chunk.
+    pub fn next_request(&mut self, now: Millis) -> Option<ChunkRequest> {
+        if self.used_until_us > (now + BURST_MS) * 1000 {
+            return None;
+        }
+        let possible = self.windows.iter_mut().filter_map(|(&from, window)| {
+            let &(priority, partition) = window.waiting.first()?;
+            (priority.bytes() <= window.free_bytes(now))
+                .then_some((priority, partition, from, window))
+        });
+        let (priority, partition, from, window) =
+            possible.min_by_key(|(priority, partition, ..)| (*priority, *partition))?;
+        window.waiting.pop_first();
+        let request = ChunkRequest {
+            from,
+            partition,
+            bytes: priority.bytes(),
+            asked_ms: now,
+        };
+        window.asked.push_back(request);
+        Some(request)
+    }
+
+    /// Takes a request that was not sent out of the window.
+    pub fn withdraw(&mut self, request: ChunkRequest) {
+        if let Some(window) = self.windows.get_mut(&request.from)
+            && let Some(index) = window.asked.iter().rposition(|asked| *asked == request)
+        {
+            window.asked.remove(index);
+        }
+    }
+
+    /// Takes the request that a message answers out of the window; see
+    /// [`ReplicaMessage::answers_fetch`].
+    pub fn answered(
+        &mut self,
+        now: Millis,
+        from: Process,
+        partition: PartitionId,
+        answer: &ReplicaMessage,
+    ) {
+        let cost_us = answer.size() as u64 * 1_000_000 / self.rate;
+        self.used_until_us = self.used_until_us.max(now * 1000) + cost_us;
+        let Some(window) = self.windows.get_mut(&from) else {
+            return;
+        };
+        let index = (window.asked.iter()).position(|request| request.partition == partition);
+        if let Some(request) = index.and_then(|index| window.asked.remove(index)) {
+            let taken_ms = now.saturating_sub(request.asked_ms);
+            window.round_trip_ms = window.round_trip_ms.min(taken_ms);
+            window.answered_ms = window.answered_ms.max(now);
+            window
+                .arrived
+                .push_back((window.answered_ms, answer.size()));
+        }
+    }
+
+    /// Forgets the transfers from a node, because there is a new connection. Call it before
+    /// [`super::Partition::connected`], after which the partitions may ask for chunks again.
+    pub fn connected(&mut self, node: Process) {
+        self.windows.remove(&node);
+    }
+
+    /// Forgets the transfers from the nodes that have stalled, and returns them. The caller calls
+    /// [`super::Partition::give_up_transfer`] for each.
+    pub fn take_stalled(&mut self, now: Millis) -> Vec<(Process, PartitionId)> {
+        let mut stalled = Vec::new();
+        self.windows.retain(|&from, window| {
+            if window.is_stalled(now) {
+                let asked = window.asked.drain(..).map(|request| request.partition);
+                let waiting = std::mem::take(&mut window.waiting).into_iter();
+                let all = asked.chain(waiting.map(|(_, partition)| partition));
+                stalled.extend(all.map(|partition| (from, partition)));
+            }
+            !window.asked.is_empty() || !window.waiting.is_empty()
+        });
+        stalled
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::chat::{SnapshotMeta, StreamHash};
+    use crate::replication::SnapshotChunk;
+
+    const FIRST: ChunkPriority = ChunkPriority {
+        copies: 1,
+        has_begun: false,
+    };
+    const NEXT: ChunkPriority = ChunkPriority {
+        copies: 1,
+        has_begun: true,
+    };
+
+    fn node(id: u32) -> Process {
+        Process { started_ms: 0, id }
+    }
+
+    fn full_chunk() -> ReplicaMessage {
+        let mut chunk = SnapshotChunk::default();
+        chunk.content.meta = Some(SnapshotMeta {
+            streams: vec![StreamHash(0); CHUNK_BYTES / 8],
+            ..SnapshotMeta::default()
+        });
+        ReplicaMessage::Snapshot(Some(chunk.into()))
+    }
+
+    fn requested(transfers: &mut Transfers, now: Millis) -> Vec<u16> {
+        let requests = std::iter::from_fn(|| transfers.next_request(now));
+        requests.map(|request| request.partition.0).collect()
+    }
+
+    /// Fetches without end from three nodes, through one network that takes `chunk_ms` for a chunk.
+    /// Returns the percentage of the time in which the network was used, and the longest time for
+    /// which a chunk has waited in it.
+    fn fetch_through(chunk_ms: Millis, round_trip_ms: Millis) -> (Millis, Millis) {
+        const END_MS: Millis = 60_000;
+        let (mut transfers, chunk) = (Transfers::new(usize::MAX), full_chunk());
+        for partition in 0..300 {
+            let from = node(u32::from(partition % 3));
+            transfers.want(from, PartitionId(partition), NEXT);
+        }
+        let mut under_way: VecDeque<(Millis, ChunkRequest)> = VecDeque::new();
+        let (mut free_at, mut used_ms, mut longest_ms) = (0, 0, 0);
+        for now in 0..END_MS {
+            while let Some(&(_, request)) = under_way.front().filter(|(at, _)| *at <= now) {
+                under_way.pop_front();
+                transfers.answered(now, request.from, request.partition, &chunk);
+                transfers.want(request.from, request.partition, NEXT);
+                used_ms += chunk_ms;
+            }
+            while let Some(request) = transfers.next_request(now) {
+                let start = free_at.max(now);
+                longest_ms = longest_ms.max(start - now);
+                free_at = start + chunk_ms;
+                under_way.push_back((free_at + round_trip_ms, request));
+            }
+            assert_eq!(transfers.take_stalled(now), []);
+        }
+        (100 * used_ms / END_MS, longest_ms)
+    }
+
+    #[test]
+    fn chunks_fill_a_network_and_queue_there_only_briefly() {
+        // About 500, 50 and 5 Mbit/s nearby, and 100 Mbit/s far away.
+        for (chunk_ms, round_trip_ms) in [(1, 1), (10, 1), (100, 1), (5, 100)] {
+            let (used, longest_ms) = fetch_through(chunk_ms, round_trip_ms);
+            assert!(used >= 95, "{used} % with {chunk_ms} ms for a chunk");
+            let smallest_windows_ms = 6 * chunk_ms;
+            assert!(
+                longest_ms <= (2 * QUEUE_MS).max(smallest_windows_ms),
+                "{longest_ms} ms with {chunk_ms} ms for a chunk"
+            );
+        }
+    }
+
+    #[test]
+    fn small_chunks_go_first_and_one_copy_ends_before_the_next_goes_on() {
+        let mut transfers = Transfers::new(usize::MAX);
+        for partition in 1..=3 {
+            transfers.want(node(1), PartitionId(partition), NEXT);
+        }
+        transfers.want(node(1), PartitionId(8), FIRST);
+        assert_eq!(requested(&mut transfers, 0), [8, 1]);
+        transfers.answered(1000, node(1), PartitionId(8), &full_chunk());
+        assert_eq!(requested(&mut transfers, 2000), [2]);
+        transfers.answered(3000, node(1), PartitionId(1), &full_chunk());
+        transfers.want(node(1), PartitionId(1), NEXT);
+        assert_eq!(requested(&mut transfers, 3000), [1]);
+    }
+
+    #[test]
+    fn the_partition_with_the_fewest_copies_goes_first_whichever_node_has_it() {
+        let mut transfers = Transfers::new(usize::MAX);
+        transfers.want(
+            node(1),
+            PartitionId(1),
+            ChunkPriority { copies: 2, ..FIRST },
+        );
+        transfers.want(node(2), PartitionId(2), NEXT);
+        assert_eq!(requested(&mut transfers, 0), [2, 1]);
+    }
+
+    #[test]
+    fn all_transfers_together_keep_to_the_rate() {
+        const RATE: usize = 10 * CHUNK_BYTES;
+        let (mut transfers, chunk) = (Transfers::new(RATE), full_chunk());
+        for partition in 0..3 {
+            transfers.want(node(partition.into()), PartitionId(partition), NEXT);
+        }
+        let mut fetched = 0;
+        for now in (0..20_000).step_by(50) {
+            while let Some(request) = transfers.next_request(now) {
+                transfers.answered(now, request.from, request.partition, &chunk);
+                transfers.want(request.from, request.partition, NEXT);
+                fetched += chunk.size();
+            }
+        }
+        assert!((19 * RATE..21 * RATE).contains(&fetched), "{fetched}");
+    }
+
+    #[test]
+    fn only_a_node_that_sends_nothing_is_given_up() {
+        let mut transfers = Transfers::new(usize::MAX);
+        for partition in 1..=3 {
+            transfers.want(node(1), PartitionId(partition), NEXT);
+        }
+        assert_eq!(requested(&mut transfers, 0), [1, 2]);
+        let answered_ms = STALLED_MS - 1;
+        transfers.answered(answered_ms, node(1), PartitionId(1), &full_chunk());
+        assert_eq!(transfers.take_stalled(answered_ms + STALLED_MS - 1), []);
+        let stalled = transfers.take_stalled(answered_ms + STALLED_MS);
+        assert_eq!(stalled, [2, 3].map(|id| (node(1), PartitionId(id))));
+        assert!(transfers.windows.is_empty());
+    }
+}

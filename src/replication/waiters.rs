@@ -1,0 +1,128 @@
+//! Requests that wait for an owner's answer: until their operations are committed, and until the
+//! replicas have confirmed the epoch.
+
+use super::step::Output;
+use crate::base::error::Outcome;
+use crate::chat::{Offset, PartitionLog, Position};
+
+/// A sender or reader that waits.
+#[derive(Debug)]
+pub(super) struct Waiter<T> {
+    /// The last operation that has to be committed.
+    pub(super) last: Offset,
+    /// The `Confirm` that all awaited copies have to answer, or 0. A read or a refusal needs one,
+    /// because it has no commit to prove that this node is still the owner.
+    pub(super) question: u64,
+    pub(super) to: T,
+    /// The outcome of each message, with its offset, or with 0 if it has none.
+    pub(super) outcomes: Vec<(Offset, Outcome)>,
+    /// The sender is told the position of each message, too.
+    pub(super) wants_positions: bool,
+}
+
+impl<T> Waiter<T> {
+    /// Answers without a commit. The outcome of accepted messages becomes unknown, and an answer
+    /// that needed a confirmation becomes `Busy`.
+    pub(super) fn abandon(mut self) -> Output<T> {
+        for (offset, outcome) in &mut self.outcomes {
+            let is_answer = *outcome == Outcome::Done || outcome.is_lasting_refusal();
+            if self.question > 0 && *offset == 0 && is_answer {
+                *outcome = Outcome::Busy;
+            }
+        }
+        self.settle(1, 1, |_| 0, Vec::new())
+    }
+
+    /// Answers after the commit. An accepted message that fewer than `min` nodes hold gets an
+    /// unknown outcome. The receipt counts at most `max` copies, although there may be more while a
+    /// partition moves.
+    pub(super) fn settle(
+        self,
+        min: usize,
+        max: usize,
+        holders: impl Fn(Offset) -> usize,
+        positions: Vec<Position>,
+    ) -> Output<T> {
+        let mut copies = max;
+        let outcomes = self.outcomes.into_iter().map(|(offset, outcome)| {
+            if offset > 0 {
+                let held = holders(offset);
+                if held < min {
+                    return Outcome::Unknown;
+                }
+                copies = copies.min(held);
+            }
+            outcome
+        });
+        Output::Settled {
+            outcomes: outcomes.collect(),
+            copies,
+            positions,
+            to: self.to,
+        }
+    }
+
+    /// Returns the positions of the messages in a copy, if the sender wants them.
+    pub(super) fn positions(&self, copy: &PartitionLog) -> Vec<Position> {
+        if !self.wants_positions {
+            return Vec::new();
+        }
+        let offsets = self.outcomes.iter().map(|(offset, _)| *offset);
+        offsets
+            .map(|offset| copy.history().position(offset))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn waiter(question: u64, outcomes: &[(Offset, Outcome)]) -> Waiter<()> {
+        Waiter {
+            last: 9,
+            question,
+            to: (),
+            outcomes: outcomes.to_vec(),
+            wants_positions: false,
+        }
+    }
+
+    fn told(output: Output<()>) -> (usize, Vec<Outcome>) {
+        match output {
+            Output::Settled {
+                copies, outcomes, ..
+            } => (copies, outcomes),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn each_message_of_a_group_has_its_own_outcome() {
+        // A stand-in has the operations from 8 on.
+        let holders = |offset| 1 + usize::from(offset >= 8);
+        let settled = |outcomes, min| told(waiter(0, outcomes).settle(min, 2, holders, Vec::new()));
+        let (new, old, refused) = (Outcome::Done, Outcome::Repeated, Outcome::InboxFull);
+        let (copied, with_gap) = (
+            [(8, old), (0, refused), (9, new)],
+            [(5, old), (0, refused), (9, new)],
+        );
+        assert_eq!(settled(&copied, 2), (2, vec![old, refused, new]));
+        assert_eq!(settled(&with_gap, 1), (1, vec![old, refused, new]));
+        assert_eq!(
+            settled(&with_gap, 2),
+            (2, vec![Outcome::Unknown, refused, new])
+        );
+    }
+
+    #[test]
+    fn a_final_refusal_is_not_given_without_its_confirmation() {
+        let outcomes = [
+            (0, Outcome::NotFound),
+            (0, Outcome::InboxFull),
+            (9, Outcome::Done),
+        ];
+        let expected = vec![Outcome::Busy, Outcome::InboxFull, Outcome::Unknown];
+        assert_eq!(told(waiter(1, &outcomes).abandon()).1, expected);
+    }
+}

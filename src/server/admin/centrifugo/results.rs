@@ -1,0 +1,246 @@
+//! The JSON of results. A field is left out when Centrifugo leaves it out.
+
+use std::collections::BTreeMap;
+
+use serde::ser::SerializeMap as _;
+use serde::{Serialize, Serializer};
+use serde_json::value::RawValue;
+
+use super::error::ApiError;
+use crate::base::id::{NodeId, SessionId};
+use crate::chat::Position;
+use crate::protocol::api::sessions::NodeReport;
+use crate::protocol::client::Message;
+use crate::protocol::client::centrifugo::tags_of;
+use crate::protocol::client::presence::ClientEntry;
+
+/// The encoded result of a command, or its error.
+pub(super) type MethodResult = Result<Box<RawValue>, ApiError>;
+
+/// The answer to one command, or for one channel of a broadcast.
+#[derive(Serialize)]
+pub(super) struct Response<T> {
+    /// The id of a command in the old form.
+    #[serde(skip_serializing_if = "is_default")]
+    pub id: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<ApiError>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub result: Option<T>,
+}
+
+impl<T> From<Result<T, ApiError>> for Response<T> {
+    fn from(outcome: Result<T, ApiError>) -> Self {
+        let (error, result) =
+            outcome.map_or_else(|error| (Some(error), None), |result| (None, Some(result)));
+        Self {
+            id: 0,
+            error,
+            result,
+        }
+    }
+}
+
+/// The answer to a batch.
+#[derive(Serialize)]
+pub(super) struct BatchReplies {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub replies: Vec<BatchReply>,
+}
+
+/// The answer to one command of a batch. Its result stands under the name of the method.
+pub(super) struct BatchReply {
+    pub method: &'static str,
+    pub outcome: MethodResult,
+}
+
+impl Serialize for BatchReply {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut object = serializer.serialize_map(Some(1))?;
+        match &self.outcome {
+            Ok(result) => object.serialize_entry(self.method, result)?,
+            Err(error) => object.serialize_entry("error", error)?,
+        }
+        object.end()
+    }
+}
+
+/// The result of a command that has nothing to tell.
+#[derive(Serialize)]
+pub(super) struct Empty {}
+
+/// The result of `publish`. It is empty for a message that is not stored.
+#[derive(Default, Serialize)]
+pub(super) struct Published {
+    #[serde(skip_serializing_if = "is_default")]
+    offset: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    epoch: String,
+}
+
+impl From<Position> for Published {
+    fn from(Position { epoch, offset }: Position) -> Self {
+        let epoch = epoch.to_string();
+        Self { offset, epoch }
+    }
+}
+
+/// The result of `broadcast`, in the order of its channels.
+#[derive(Serialize)]
+pub(super) struct Broadcast {
+    pub responses: Vec<Response<Published>>,
+}
+
+/// The result of `history`. The position is the top of the stream.
+#[derive(Serialize)]
+pub(super) struct History<'a> {
+    pub publications: Vec<Publication<'a>>,
+    pub epoch: String,
+    pub offset: u64,
+}
+
+/// A message in a [`History`].
+#[derive(Serialize)]
+pub(super) struct Publication<'a> {
+    data: Option<&'a RawValue>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    info: Option<ClientInfo<'a>>,
+    offset: u64,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    tags: BTreeMap<String, String>,
+}
+
+impl<'a> From<Message<'a>> for Publication<'a> {
+    fn from(message: Message<'a>) -> Self {
+        let Message { from, meta, .. } = message;
+        let sender = || ClientInfo::new(from, meta.session, meta.session_info, meta.room_info);
+        Self {
+            data: raw(message.body),
+            info: (!meta.is_unsigned).then(sender),
+            offset: message.position.map_or(0, |at| at.offset),
+            // Only what changes needs the id of a message.
+            tags: if meta.tags.is_empty() && meta.state.is_none() && meta.change.is_none() {
+                BTreeMap::new()
+            } else {
+                tags_of(&message)
+            },
+        }
+    }
+}
+
+/// A connection, with what its tokens say about it.
+#[derive(Serialize)]
+pub(super) struct ClientInfo<'a> {
+    user: &'a str,
+    pub client: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    conn_info: Option<&'a RawValue>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    chan_info: Option<&'a RawValue>,
+}
+
+impl<'a> ClientInfo<'a> {
+    /// As for clients, the user stands in for a session that is not known. The infos are JSON values, or empty.
+    fn new(
+        user: &'a str,
+        session: Option<SessionId>,
+        conn_info: &'a str,
+        chan_info: &'a str,
+    ) -> Self {
+        Self {
+            user,
+            client: session.map_or_else(|| user.to_owned(), |session| session.to_string()),
+            conn_info: raw(conn_info),
+            chan_info: raw(chan_info),
+        }
+    }
+}
+
+impl<'a> From<&'a ClientEntry> for ClientInfo<'a> {
+    fn from(
+        ClientEntry {
+            user,
+            session,
+            profile,
+        }: &'a ClientEntry,
+    ) -> Self {
+        let [conn_info, chan_info] = [&profile.session_info, &profile.room_info]
+            .map(|info| info.as_deref().unwrap_or_default());
+        Self::new(user.as_str(), Some(*session), conn_info, chan_info)
+    }
+}
+
+/// The result of `presence`, by client id.
+#[derive(Serialize)]
+pub(super) struct Presence<'a> {
+    pub presence: BTreeMap<String, ClientInfo<'a>>,
+}
+
+/// The result of `presence_stats`.
+#[derive(Serialize)]
+pub(super) struct PresenceStats {
+    pub num_clients: u64,
+    pub num_users: u64,
+}
+
+/// The result of `channels`, by name.
+#[derive(Serialize)]
+pub(super) struct Channels<'a> {
+    pub channels: BTreeMap<&'a str, Channel>,
+}
+
+/// One of [`Channels`].
+#[derive(Serialize)]
+pub(super) struct Channel {
+    pub num_clients: u64,
+}
+
+/// The result of `info`.
+#[derive(Serialize)]
+pub(super) struct Info<'a> {
+    pub nodes: Vec<Node<'a>>,
+}
+
+/// A node in an [`Info`].
+#[derive(Serialize)]
+pub(super) struct Node<'a> {
+    uid: &'a str,
+    name: &'a str,
+    version: String,
+    num_clients: u64,
+    num_users: u64,
+    num_channels: u64,
+    num_subs: u64,
+    /// In seconds.
+    uptime: u64,
+}
+
+impl<'a> Node<'a> {
+    /// Describes the node `id`.
+    pub fn new(id: &'a NodeId, report: &NodeReport) -> Self {
+        Self {
+            uid: id.as_str(),
+            name: id.as_str(),
+            version: format!("ringpost {}", report.version),
+            num_clients: report.sessions,
+            num_users: report.users,
+            num_channels: report.rooms,
+            num_subs: report.subscriptions,
+            uptime: report.uptime_ms / 1000,
+        }
+    }
+}
+
+/// Encodes a result.
+pub(super) fn encoded(result: &impl Serialize) -> Box<RawValue> {
+    serde_json::value::to_raw_value(result).expect("results have a JSON form")
+}
+
+/// Returns a checked JSON value for a result, or `None` for an empty text.
+fn raw(json: &str) -> Option<&RawValue> {
+    serde_json::from_str(json).ok()
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}

@@ -1,0 +1,226 @@
+use serde_json::{Value, json};
+
+use super::error::ApiError;
+use super::requests::{Batch, Command, OldCommand};
+use super::*;
+use crate::base::id::{RoomName, SessionId};
+use crate::protocol::api::sessions::{Selection, SessionAction, Subscription};
+use crate::protocol::client::{Qos, SendRequest};
+
+const NOW_MS: u64 = 1_000_000;
+
+fn code<T>(result: Result<T, ApiError>) -> Option<u32> {
+    result.err().map(|error| error.code)
+}
+
+fn message(json: &str) -> Result<SendRequest<'_>, ApiError> {
+    match Command::parse("publish", json.as_bytes()) {
+        Ok(Command::Publish(params)) => params.message(20),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn terms(params: &Value) -> Result<Subscription, ApiError> {
+    match Command::parse("subscribe", params.to_string().as_bytes()) {
+        Ok(Command::Subscribe(_, params)) => params.terms(RoomName::new("r").unwrap(), NOW_MS, 20),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn selection(params: &Value) -> Result<Option<Selection>, ApiError> {
+    match Command::parse("refresh", params.to_string().as_bytes()) {
+        Ok(Command::Refresh(target, _)) => target.selection(),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn data_is_passed_on_as_it_was_written_and_base64_wins() {
+    for (json, body) in [
+        (
+            r#"{"data": {"a": 1.0} ,"tags":null,"delta":true,"version":0}"#,
+            r#"{"a": 1.0}"#,
+        ),
+        (r#"{"data":null}"#, "null"),
+        (r#"{"data":1,"b64data":"WzJd"}"#, "[2]"),
+        (r#"{"data":1,"b64data":""}"#, "1"),
+    ] {
+        assert_eq!(message(json).unwrap().body, body);
+    }
+    assert_eq!(
+        message(r#"{"data":1,"skip_history":true}"#).unwrap().qos,
+        Qos::AtMostOnce
+    );
+}
+
+#[test]
+fn what_a_publication_cannot_have_is_refused() {
+    for (json, expected) in [
+        ("{}", 107),
+        (r#"{"b64data":"!"}"#, 107),
+        (r#"{"b64data":"/w=="}"#, 108),
+        (r#"{"b64data":"YQ=="}"#, 108),
+        (r#"{"data":1,"version":1}"#, 108),
+        (r#"{"data":1,"version_epoch":"e"}"#, 108),
+        (r#"{"data":"1234567890123456789"}"#, 106),
+    ] {
+        assert_eq!(code(message(json)), Some(expected), "{json}");
+    }
+}
+
+#[test]
+fn a_key_of_any_length_gives_one_id_and_no_key_a_new_one() {
+    let id = |key: &str| {
+        let json = json!({"data": 1, "idempotency_key": key}).to_string();
+        message(&json).unwrap().id.into_owned()
+    };
+    let long = "k".repeat(1000);
+    assert_eq!(id("order-1"), "order-1");
+    assert_eq!(id(&long), id(&long));
+    assert!(id(&long).len() <= 64 && id(&long) != id(&long[1..]));
+    assert_ne!(id(""), id(""));
+    let transient = message(r#"{"data":1,"skip_history":true,"idempotency_key":"k"}"#).unwrap();
+    assert_eq!((&*transient.id, transient.qos), ("k", Qos::AtMostOnce));
+}
+
+#[test]
+fn an_id_that_no_session_can_have_selects_none_and_never_all() {
+    let (one, other) = (SessionId(0xab).to_string(), SessionId(1).to_string());
+    for params in [
+        json!({"user": "bob", "client": "client"}),
+        json!({"user": "bob", "session": "ab"}),
+        json!({"user": "bob", "client": one, "session": other}),
+    ] {
+        assert_eq!(selection(&params), Ok(None), "{params}");
+    }
+    let both = selection(&json!({"user": "bob", "client": one, "session": one}));
+    assert_eq!(both.unwrap().unwrap().only, Some(SessionId(0xab)));
+    assert_eq!(
+        selection(&json!({"user": "", "client": ""})),
+        Ok(Some(Selection::of(None)))
+    );
+    assert_eq!(code(selection(&json!({"all_users": true}))), Some(108));
+    assert_eq!(
+        code(selection(&json!({"user": "bob", "label_filter": {}}))),
+        Some(108)
+    );
+}
+
+#[test]
+fn a_close_code_tells_clients_of_both_protocols_whether_to_come_back() {
+    let close = |params: Value| match Command::parse("disconnect", params.to_string().as_bytes()) {
+        Ok(Command::Disconnect(_, params)) => params
+            .close()
+            .map(|close| (close.code, close.other_code, String::from(close.reason))),
+        other => panic!("{other:?}"),
+    };
+    let with = |code: u32| close(json!({"disconnect": {"code": code, "reason": "r"}}));
+    assert_eq!(
+        close(json!({})),
+        Ok((4510, 3503, "force disconnect".into()))
+    );
+    assert_eq!(with(3011), Ok((1013, 3011, "r".into())));
+    assert_eq!(with(4501), Ok((4501, 4501, "r".into())));
+    for wrong in [1000, 2999, 5000, 65_536 + 4000] {
+        assert_eq!(code(with(wrong)), Some(107), "{wrong}");
+    }
+    assert_eq!(
+        code(close(json!({"disconnect": {"reason": "r".repeat(124)}}))),
+        Some(107)
+    );
+}
+
+#[test]
+fn an_expiry_is_in_seconds_and_one_in_the_past_ends_a_connection() {
+    let action = |params: Value| match Command::parse("refresh", params.to_string().as_bytes()) {
+        Ok(Command::Refresh(_, params)) => params.action(NOW_MS).unwrap(),
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(
+        action(json!({"expired": true, "expire_at": 2000})),
+        SessionAction::Expire
+    );
+    assert_eq!(action(json!({"expire_at": 1000})), SessionAction::Expire);
+    assert!(matches!(
+        action(json!({})),
+        SessionAction::Renew {
+            expires_at: None,
+            ..
+        }
+    ));
+    let end = |at: i64| terms(&json!({"expire_at": at})).map(|terms| terms.expires_at);
+    assert_eq!(end(2000), Ok(Some(2_000_000)));
+    assert_eq!(end(i64::MAX), Ok(Some((1 << 53) - 1)));
+    assert_eq!(code(end(1)), Some(107));
+}
+
+#[test]
+fn a_body_with_a_wrong_type_is_refused_as_a_whole() {
+    for json in [
+        "",
+        "7",
+        r#"["a"]"#,
+        r#"{"channel":7}"#,
+        r#"{"tags":{"a":1}}"#,
+        "{} x",
+    ] {
+        assert!(
+            Command::parse("publish", json.as_bytes()).is_err(),
+            "{json}"
+        );
+    }
+    let many = format!(r#"{{"commands":[{}{{}}]}}"#, "{},".repeat(10_000));
+    for json in [
+        r#"{"commands":[{"info":{}},{"history":{"limit":"1"}}]}"#,
+        r#"{"commands":[{"info":{},"channels":{}}]}"#,
+        &many,
+    ] {
+        assert!(Batch::parse(json.as_bytes()).is_err());
+    }
+}
+
+#[test]
+fn a_method_that_ringpost_does_not_have_fails_alone() {
+    let json = br#"{"commands":[null,{},{"block_user":{}},{"rpc":{}},{"map_publish":{}},{"info":{},"publish":null}]}"#;
+    let commands = Batch::parse(json).unwrap().commands.into_iter();
+    let codes = commands.map(|(_, command)| match command {
+        Command::Refused(error) => error.code,
+        _ => 0,
+    });
+    assert_eq!(codes.collect::<Vec<_>>(), [107, 104, 104, 104, 108, 0]);
+}
+
+#[test]
+fn the_old_form_names_methods_in_any_case_or_by_number() {
+    let json = b"{\"id\":3,\"method\":\"INFO\"}\n{\"method\":11,\"params\":{}}\n{\"params\":{}}\n{\"method\":13}\n";
+    let all = OldCommand::parse_all(json).unwrap();
+    assert_eq!(all[0].id, 3);
+    let all: Vec<_> = all.into_iter().map(|old| old.command).collect();
+    assert!(
+        matches!(
+            all[..],
+            [
+                Command::Info,
+                Command::Subscribe(..),
+                Command::Publish(_),
+                Command::Refused(_)
+            ]
+        ),
+        "{all:?}"
+    );
+    assert!(OldCommand::parse_all(b" ").is_err());
+}
+
+#[test]
+fn keys_in_these_forms_count_only_for_these_paths() {
+    let keys = |path: &str| {
+        let request = Request::post(path)
+            .header("X-API-Key", "a")
+            .header("Authorization", "ApiKey b");
+        keys_of(&request.body(()).unwrap()).join(" ")
+    };
+    assert_eq!(keys("/api/info?x=1&api_key=c%2B"), "a b c+");
+    assert_eq!(keys("/api"), "a b");
+    assert_eq!(keys("/apis?api_key=c"), "");
+    assert_eq!(keys("/v1/send?api_key=c"), "");
+}

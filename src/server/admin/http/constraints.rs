@@ -1,0 +1,82 @@
+//! The rules that relate several fields of a body, which utoipa cannot derive.
+//!
+//! They use only keywords that validators enforce and client generators ignore, so generated types
+//! stay flat.
+
+use serde_json::{Value, json};
+use utoipa::openapi::{Components, RefOr, Schema};
+
+use crate::protocol::client::json::backend_fields;
+
+/// Adds the rules to the derived schemas.
+pub(super) fn add(components: &mut Components) {
+    let neither_add_nor_remove =
+        json!({"not": {"anyOf": [{"required": ["add"]}, {"required": ["remove"]}]}});
+    // One keyword per schema: utoipa would write several in random order.
+    for (name, keyword, rule) in [
+        ("Message", "dependentSchemas", message_rules()),
+        ("MemberUpdate", "not", neither_add_nor_remove),
+        // A failed receipt has an `error` too, and must match only one side of a `oneOf`.
+        ("Fault", "not", json!({"required": ["status"]})),
+    ] {
+        let Some(RefOr::T(Schema::Object(object))) = components.schemas.get_mut(name) else {
+            panic!("the schema {name} must be an object");
+        };
+        let keywords = object.extensions.get_or_insert_default();
+        keywords.insert(keyword.to_owned(), rule);
+    }
+}
+
+fn not_everyone() -> Value {
+    json!({"not": {"const": "everyone"}})
+}
+
+/// Returns what the presence of each field requires of a message.
+fn message_rules() -> Value {
+    let to_user = json!({"not": {"anyOf": [{"const": "everyone"}, {"required": ["room"]}]}});
+    let part = json!({"type": "object", "additionalProperties": true});
+    let growing_body = json!({"type": ["string", "array"], "items": part});
+    let when = |field: &str, value: Value, properties: Value| json!({"if": {"properties": {field: {"const": value}}}, "then": {"properties": properties}});
+    let open = json!({"qos": {"const": 1}, "to": not_everyone(), "body": growing_body});
+    json!({
+        // `to` is required, so this applies to every message.
+        "to": {"anyOf": message_types()},
+        "qos": when("qos", json!(1), json!({"to": not_everyone()})),
+        "notify": when("notify", json!(true), json!({"qos": {"const": 1}, "to": to_user})),
+        "open": when("open", json!(true), open),
+        "timeout_s": {"required": ["open"], "properties": {"open": {"const": true}}},
+    })
+}
+
+/// Returns the required and allowed fields for each `type` of message.
+fn message_types() -> [Value; 6] {
+    let of_type = |kind: &str, required: &[&str]| {
+        json!({
+            "properties": {"type": {"const": kind}},
+            "required": required,
+            "propertyNames": {"enum": backend_fields(kind).expect("the type exists")},
+        })
+    };
+    let change = |kind: &str, required: &[&str]| {
+        let mut schema = of_type(kind, &[&["type", "target"][..], required].concat());
+        schema["properties"]["qos"] = json!({"const": 1});
+        schema["properties"]["to"] = not_everyone();
+        schema
+    };
+    let mut append = change("append", &[]);
+    append["anyOf"] = json!([
+        {"required": ["text"]},
+        {"required": ["parts"]},
+        {"required": ["done"], "properties": {"done": {"const": true}}},
+    ]);
+    let mut react = change("react", &["name"]);
+    react["properties"]["to"]["required"] = json!(["room"]);
+    [
+        of_type("send", &["body"]),
+        change("edit", &["body"]),
+        change("delete", &[]),
+        append,
+        change("cancel", &[]),
+        react,
+    ]
+}

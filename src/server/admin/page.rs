@@ -1,0 +1,104 @@
+//! `GET /`: the dashboard. Its files need no key, as they reveal nothing about the cluster; its requests for data do.
+
+use axum::response::Response;
+use hyper::Method;
+
+use super::response::{respond, text};
+use crate::protocol::websocket::handshake::set_headers;
+
+/// Forbids content of other origins, inline scripts and frames around the page.
+const HEADERS: [(&str, &str); 6] = [
+    (
+        "content-security-policy",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
+         form-action 'none'; frame-ancestors 'none'",
+    ),
+    ("x-content-type-options", "nosniff"),
+    ("x-frame-options", "DENY"),
+    ("referrer-policy", "no-referrer"),
+    ("cross-origin-opener-policy", "same-origin"),
+    ("cross-origin-resource-policy", "same-origin"),
+];
+
+/// A browser may ask for all at once, so they must be fewer than `REQUESTS_MAX` in [`super::keyless`].
+const FILES: [(&str, &str); 15] = [
+    ("/", include_str!("page/index.html")),
+    ("/dashboard/base.css", include_str!("page/base.css")),
+    ("/dashboard/style.css", include_str!("page/style.css")),
+    ("/dashboard/favicon.svg", include_str!("page/favicon.svg")),
+    ("/dashboard/api.js", include_str!("page/api.js")),
+    ("/dashboard/attention.js", include_str!("page/attention.js")),
+    ("/dashboard/chart.js", include_str!("page/chart.js")),
+    ("/dashboard/dashboard.js", include_str!("page/dashboard.js")),
+    ("/dashboard/dom.js", include_str!("page/dom.js")),
+    ("/dashboard/inspect.js", include_str!("page/inspect.js")),
+    ("/dashboard/overview.js", include_str!("page/overview.js")),
+    ("/dashboard/send.js", include_str!("page/send.js")),
+    ("/dashboard/stats.js", include_str!("page/stats.js")),
+    ("/dashboard/tail.js", include_str!("page/tail.js")),
+    ("/dashboard/widgets.js", include_str!("page/widgets.js")),
+];
+
+/// Returns the answer if the path belongs to the page.
+pub(super) fn answer(method: &Method, path: &str) -> Option<Response> {
+    let (_, content) = FILES.into_iter().find(|(at, _)| *at == path)?;
+    let kind = match path.rsplit('.').next() {
+        Some("css") => "text/css; charset=utf-8",
+        Some("js") => "text/javascript; charset=utf-8",
+        Some("svg") => "image/svg+xml",
+        _ => "text/html; charset=utf-8",
+    };
+    let is_read = matches!(*method, Method::GET | Method::HEAD);
+    let mut response = if is_read {
+        respond(200, kind, content)
+    } else {
+        text(405, "this page is read-only\n")
+    };
+    let allow = (!is_read).then_some(("allow", "GET, HEAD"));
+    set_headers(&mut response, &HEADERS);
+    set_headers(&mut response, allow.as_slice());
+    Some(response)
+}
+
+#[cfg(test)]
+mod tests {
+    use hyper::StatusCode;
+
+    use super::*;
+
+    #[test]
+    fn the_page_loads_only_existing_files_and_has_no_inline_code() {
+        let (_, html) = FILES[0];
+        for tag in html
+            .split('<')
+            .filter(|tag| tag.starts_with("script") || tag.starts_with("link"))
+        {
+            let at = tag.split('"').find(|part| part.starts_with('/'));
+            let at = at.unwrap_or_else(|| panic!("<{tag} loads no file"));
+            assert!(FILES.iter().any(|(path, _)| *path == at), "{at}");
+        }
+        assert!(!html.contains("style=") && !html.contains("<style") && !html.contains(" on"));
+        for (path, script) in FILES.iter().filter(|(path, _)| path.ends_with("js")) {
+            assert!(!script.contains("innerHTML"), "{path}");
+            let imports = script.split("from \"./").skip(1);
+            for name in imports.filter_map(|rest| rest.split('"').next()) {
+                let wanted = format!("/dashboard/{name}");
+                assert!(
+                    FILES.iter().any(|(path, _)| *path == wanted),
+                    "{path}: {name}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn the_page_is_read_only() {
+        assert_eq!(
+            answer(&Method::GET, "/").map(|response| response.status()),
+            Some(StatusCode::OK)
+        );
+        let refused = answer(&Method::POST, "/").map(|response| response.status());
+        assert_eq!(refused, Some(StatusCode::METHOD_NOT_ALLOWED));
+        assert!(answer(&Method::GET, "/dashboard/nothing.js").is_none());
+    }
+}

@@ -1,0 +1,335 @@
+//! Fetches the keys that an identity provider publishes: from the URL of a key set, or by way of an `OpenID` issuer.
+//!
+//! *Invariant:* only an answer with a usable key replaces the keys. After any other, the last ones go on working.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{OptionFuture, join, join_all};
+use reqwest::{Method, RequestBuilder, StatusCode, header};
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::Instant;
+
+use super::http::{Connections, HttpClient, RequestError, read_at_most};
+use crate::base::config::address::{is_local_url, without_query};
+use crate::base::config::{Config, ConfigError};
+use crate::base::metrics::counters::Counters;
+use crate::base::metrics::gauges::Gauges;
+use crate::base::tls::RootCertificates;
+use crate::base::util::json::to_vec;
+use crate::messaging::auth::login::KeySet;
+use crate::messaging::auth::login::provider::{
+    DocumentError, Issuer, discovery_url, key_set, lifetime,
+};
+use crate::server::credentials::{KeyStore, Provider, Reloaded, Trust};
+use crate::server::runtime::log_throttle::LogThrottle;
+use crate::server::runtime::supervisor::propagate_panic;
+
+/// Maximum time of a fetch, with all its requests.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum size of an answer, in bytes. A key with its certificate has about 2 KiB.
+const BODY_BYTES_MAX: usize = 256 * 1024;
+/// Time between two attempts to write to a disk that has failed.
+const SAVE_RETRY: Duration = Duration::from_secs(30);
+
+/// Fetches the keys of one provider.
+pub(crate) struct KeyFetcher {
+    provider: Arc<Provider>,
+    roots: Arc<Reloaded<RootCertificates>>,
+    /// `--jwt-issuer`.
+    issuers: Vec<String>,
+    kind: UrlKind,
+}
+
+/// What the provider's URL is. The first answer that is one of both decides, so that no later one can drop the check of
+/// the issuer.
+enum UrlKind {
+    Unknown,
+    KeySet,
+    Issuer(Issuer),
+}
+
+/// A key set as the provider has published it. This is also its form in the data directory.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Published {
+    issuer: Option<String>,
+    keys: String,
+    /// The set comes from loopback, and so does the discovery document that led to it, if any.
+    #[serde(default)]
+    is_local: bool,
+}
+
+/// The result of a fetch.
+struct Fetched {
+    keys: KeySet,
+    published: Published,
+    lifetime: Duration,
+}
+
+/// Why a fetch has failed. Each `url` is without its query, and no error quotes a key.
+#[derive(Debug, thiserror::Error)]
+enum FetchError {
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    #[error("{url} answered {status}{}", if status.is_redirection() { "; redirects are not followed" } else { "" })]
+    Status { url: String, status: StatusCode },
+    #[error("the answer of {url} is incomplete, too slow, or has more than {BODY_BYTES_MAX} bytes")]
+    Body { url: String },
+    #[error("the answer of {url} cannot be used: {error}")]
+    Document { url: String, error: DocumentError },
+    #[error("{as_key_set}; and as an OpenID issuer: {as_issuer}")]
+    Neither {
+        as_key_set: Box<Self>,
+        as_issuer: Box<Self>,
+    },
+}
+
+impl FetchError {
+    fn of_document(url: &str, error: DocumentError) -> Self {
+        let url = without_query(url).to_owned();
+        Self::Document { url, error }
+    }
+
+    /// Returns whether the provider has answered, and the settings contradict it. Waiting does not help then.
+    fn is_caused_by_settings(&self) -> bool {
+        match self {
+            Self::Document { error, .. } => matches!(error, DocumentError::IssuerNotAccepted(_)),
+            Self::Neither { as_issuer, .. } => as_issuer.is_caused_by_settings(),
+            Self::Request(_) | Self::Status { .. } | Self::Body { .. } => false,
+        }
+    }
+
+    /// Returns whether the server is there, and has something else than a key set at this URL.
+    fn may_be_an_issuer(&self) -> bool {
+        match self {
+            Self::Status { status, .. } => *status != StatusCode::TOO_MANY_REQUESTS,
+            Self::Document { error, .. } => *error == DocumentError::NoKeySet,
+            Self::Body { .. } => true,
+            Self::Request(_) | Self::Neither { .. } => false,
+        }
+    }
+}
+
+impl KeyFetcher {
+    /// Returns a fetcher for each URL in `--jwt-keys`.
+    pub fn all(config: &Config, trust: &Trust) -> Vec<Self> {
+        let providers = trust.tokens.iter().flat_map(|keys| &keys.providers);
+        let fetcher = |provider| Self {
+            provider: Arc::clone(provider),
+            roots: Arc::clone(&trust.roots),
+            issuers: config.users.issuers.clone(),
+            kind: UrlKind::Unknown,
+        };
+        providers.map(fetcher).collect()
+    }
+
+    /// Fetches the keys of each URL once. Returns a sentence for each failure. Fails if `--jwt-issuer` shuts out an issuer.
+    pub async fn check(config: &Config, trust: &Trust) -> Result<Vec<String>, ConfigError> {
+        let checks = Self::all(config, trust)
+            .into_iter()
+            .map(async |mut fetcher| {
+                let error = fetcher.fetch(false).await.err()?;
+                let url = without_query(&fetcher.provider.url);
+                Some(if error.is_caused_by_settings() {
+                    Err(ConfigError::new("jwt-keys", url, error.to_string()))
+                } else {
+                    Ok(format!(
+                        "--jwt-keys = {url}: no keys can be fetched now: {error}"
+                    ))
+                })
+            });
+        join_all(checks).await.into_iter().flatten().collect()
+    }
+
+    /// Keeps the provider's keys up to date, for ever. A change of `reloads` starts a fetch at once. The `store` has the
+    /// keys for a node that starts while the provider is away.
+    pub async fn run(
+        self,
+        store: Option<Arc<dyn KeyStore>>,
+        counters: Arc<Counters>,
+        gauges: Arc<Gauges>,
+        reloads: watch::Receiver<()>,
+    ) {
+        let (provider, in_use) = (Arc::clone(&self.provider), watch::Sender::new(None));
+        let changes = in_use.subscribe();
+        // Side by side, so that a slow disk delays no fetch.
+        let saving = (store.clone()).map(|store| keep_saving(store, &provider.url, changes));
+        let fetching = self.keep_fetching(store, in_use, &counters, &gauges, reloads);
+        join(fetching, OptionFuture::from(saving)).await;
+    }
+
+    async fn keep_fetching(
+        mut self,
+        mut unread_store: Option<Arc<dyn KeyStore>>,
+        in_use: watch::Sender<Option<Published>>,
+        counters: &Counters,
+        gauges: &Gauges,
+        mut reloads: watch::Receiver<()>,
+    ) {
+        let provider = Arc::clone(&self.provider);
+        let url = without_query(&provider.url);
+        let (mut was_failing, mut errors) = (false, LogThrottle::default());
+        gauges.key_urls_without_keys.replace(0, 1);
+        loop {
+            tokio::select! {
+                () = provider.due() => {}
+                Ok(()) = reloads.changed() => {}
+            }
+            let (is_for_token, store) = (provider.begin_fetch(), unread_store.take());
+            counters.key_fetches.add();
+            let (keys, lifetime) = match self.fetch(is_for_token && !was_failing).await {
+                Ok(fetched) => (
+                    Some((fetched.keys, fetched.published)),
+                    Some(fetched.lifetime),
+                ),
+                Err(error) => {
+                    counters.key_fetch_errors.add();
+                    if errors.allow().is_some() {
+                        tracing::error!(url, %error, "keys cannot be fetched; the last ones stay in use, if there are any");
+                    }
+                    // Saved keys are used only after a failure, because the provider may have withdrawn them while this node
+                    // was down.
+                    (load(store, &provider.url).await, None)
+                }
+            };
+            let is_failing = lifetime.is_none();
+            if let Some((keys, published)) = keys {
+                let is_new = in_use.borrow().as_ref() != Some(&published);
+                if is_new || was_failing {
+                    log_keys(url, &keys, is_failing);
+                }
+                if is_new {
+                    provider.set_keys(keys);
+                    let had_none = in_use.send_replace(Some(published)).is_none();
+                    gauges.key_urls_without_keys.replace(had_none.into(), 0);
+                }
+            }
+            (gauges.key_urls_failing).replace(was_failing.into(), is_failing.into());
+            was_failing = is_failing;
+            provider.end_fetch(lifetime);
+        }
+    }
+
+    /// Fetches the keys. For an issuer it first reads the discovery document again, unless the fetch `is_quick` because a
+    /// token waits for it.
+    async fn fetch(&mut self, is_quick: bool) -> Result<Fetched, FetchError> {
+        let (url, deadline) = (&self.provider.url, Instant::now() + TIMEOUT);
+        let issuer = match &self.kind {
+            UrlKind::KeySet => return self.fetch_key_set(url, None, deadline).await,
+            UrlKind::Issuer(issuer) if is_quick => issuer.clone(),
+            UrlKind::Issuer(_) => self.discover(deadline).await?,
+            UrlKind::Unknown if discovery_url(url) == *url => self.discover(deadline).await?,
+            UrlKind::Unknown => match self.fetch_key_set(url, None, deadline).await {
+                Ok(fetched) => {
+                    self.kind = UrlKind::KeySet;
+                    return Ok(fetched);
+                }
+                Err(error) if !error.may_be_an_issuer() => return Err(error),
+                Err(error) => {
+                    (self.discover(deadline).await).map_err(|as_issuer| FetchError::Neither {
+                        as_key_set: error.into(),
+                        as_issuer: as_issuer.into(),
+                    })?
+                }
+            },
+        };
+        self.kind = UrlKind::Issuer(issuer.clone());
+        (self.fetch_key_set(&issuer.keys_url, Some(issuer.name), deadline)).await
+    }
+
+    async fn discover(&self, deadline: Instant) -> Result<Issuer, FetchError> {
+        let url = discovery_url(&self.provider.url);
+        let (body, _) = self.get(&url, deadline).await?;
+        Issuer::of(&body, &url, &self.issuers).map_err(|error| FetchError::of_document(&url, error))
+    }
+
+    async fn fetch_key_set(
+        &self,
+        url: &str,
+        issuer: Option<String>,
+        deadline: Instant,
+    ) -> Result<Fetched, FetchError> {
+        let (body, lifetime) = self.get(url, deadline).await?;
+        let is_local = is_local_url(url) && is_local_url(&self.provider.url);
+        let keys = key_set(&body, issuer.as_deref(), is_local);
+        Ok(Fetched {
+            keys: keys.map_err(|error| FetchError::of_document(url, error))?,
+            published: Published {
+                issuer,
+                keys: String::from_utf8_lossy(&body).into_owned(),
+                is_local,
+            },
+            lifetime,
+        })
+    }
+
+    /// Returns the body at a URL, and the time after which to ask again.
+    async fn get(&self, url: &str, deadline: Instant) -> Result<(Bytes, Duration), FetchError> {
+        let client = HttpClient::new(url, &self.roots, Connections::SingleUse, TIMEOUT);
+        let accept_json =
+            |request: RequestBuilder| request.header(header::ACCEPT, "application/json, */*;q=0.5");
+        let answer = client.send(Method::GET, deadline, accept_json).await?;
+        let (url, status) = (without_query(url).to_owned(), answer.status());
+        if status != StatusCode::OK {
+            return Err(FetchError::Status { url, status });
+        }
+        let cache_control = answer.headers().get_all(header::CACHE_CONTROL).iter();
+        let lifetime = lifetime(cache_control.filter_map(|value| value.to_str().ok()));
+        let body = read_at_most(answer, BODY_BYTES_MAX).await;
+        Ok((body.ok_or(FetchError::Body { url })?, lifetime))
+    }
+}
+
+/// Returns the keys that an earlier process has saved.
+async fn load(store: Option<Arc<dyn KeyStore>>, url: &str) -> Option<(KeySet, Published)> {
+    let (store, url) = (store?, url.to_owned());
+    let content = propagate_panic(spawn_blocking(move || store.load(&url)).await).ok()??;
+    let published: Published = serde_json::from_slice(&content).ok()?;
+    let keys = key_set(
+        published.keys.as_bytes(),
+        published.issuer.as_deref(),
+        published.is_local,
+    );
+    Some((keys.ok()?, published))
+}
+
+/// Saves each new value of `in_use`. Until that has worked, a restart could bring a withdrawn key back.
+async fn keep_saving(
+    store: Arc<dyn KeyStore>,
+    url: &str,
+    mut in_use: watch::Receiver<Option<Published>>,
+) {
+    while in_use.changed().await.is_ok() {
+        let (store, url) = (Arc::clone(&store), url.to_owned());
+        let content = to_vec(&*in_use.borrow_and_update());
+        let saved = propagate_panic(spawn_blocking(move || store.save(&url, &content)).await);
+        if !saved.unwrap_or(false) {
+            tokio::time::sleep(SAVE_RETRY).await;
+            in_use.mark_changed();
+        }
+    }
+}
+
+fn log_keys(url: &str, keys: &KeySet, are_saved: bool) {
+    let (ids, issuer) = (keys.ids(), keys.issuer());
+    if are_saved {
+        tracing::warn!(url, ?ids, issuer, "keys from the data directory are in use");
+    } else {
+        tracing::info!(url, ?ids, issuer, "fetched keys are in use");
+    }
+    if keys.has_skipped_secret {
+        tracing::warn!(
+            url,
+            "the key set has a secret (kty oct), which is skipped: anybody who can read this URL could sign tokens"
+        );
+    }
+    if keys.has_secret() {
+        tracing::warn!(
+            url,
+            "the key set has a secret (kty oct): anybody who can read this URL can sign tokens"
+        );
+    }
+}

@@ -1,0 +1,304 @@
+//! The archive: writes the feed into the table `ringpost_messages`, and reads what the streams no longer have.
+//!
+//! Each node does both for the partitions that it owns. `store` decides what a page has and what a change does.
+
+mod count_monitor;
+mod permits;
+mod rows;
+mod tables;
+mod write_log;
+mod writer;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::{Notify, mpsc};
+use tokio::time::timeout;
+
+use self::permits::{NoPermit, Permits};
+use self::tables::Side;
+use super::connection::DatabaseError;
+use super::failures::FailureReporter;
+use super::pool::{Pool, PooledConnection};
+use super::process_name;
+use super::schema::Database;
+use crate::base::error::Outcome;
+use crate::base::id::{StreamKey, UserId};
+use crate::chat::{ArchivePage, Coverage, MessageName, MessageRecord, Offset};
+use crate::messaging::delivery::pages::archive_answer;
+use crate::messaging::limits::work;
+use crate::server::router::{ArchiveRequest, Router};
+use crate::server::runtime::saved::Saved;
+
+/// Maximum number of sessions for pages and lookups.
+const READ_SESSIONS: usize = 4;
+/// Maximum number of requests that are under way, or wait for a session.
+const REQUESTS_MAX: usize = 1024;
+/// Maximum time for a batch, or for a part of a removal.
+const WRITE_TIME: Duration = Duration::from_secs(10);
+/// Maximum time for which a page or a lookup waits for its permit.
+const PERMIT_TIME: Duration = Duration::from_secs(1);
+/// Number of events that a lookup searches before it knows that the database is there. A feed is long only while that is away.
+const RECENT_EVENTS: usize = 10_000;
+/// Maximum time for a page or a lookup after it has its permit.
+const READ_TIME: Duration = Duration::from_secs(2);
+/// Interval at which a node looks for removals that another one has left unfinished.
+const PURGE_INTERVAL: Duration = Duration::from_secs(5);
+/// An expected count that no database reaches, so that all reads fail.
+const NOT_WHOLE: u64 = u64::MAX;
+
+/// Why a page or a lookup has no result. A repeat may succeed.
+#[derive(Debug, thiserror::Error)]
+enum ReadError {
+    #[error(transparent)]
+    Database(#[from] DatabaseError),
+    #[error("this node no longer serves the stream")]
+    NotServed(Outcome),
+    #[error("the user has too many requests under way")]
+    TooMany,
+    #[error("the user's earlier requests have taken too long")]
+    BehindOwn,
+}
+
+impl From<Outcome> for ReadError {
+    fn from(outcome: Outcome) -> Self {
+        Self::NotServed(outcome)
+    }
+}
+
+/// A node's use of the archive.
+pub(crate) struct Archive {
+    router: Arc<Router>,
+    /// The name of this process in `ringpost_writers`.
+    name: String,
+    /// The count of this process's events below which the archive is not read: a page would lack messages, or show deleted
+    /// ones. [`NOT_WHOLE`] while the node writes events again.
+    expected_count: AtomicU64,
+    /// One session for the feed and one for removals, which readers cannot take.
+    writers: Pool,
+    readers: Pool,
+    /// Requests wait here and not in the pool. Otherwise one could get a session just before its time ends, and would then have
+    /// to close that session.
+    read_permits: Permits,
+    /// Notified when a removal was written.
+    removed: Notify,
+    failures: FailureReporter,
+}
+
+impl Archive {
+    /// Creates the archive without a connection.
+    pub fn new(database: Arc<Database>, router: Arc<Router>) -> Self {
+        Self {
+            name: process_name(router.me(), router.generation()),
+            expected_count: AtomicU64::new(0),
+            failures: FailureReporter::new(&router),
+            router,
+            writers: Pool::new(Arc::clone(&database), 2, WRITE_TIME),
+            readers: Pool::new(database, READ_SESSIONS, READ_TIME),
+            read_permits: Permits::new(READ_SESSIONS),
+            removed: Notify::new(),
+        }
+    }
+
+    /// Writes the feed, deletes removed rows, and answers requests. `saved` is a file in the data directory. Never returns.
+    pub async fn run(
+        self,
+        requests: mpsc::Receiver<ArchiveRequest>,
+        saved: Option<Arc<dyn Saved>>,
+    ) {
+        tokio::join!(
+            writer::run(&self, saved),
+            self.keep_purging(),
+            self.answer_all(requests)
+        );
+    }
+
+    fn report(&self, reason: &DatabaseError) {
+        let what = if reason.is_missing_partition() {
+            "ringpost_messages has no partition for a message; it waits for one, unless it is older than all partitions"
+        } else if reason.is_about_data() {
+            "PostgreSQL refuses a row of the archive; a message is given up if that goes on"
+        } else {
+            "PostgreSQL cannot be used for the archive; messages go on, and are written later"
+        };
+        self.failures.report(what, reason);
+    }
+
+    /// Waits for a connection that reads only an archive which has all that this node has written.
+    async fn reader(&self) -> Result<PooledConnection, DatabaseError> {
+        let count = self.expected_count.load(Ordering::Acquire);
+        (self.readers.get_if(tables::expecting(&self.name, count))).await
+    }
+
+    /// Each round also shows whether the database can be written.
+    async fn keep_purging(&self) {
+        loop {
+            // A login may take longer than a page has, and would then be broken off each time.
+            self.readers.close_old();
+            self.readers.open_one().await;
+            if let Err(error) = self.purge().await {
+                self.report(&error);
+            }
+            self.writers.close_old();
+            _ = timeout(PURGE_INTERVAL, self.removed.notified()).await;
+        }
+    }
+
+    async fn purge(&self) -> Result<(), DatabaseError> {
+        let database = self.writers.get().await?;
+        while tables::purge(&database).await? {}
+        tables::forget_marks(&database, self.router.sent_marks_ms()).await?;
+        tables::forget_writers(&database).await?;
+        database.release();
+        Ok(())
+    }
+
+    async fn answer_all(&self, mut requests: mpsc::Receiver<ArchiveRequest>) {
+        let mut under_way = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                Some(request) = requests.recv(), if under_way.len() < REQUESTS_MAX => under_way.push(self.answer(request)),
+                Some(()) = under_way.next() => {}
+                else => return,
+            }
+        }
+    }
+
+    async fn answer(&self, request: ArchiveRequest) {
+        match request {
+            ArchiveRequest::Page {
+                mut page,
+                coverage,
+                user,
+                reply_to,
+            } => {
+                let without_archive = archive_answer(&page, coverage);
+                let payer = reply_to.payer().cloned().unwrap_or_default();
+                payer.add(Duration::from_micros(work::ARCHIVE_US.into()));
+                let read = {
+                    let read =
+                        std::pin::pin!(self.in_time(user.as_ref(), self.complete(&mut page)));
+                    self.router.clock().charge_polls(&payer, read).await
+                };
+                let answer = match read {
+                    Ok(()) => archive_answer(&page, Coverage::Whole),
+                    Err(ReadError::Database(_) | ReadError::TooMany | ReadError::BehindOwn) => {
+                        without_archive
+                    }
+                    Err(ReadError::NotServed(outcome)) => Err(outcome),
+                };
+                self.router.resume(reply_to, answer.into());
+            }
+            ArchiveRequest::Lookup(lookup) => {
+                let found = self.find(&lookup.stream, &lookup.target);
+                let target = match self.in_time(lookup.user.as_ref(), found).await {
+                    Ok(found) => found.ok_or(Outcome::NotFound),
+                    Err(ReadError::Database(_) | ReadError::BehindOwn) => Err(Outcome::Unreachable),
+                    Err(ReadError::NotServed(_) | ReadError::TooMany) => Err(Outcome::Busy),
+                };
+                self.router
+                    .take_target(&lookup.stream, lookup.change, target);
+            }
+        }
+    }
+
+    /// Runs a read with a permit of its user and within its limits of time, and reports a failure of the database.
+    async fn in_time<T>(
+        &self,
+        user: Option<&UserId>,
+        read: impl Future<Output = Result<T, ReadError>>,
+    ) -> Result<T, ReadError> {
+        let late = || Err(DatabaseError::Timeout.into());
+        let result = match self.read_permits.take(user, PERMIT_TIME).await {
+            Ok(_permit) => timeout(READ_TIME, read).await.unwrap_or_else(|_| late()),
+            Err(NoPermit::Late) => late(),
+            Err(NoPermit::TooMany) => Err(ReadError::TooMany),
+            Err(NoPermit::BehindOwn) => Err(ReadError::BehindOwn),
+        };
+        // A user who sends too many requests must not be able to raise the alert about the database.
+        if let Err(ReadError::TooMany | ReadError::BehindOwn) = &result {
+            self.router.counters().archive_over_share.add();
+        }
+        if let Err(ReadError::Database(error)) = &result {
+            self.router.counters().archive_unanswered.add();
+            self.report(error);
+        }
+        result
+    }
+
+    async fn complete(&self, page: &mut ArchivePage) -> Result<(), ReadError> {
+        if let Some(name) = page.sought_target() {
+            let Some(target) = self.find(&page.query.stream, name).await? else {
+                return Ok(());
+            };
+            page.set_target(&target);
+        }
+        // First, so that a long feed is not searched while the database is away.
+        let database = self.reader().await?;
+        let (router, stream) = (&self.router, page.query.stream.clone());
+        if page.sought().is_some() {
+            router.read_served(&stream, |served, _| page.search_feed(served))?;
+        }
+        // Nearly always the position is that of a message.
+        for reach in [0, Offset::MAX] {
+            if let Some(first) = page.sought() {
+                let range = (first, first.saturating_add(reach));
+                for (at, record) in tables::near(&database, &stream, range).await? {
+                    page.offer(at, &record);
+                }
+            }
+        }
+        router.read_served(&stream, |served, sent| {
+            page.read_stream(served);
+            page.read_feed(served, sent);
+        })?;
+        while let Some(key) = page.rows_after() {
+            let (rows, more) = tables::page(&database, &page.query, Side::After(key)).await?;
+            if router.read_served(&stream, |served, sent| {
+                page.read_later_rows(served, sent, &rows, more)
+            })? {
+                break;
+            }
+        }
+        loop {
+            let side = Side::Before(page.rows_before());
+            let (rows, more) = tables::page(&database, &page.query, side).await?;
+            if router.read_served(&stream, |served, sent| {
+                page.read_rows(served, sent, &rows, more)
+            })? {
+                database.release();
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns the last message with this name that the feed or the archive has.
+    async fn find(
+        &self,
+        stream: &StreamKey,
+        target: &MessageName,
+    ) -> Result<Option<MessageRecord>, ReadError> {
+        let in_feed = |events_max| {
+            self.router.read_served(stream, |served, _| {
+                // An amendment follows all earlier operations, so it has to build on those that are not committed, too.
+                let mut records = served.copy.unarchived(stream, Offset::MAX).take(events_max);
+                records
+                    .find(|record| target.is_of(&record.message))
+                    .cloned()
+            })
+        };
+        if let Some(recent) = in_feed(RECENT_EVENTS)? {
+            return Ok(Some(recent));
+        }
+        let database = self.reader().await?;
+        let found = match in_feed(usize::MAX)? {
+            None => tables::find(&database, stream, target).await?,
+            found => found,
+        };
+        database.release();
+        Ok(found)
+    }
+}

@@ -1,0 +1,372 @@
+//! What a node does while it is the coordinator: it writes the records that follow from the map and
+//! the view, sends the log to each node that asks for it, and chooses the voters.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::{ChangeMembers, Instant as _, ServerState};
+use rand::seq::IteratorRandom as _;
+use tokio::time::{Instant, sleep};
+
+use super::context::{Context, Departure};
+use super::instance::{LeaseClient, RaftInstance};
+use super::raft_types::{Vote, quietly};
+use crate::base::id::NodeId;
+use crate::cluster::map::founding::MapSnapshot;
+use crate::cluster::map::voters::{
+    Candidate, Electorate, Eligibility, Health, Voter, choose_voters,
+};
+use crate::cluster::map::{Coordinator, PartitionMap};
+use crate::cluster::ring::view::{MemberState, View};
+
+/// Longest time between two decisions.
+const TICK: Duration = Duration::from_millis(250);
+/// Pause after Raft has refused a change.
+const RETRY: Duration = Duration::from_millis(50);
+/// A node counts as answering if it has answered within this time. A learner gets a heartbeat each
+/// second.
+const ANSWERED_WITHIN: Duration = Duration::from_millis(1500);
+/// A voter that is silent for so long is dead, whatever gossip says.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// A learner gets a vote only if it lacks at most so many entries.
+const LAG_MAX: u64 = 16;
+/// Time that this node waits after it has handed its leadership to another voter, so that the other
+/// one can be elected.
+const HAND_OVER: Duration = Duration::from_millis(500);
+/// Pause before another attempt to hand over the leadership.
+const HAND_OVER_RETRY: Duration = Duration::from_secs(3);
+/// A coordinator steps down if a majority of the voters has not called it for this time. That is
+/// three missed renewals, and leaves time for an election before the leases expire.
+const UNCALLED_MAX: Duration = Duration::from_secs(6);
+
+/// Does the coordinator's work in each term in which this node leads. Never returns.
+pub(super) async fn run(instance: &RaftInstance, context: &Context) {
+    let mut states = instance.raft.server_metrics();
+    let mut term_after = async |before: &Option<Vote>| loop {
+        let term = {
+            let state = states.borrow_and_update();
+            (state.state == ServerState::Leader).then(|| state.vote.clone())
+        };
+        if term != *before {
+            return term;
+        }
+        if states.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    };
+    let mut term = None;
+    loop {
+        let leader_term = term.clone().map(|vote| LeaderTerm {
+            instance,
+            context,
+            vote,
+            since: Instant::now(),
+        });
+        let working = async {
+            match &leader_term {
+                Some(leader_term) => leader_term.work().await,
+                None => std::future::pending().await,
+            }
+        };
+        term = tokio::select! {
+            next = term_after(&term) => next,
+            () = working => None,
+        };
+    }
+}
+
+/// One term of this node as the coordinator.
+struct LeaderTerm<'a> {
+    instance: &'a RaftInstance,
+    context: &'a Context,
+    vote: Vote,
+    since: Instant,
+}
+
+impl LeaderTerm<'_> {
+    async fn work(&self) {
+        // The first entry of a term commits all earlier ones. Until then the map may be old.
+        let mut applied = self.instance.store.applied().subscribe();
+        let is_current = |state: &MapSnapshot| {
+            let (position, leader) = (&state.head.position, &self.vote.leader_id);
+            position.term == leader.term && position.leader == leader.node_id
+        };
+        drop(applied.wait_for(is_current).await);
+        tokio::join!(self.keep_deciding(), self.keep_electorate());
+    }
+
+    /// Writes the records that the [`Coordinator`] decides on. Never returns.
+    async fn keep_deciding(&self) {
+        let new = || Coordinator::new(self.context.router.config.node.max_absence);
+        let (mut coordinator, mut views) = (new(), self.context.network.views.clone());
+        let mut applied = self.instance.store.applied().subscribe();
+        loop {
+            let map = Arc::clone(&applied.borrow_and_update().map);
+            let view = Arc::clone(&views.borrow_and_update());
+            if self.instance.leadership().coordinator.is_none() {
+                // Without a majority, this node may be the one that is cut off. So forget for how
+                // long the others have been absent.
+                coordinator = new();
+            }
+            let records = {
+                let lease_clients = self.instance.lease_clients.borrow();
+                let has_lease =
+                    |node: &NodeId| lease_clients.get(node).is_some_and(LeaseClient::has_lease);
+                let clock = self.context.router.clock();
+                coordinator.decide(clock.since_start(), clock.unix_us(), &map, &view, has_lease)
+            };
+            self.instance.log_entries_if_due();
+            if !self.instance.write(records).await {
+                sleep(RETRY).await;
+                continue;
+            }
+            tokio::select! {
+                Ok(()) = applied.changed() => {}
+                Ok(()) = views.changed() => {}
+                () = sleep(TICK) => {}
+            }
+        }
+    }
+
+    /// Keeps the voters and learners up to date, and hands the leadership over if this node stops
+    /// or cannot be reached. Never returns.
+    async fn keep_electorate(&self) {
+        let mut applied = self.instance.store.applied().subscribe();
+        let mut lease_clients = self.instance.lease_clients.subscribe();
+        let mut hand_over_from = Instant::now();
+        loop {
+            let state = applied.borrow_and_update().clone();
+            let present = lease_clients.borrow_and_update().clone();
+            let view = self.context.network.view();
+            let electorate = &state.head.electorate;
+            let candidates = self.candidates(electorate, &state.map, &view, &present);
+            let mut pause = TICK;
+            if Instant::now() >= hand_over_from
+                && let Some(successor) = self.successor(electorate, &candidates, &present)
+            {
+                hand_over_from = Instant::now() + HAND_OVER_RETRY;
+                let _ = quietly(self.instance.raft.trigger().transfer_leader(successor)).await;
+                sleep(HAND_OVER).await;
+                continue;
+            } else if let Some(change) = next_change(electorate, &candidates, &view, &present) {
+                if !self.change(electorate, change, &candidates).await {
+                    sleep(RETRY).await;
+                }
+                continue;
+            } else if applied.borrow().head.position != state.head.position
+                || candidates
+                    .iter()
+                    .any(|candidate| candidate.health == Health::Late)
+            {
+                // No event tells that a learner has caught up, so check again soon.
+                pause = RETRY;
+            }
+            tokio::select! {
+                Ok(()) = applied.changed() => {}
+                Ok(()) = lease_clients.changed() => {}
+                () = sleep(pause) => {}
+            }
+        }
+    }
+
+    /// Returns the state of all voters and learners.
+    fn candidates(
+        &self,
+        electorate: &Electorate,
+        map: &PartitionMap,
+        view: &View,
+        lease_clients: &BTreeMap<NodeId, LeaseClient>,
+    ) -> Vec<Candidate> {
+        let all: BTreeSet<&Voter> = electorate.voters().chain(&electorate.learners).collect();
+        let judge = |voter: &Voter| {
+            let (seen, member) = (view.member(&voter.node), map.members.get(&voter.node));
+            let lease_request = lease_clients
+                .get(&voter.node)
+                .map(|client| &client.lease_request);
+            let is_replaced =
+                lease_request.is_some_and(|lease_request| lease_request.voter != *voter);
+            let is_down = seen.is_none_or(|seen| seen.state == MemberState::Down);
+            let mut health = match self.health(voter) {
+                _ if is_replaced => Health::Dead,
+                Health::Late if is_down => Health::Dead,
+                health => health,
+            };
+            let is_temporary = lease_request.is_some_and(|request| request.is_temporary);
+            let keeps_log =
+                member.is_some_and(|member| member.has_disk) && (is_temporary || !is_replaced);
+            if health == Health::Dead && keeps_log && !electorate.learners.contains(voter) {
+                health = Health::Away;
+            }
+            let stays = lease_request
+                .zip(member)
+                .is_some_and(|(lease_request, member)| {
+                    member.token == lease_request.token && member.has_joined && !member.is_leaving
+                });
+            let resigns = lease_request.is_some_and(|lease_request| lease_request.resigns);
+            let eligibility = if resigns || (health == Health::Dead && member.is_none()) {
+                Eligibility::Retires
+            } else if stays && !is_temporary && seen.is_some_and(|seen| !seen.draining) {
+                Eligibility::Stays
+            } else {
+                Eligibility::Uncertain
+            };
+            Candidate {
+                voter: voter.clone(),
+                zone: seen.and_then(|seen| seen.zone.clone()),
+                health,
+                eligibility,
+            }
+        };
+        all.into_iter().map(judge).collect()
+    }
+
+    /// Returns what Raft's own calls say about a node.
+    fn health(&self, voter: &Voter) -> Health {
+        if *voter == self.instance.voter {
+            return Health::Answering;
+        }
+        self.instance.metrics(|metrics| {
+            let answered = metrics
+                .heartbeat
+                .as_ref()
+                .and_then(|all| all.get(voter)?.as_ref());
+            let matched = metrics
+                .replication
+                .as_ref()
+                .and_then(|all| all.get(voter)?.as_ref());
+            let last = metrics.last_log_index.unwrap_or(0);
+            let has_log = matched.is_some_and(|matched| matched.index + LAG_MAX >= last);
+            match answered.map(|at| at.elapsed()) {
+                Some(silence) if silence < ANSWERED_WITHIN && has_log => Health::Answering,
+                silence if silence.unwrap_or(self.since.elapsed()) < SILENCE_MAX => Health::Late,
+                _ => Health::Dead,
+            }
+        })
+    }
+
+    /// Returns a voter that should take over, if this node is stopping or cannot be reached.
+    fn successor(
+        &self,
+        electorate: &Electorate,
+        candidates: &[Candidate],
+        lease_clients: &BTreeMap<NodeId, LeaseClient>,
+    ) -> Option<Voter> {
+        let me = &self.instance.voter;
+        let mut voters = candidates.iter().filter(|candidate| {
+            let votes = electorate
+                .sets
+                .iter()
+                .all(|set| set.contains(&candidate.voter));
+            votes && candidate.voter != *me && candidate.health == Health::Answering
+        });
+        // Raft only needs this node's outgoing connections. If its own port is blocked, the voters
+        // still get heartbeats and never call an election, but none of them can renew its lease.
+        let has_called = |voter: &Voter| {
+            let last_call = lease_clients
+                .get(&voter.node)
+                .map_or(self.since, |client| client.at.max(self.since));
+            voter == me || last_call.elapsed() < UNCALLED_MAX
+        };
+        let successor = if electorate.has_majority(has_called) {
+            let is_stopping = !matches!(
+                *self.context.departure.borrow(),
+                Departure::Stays | Departure::Drains
+            );
+            voters.find(|candidate| is_stopping && candidate.eligibility == Eligibility::Stays)?
+        } else {
+            let successor = voters.choose(&mut rand::rng())?;
+            tracing::warn!(node = %me.node, successor = %successor.voter.node,
+                "stepping down as the coordinator: most voters cannot reach this node's peer address");
+            successor
+        };
+        Some(successor.voter.clone())
+    }
+
+    /// Changes Raft's membership, and logs a change of the voters. Returns false if Raft has
+    /// refused it.
+    async fn change(
+        &self,
+        before: &Electorate,
+        change: ChangeMembers<Voter, ()>,
+        candidates: &[Candidate],
+    ) -> bool {
+        let line = match &change {
+            ChangeMembers::ReplaceAllVoters(voters) => Some(describe(before, voters, candidates)),
+            _ => None,
+        };
+        // A node that loses its vote stays a learner, so that it still gets the log and learns of
+        // the change.
+        let changing = self.instance.raft.change_membership(change, true);
+        let is_done = quietly(Box::pin(changing)).await.is_ok();
+        if let Some(line) = line.filter(|_| is_done) {
+            self.context.router.counters().voter_changes.add();
+            tracing::info!(node = %self.context.router.me(), "{line}");
+        }
+        is_done
+    }
+}
+
+/// Returns the next change of the learners, or else of the voters.
+fn next_change(
+    electorate: &Electorate,
+    candidates: &[Candidate],
+    view: &View,
+    lease_clients: &BTreeMap<NodeId, LeaseClient>,
+) -> Option<ChangeMembers<Voter, ()>> {
+    let (voters, earlier) = electorate.sets.split_last()?;
+    if !earlier.is_empty() {
+        // The last coordinator has left a change half done.
+        return Some(ChangeMembers::ReplaceAllVoters(voters.clone()));
+    }
+    let is_there = |client: &&LeaseClient| {
+        let seen = view.member(&client.lease_request.voter.node);
+        client.at.elapsed() < ANSWERED_WITHIN
+            || seen.is_some_and(|seen| seen.state != MemberState::Down)
+    };
+    let wanted = lease_clients.values().filter(is_there);
+    let wanted: BTreeSet<_> = wanted
+        .map(|client| client.lease_request.voter.clone())
+        .collect();
+    let is_new = |voter: &&Voter| !voters.contains(voter) && !electorate.learners.contains(voter);
+    let added: Vec<_> = wanted.iter().filter(is_new).cloned().collect();
+    // Dropping a dead learner is safe: if it comes back, it asks for the log again.
+    let dead = candidates
+        .iter()
+        .filter(|candidate| candidate.health == Health::Dead);
+    let dead = dead.map(|candidate| candidate.voter.clone());
+    let is_needless = |voter: &Voter| !voters.contains(voter) && !wanted.contains(voter);
+    let dropped: BTreeSet<_> = dead.filter(is_needless).collect();
+    if added.is_empty() && dropped.is_empty() {
+        return choose_voters(voters, candidates).map(ChangeMembers::ReplaceAllVoters);
+    }
+    let both = [
+        ChangeMembers::AddNodes(added.into_iter().map(|voter| (voter, ())).collect()),
+        ChangeMembers::RemoveNodes(dropped),
+    ];
+    Some(ChangeMembers::Batch(both.into()))
+}
+
+/// Returns the line of the log for a change of the voters.
+fn describe(before: &Electorate, voters: &BTreeSet<Voter>, candidates: &[Candidate]) -> String {
+    let reasons = candidates.iter().filter_map(|candidate| {
+        let has_voted = before
+            .sets
+            .first()
+            .is_some_and(|set| set.contains(&candidate.voter));
+        let reason = match (has_voted, voters.contains(&candidate.voter)) {
+            (false, true) => "gets a vote",
+            (true, false) if matches!(candidate.health, Health::Dead | Health::Away) => {
+                "has lost its log or is down"
+            }
+            (true, false) if candidate.eligibility == Eligibility::Retires => "leaves",
+            (true, false) => "makes room for another zone",
+            (true, true) | (false, false) => return None,
+        };
+        Some(format!("{} {reason}", candidate.voter.node))
+    });
+    let names: Vec<&str> = voters.iter().map(|voter| voter.node.as_str()).collect();
+    let reasons: Vec<String> = reasons.collect();
+    format!("the voters are {}: {}", names.join(" "), reasons.join(", "))
+}

@@ -1,0 +1,210 @@
+//! One voter's log of one generation, in memory: a snapshot, the entries around it, and the map
+//! that they have led to.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use openraft::EntryPayload;
+
+use super::raft_types::{Entry, LogId, Payload, Vote, electorate, log_id, position};
+use crate::cluster::map::MapChange;
+use crate::cluster::map::founding::{Head, MapSnapshot, Pledge};
+use crate::protocol::wire::field::{ensure, optional, required};
+use crate::protocol::wire::proto::map::Saved;
+use crate::protocol::wire::proto::map::saved::{Kind, Start};
+use crate::protocol::wire::{Wire as _, WireError};
+use crate::server::storage::map_files::{Condition, SavedLog};
+
+#[derive(Debug, Clone)]
+pub(super) struct RaftLog {
+    pub vote: Vote,
+    pub snapshot: MapSnapshot,
+    /// The last entry that was dropped. The snapshot includes it.
+    pub purged: LogId,
+    /// The entries after that, without gaps.
+    pub entries: VecDeque<Entry>,
+    /// The state after the entries that are known to be committed.
+    pub applied: MapSnapshot,
+}
+
+impl RaftLog {
+    /// Returns a log that begins with committed state.
+    pub fn from_snapshot(snapshot: MapSnapshot) -> Self {
+        let last = snapshot.head.position.clone();
+        Self {
+            // Raft expects a vote that is not behind the log. A vote for the leader of the last
+            // entry is harmless, because that leader has already won its term.
+            vote: Vote::new(last.term, last.leader.clone()),
+            purged: log_id(last),
+            entries: VecDeque::new(),
+            applied: snapshot.clone(),
+            snapshot,
+        }
+    }
+
+    /// Returns the same log with all that is applied in its snapshot, as the next run of Raft needs
+    /// it.
+    pub fn compacted(&self) -> Self {
+        let mut log = Self::from_snapshot(self.applied.clone());
+        log.entries = self.after(&self.applied).cloned().collect();
+        if self.vote > log.vote {
+            log.vote = self.vote.clone();
+        }
+        log
+    }
+
+    /// Returns this log with committed state that its node has learned elsewhere. As when Raft
+    /// installs a snapshot, the vote and any entries that continue that state are kept.
+    pub fn caught_up(mut self, committed: MapSnapshot) -> Self {
+        if committed.head.position > self.applied.head.position {
+            self.applied = committed;
+        }
+        self.compacted()
+    }
+
+    /// Returns the entries that continue a state. Right after a leader's snapshot, the log may
+    /// still have others.
+    fn after(&self, state: &MapSnapshot) -> impl DoubleEndedIterator<Item = &Entry> + use<'_> {
+        let last = log_id(state.head.position.clone());
+        (self.entries.iter())
+            .filter(move |entry| entry.log_id.index > last.index && entry.log_id > last)
+    }
+
+    /// Drops the entries from an index on.
+    pub fn truncate(&mut self, index: u64) {
+        let kept = (self.entries).partition_point(|entry| entry.log_id.index < index);
+        self.entries.truncate(kept);
+    }
+
+    fn apply_through(&mut self, index: u64) {
+        let mut state = self.applied.clone();
+        for entry in (self.after(&self.applied)).take_while(|entry| entry.log_id.index <= index) {
+            apply(&mut state, entry);
+        }
+        self.applied = state;
+    }
+
+    /// Returns the record that says how far the log is committed. Raft does not need it. But
+    /// without it, a node that starts without a majority would know only the members in its
+    /// snapshot, and an operator could not remove the others.
+    pub fn committed_record(&self) -> Saved {
+        saved(Kind::Committed(self.applied.head.position.index))
+    }
+
+    /// Returns the last position, and the voters there.
+    pub fn head(&self) -> Head {
+        let mut head = self.applied.head.clone();
+        if let Some(last) = self.after(&self.applied).next_back() {
+            head.position = position(last.log_id.clone());
+        }
+        for entry in self.after(&self.applied).rev() {
+            if let EntryPayload::Membership(membership) = &entry.payload {
+                head.electorate = Arc::new(electorate(membership));
+                break;
+            }
+        }
+        head
+    }
+
+    /// Returns the state after all entries, committed or not.
+    pub fn whole(&self) -> MapSnapshot {
+        let mut state = self.applied.clone();
+        for entry in self.after(&self.applied) {
+            apply(&mut state, entry);
+        }
+        state
+    }
+}
+
+/// Applies the next entry to a state.
+pub(super) fn apply(state: &mut MapSnapshot, entry: &Entry) -> Option<MapChange> {
+    state.head.position = position(entry.log_id.clone());
+    match &entry.payload {
+        EntryPayload::Blank => None,
+        EntryPayload::Normal(Payload(record)) => Arc::make_mut(&mut state.map).apply(record),
+        EntryPayload::Membership(membership) => {
+            state.head.electorate = Arc::new(electorate(membership));
+            None
+        }
+    }
+}
+
+/// Wraps a record for the file.
+pub(super) fn saved(kind: Kind) -> Saved {
+    Saved { kind: Some(kind) }
+}
+
+/// Returns the records of a new file.
+pub(super) fn to_file(pledge: &Pledge, log: Option<&RaftLog>) -> Vec<Saved> {
+    let start = Kind::Start(Start {
+        pledge: Some(pledge.clone().into_proto()),
+        snapshot: log.map(|log| log.snapshot.clone().into_proto()),
+        vote: log.map(|log| log.vote.clone().into_proto()),
+    });
+    let entries = log.into_iter().flat_map(|log| log.after(&log.snapshot));
+    let entries = entries.map(|entry| Kind::Entry(entry.clone().into_proto()));
+    let has_applied = |log: &&RaftLog| log.applied.head.position > log.snapshot.head.position;
+    let committed = log.filter(has_applied).map(RaftLog::committed_record);
+    let records = [start].into_iter().chain(entries).map(saved);
+    records.chain(committed).collect()
+}
+
+/// What a node has found in its file.
+#[derive(Debug, Default)]
+pub(super) struct RecoveredLog {
+    pub pledge: Option<Pledge>,
+    pub log: Option<RaftLog>,
+    pub condition: Condition,
+}
+
+impl RecoveredLog {
+    /// Replays the records of a file, up to the first one that is invalid.
+    pub fn from_file(file: SavedLog) -> Self {
+        let mut found = Self {
+            condition: file.condition,
+            ..Self::default()
+        };
+        let mut records = file.records.into_iter();
+        if records.try_for_each(|record| found.repeat(record)).is_err() {
+            found.condition = Condition::Damaged;
+        }
+        found.log = found.log.as_ref().map(RaftLog::compacted);
+        found
+    }
+
+    fn repeat(&mut self, record: Saved) -> Result<(), WireError> {
+        let kind = record.kind.ok_or(WireError::UnknownKind("record"))?;
+        match (kind, &mut self.log) {
+            (Kind::Start(start), None) => {
+                let pledge: Pledge = required(start.pledge)?;
+                let snapshot: Option<MapSnapshot> = optional(start.snapshot)?;
+                let id = snapshot.as_ref().map(|snapshot| snapshot.map.stamp.map);
+                ensure(
+                    id == pledge.lineage.as_ref().map(|lineage| lineage.id),
+                    "log",
+                )?;
+                if let Some(snapshot) = snapshot {
+                    self.log = Some(RaftLog {
+                        vote: required(start.vote)?,
+                        ..RaftLog::from_snapshot(snapshot)
+                    });
+                }
+                self.pledge = Some(pledge);
+            }
+            (Kind::Entry(entry), Some(log)) => {
+                let entry = Entry::from_proto(entry)?;
+                log.truncate(entry.log_id.index);
+                if entry.log_id.index > log.purged.index {
+                    let last = log.entries.back().map_or(&log.purged, |last| &last.log_id);
+                    ensure(entry.log_id.index == last.index + 1, "order of entries")?;
+                    log.entries.push_back(entry);
+                }
+            }
+            (Kind::Vote(vote), Some(log)) => log.vote = Vote::from_proto(vote)?,
+            (Kind::Truncate(index), Some(log)) => log.truncate(index),
+            (Kind::Committed(index), Some(log)) => log.apply_through(index),
+            (Kind::Start(_), Some(_)) | (_, None) => return Err(WireError::Invalid("log")),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,163 @@
+//! The types with which openraft works here, and their conversions to and from those of `map`.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::impls::leader_id_adv::LeaderId;
+use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
+use tracing::instrument::{WithDispatch, WithSubscriber as _};
+
+use crate::cluster::map::founding::{Head, LogPosition, MapSnapshot};
+use crate::cluster::map::voters::{Electorate, Voter};
+use crate::cluster::map::{MapChange, PartitionMap, Record};
+
+openraft::declare_raft_types!(
+    /// Raft knows no addresses: gossip has them.
+    pub(super) Types:
+        D = Payload,
+        R = Option<MapChange>,
+        NodeId = Voter,
+        Node = (),
+        AsyncRuntime = QuietRuntime,
+);
+
+type Leader = LeaderId<u64, Voter>;
+pub(super) type LogId = openraft::LogId<Leader>;
+pub(super) type Vote = openraft::Vote<Leader>;
+pub(super) type Entry = openraft::Entry<Leader, openraft::EntryPayload<Payload, Membership>>;
+pub(super) type StoredMembership = openraft::StoredMembership<Leader, Membership>;
+pub(super) type SnapshotMeta = openraft::SnapshotMeta<Leader, Membership>;
+pub(super) type Membership = openraft::Membership<Voter, ()>;
+pub(super) type Snapshot = openraft::Snapshot<Leader, Membership, Arc<PartitionMap>>;
+
+/// A record in the log. Raft copies it for each node.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct Payload(pub Arc<Record>);
+
+impl fmt::Display for Payload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a record")
+    }
+}
+
+pub(super) fn log_id(position: LogPosition) -> LogId {
+    let (term, node_id) = (position.term, position.leader);
+    LogId::new(LeaderId { term, node_id }, position.index)
+}
+
+pub(super) fn position(id: LogId) -> LogPosition {
+    LogPosition {
+        term: id.leader_id.term,
+        leader: id.leader_id.node_id,
+        index: id.index,
+    }
+}
+
+pub(super) fn membership(electorate: &Electorate) -> Membership {
+    Membership::new_with_defaults(electorate.sets.clone(), electorate.learners.iter().cloned())
+}
+
+pub(super) fn electorate(membership: &Membership) -> Electorate {
+    Electorate {
+        sets: membership.get_joint_config().clone(),
+        learners: membership.non_write_voter_ids().collect(),
+    }
+}
+
+/// Describes a snapshot for Raft. It claims that the membership was set by the snapshot's last
+/// entry. That is harmless, because Raft only asks whether a later entry has changed it.
+pub(super) fn snapshot_meta(head: &Head) -> SnapshotMeta {
+    let last_log_id = Some(log_id(head.position.clone()));
+    SnapshotMeta {
+        last_membership: StoredMembership::new(last_log_id.clone(), membership(&head.electorate)),
+        last_log_id,
+    }
+}
+
+pub(super) fn raft_snapshot(snapshot: &MapSnapshot) -> Snapshot {
+    Snapshot {
+        meta: snapshot_meta(&snapshot.head),
+        snapshot: Arc::clone(&snapshot.map),
+    }
+}
+
+/// Returns `None` for the snapshot of an empty log, which no generation has.
+pub(super) fn map_snapshot(meta: &SnapshotMeta, map: Arc<PartitionMap>) -> Option<MapSnapshot> {
+    let head = Head {
+        position: position(meta.last_log_id.clone()?),
+        electorate: Arc::new(electorate(meta.last_membership.membership())),
+    };
+    Some(MapSnapshot { head, map })
+}
+
+/// Drops all that a future logs. openraft reports each step at the level `info`, and each call to a
+/// dead node as an error. A log filter would not be enough, because a program that embeds a node
+/// has its own. Our own code must not log inside such a future.
+pub(super) fn quietly<F: Future>(future: F) -> WithDispatch<F> {
+    future.with_subscriber(tracing::Dispatch::none())
+}
+
+/// Tokio, with tasks that run [`quietly`].
+#[derive(Debug)]
+pub(super) struct QuietRuntime(TokioRuntime);
+
+impl AsyncRuntime for QuietRuntime {
+    type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
+    type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
+    type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
+    type Instant = <TokioRuntime as AsyncRuntime>::Instant;
+    type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
+    type Timeout<R, T: Future<Output = R> + OptionalSend> = tokio::time::Timeout<T>;
+    type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
+    type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
+    type Watch = <TokioRuntime as AsyncRuntime>::Watch;
+    type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
+    type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
+
+    fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
+    where
+        T: Future + OptionalSend + 'static,
+        T::Output: OptionalSend + 'static,
+    {
+        TokioRuntime::spawn(quietly(future))
+    }
+
+    fn sleep(duration: Duration) -> Self::Sleep {
+        TokioRuntime::sleep(duration)
+    }
+
+    fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
+        TokioRuntime::sleep_until(deadline)
+    }
+
+    fn timeout<R, F: Future<Output = R> + OptionalSend>(
+        duration: Duration,
+        future: F,
+    ) -> Self::Timeout<R, F> {
+        TokioRuntime::timeout(duration, future)
+    }
+
+    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(
+        deadline: Self::Instant,
+        future: F,
+    ) -> Self::Timeout<R, F> {
+        TokioRuntime::timeout_at(deadline, future)
+    }
+
+    fn is_panic(error: &Self::JoinError) -> bool {
+        TokioRuntime::is_panic(error)
+    }
+
+    fn thread_rng() -> Self::ThreadLocalRng {
+        TokioRuntime::thread_rng()
+    }
+
+    fn new(threads: usize) -> Self {
+        Self(TokioRuntime::new(threads))
+    }
+
+    fn block_on<F: Future<Output = T>, T>(&mut self, future: F) -> T {
+        self.0.block_on(future)
+    }
+}

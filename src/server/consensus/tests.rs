@@ -1,0 +1,318 @@
+use std::fmt::Write as _;
+use std::sync::Arc;
+
+use openraft::EntryPayload;
+use openraft::raft::{
+    AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest, VoteResponse,
+};
+use prost::Message as _;
+
+use super::log::{RaftLog, RecoveredLog, saved, to_file};
+use super::messages::{LeaseRequest, RaftCall, Reply, Request};
+use super::raft_types::{Entry, LogId, Payload, Types, Vote, log_id, membership};
+use crate::base::id::Generation;
+use crate::cluster::map::founding::{
+    Answer, Ballot, Head, KnownMap, Lineage, LogPosition, MapSnapshot, Plan, Pledge, Promise,
+    Proposed, Question, Report,
+};
+use crate::cluster::map::tests::node;
+use crate::cluster::map::voters::{Electorate, Voter};
+use crate::cluster::map::{Holder, MapId, PartitionMap, Record, Token, tokens_with};
+use crate::protocol::wire::Wire;
+use crate::protocol::wire::proto::map::saved::Kind;
+use crate::protocol::wire::proto::map::{self as proto, Saved};
+use crate::server::storage::map_files::{Condition, SavedLog};
+
+const MAP: MapId = MapId {
+    generation: 1,
+    name: 7,
+};
+const BALLOT: Ballot = Ballot { round: 2, name: 8 };
+
+fn voter(name: &str) -> Voter {
+    Voter {
+        node: node(name),
+        since: Generation(300),
+        tag: 9,
+    }
+}
+
+fn position(term: u64, index: u64) -> LogPosition {
+    let leader = voter("a");
+    LogPosition {
+        term,
+        leader,
+        index,
+    }
+}
+
+fn id(term: u64, index: u64) -> LogId {
+    log_id(position(term, index))
+}
+
+fn vote() -> Vote {
+    Vote::new_committed(3, voter("a"))
+}
+
+fn electorate(learner: &str) -> Electorate {
+    Electorate {
+        sets: vec![[voter("a")].into(), [voter("a"), voter("b")].into()],
+        learners: [voter(learner)].into(),
+    }
+}
+
+fn snapshot() -> MapSnapshot {
+    let head = Head {
+        position: position(1, 4),
+        electorate: electorate("c").into(),
+    };
+    let map = PartitionMap::founded(MAP.name).into();
+    MapSnapshot { head, map }
+}
+
+fn lineage() -> Lineage {
+    Lineage {
+        id: MAP,
+        ancestors: vec![MapId::default()],
+        is_exact: true,
+        cluster: 6,
+        founder: node("a"),
+        founded_ms: 301,
+    }
+}
+
+fn proposed() -> Proposed {
+    let (lineage, first) = (lineage(), snapshot());
+    Proposed {
+        ballot: BALLOT,
+        plan: Plan { lineage, first }.into(),
+    }
+}
+
+fn pledge() -> Pledge {
+    Pledge {
+        voter: voter("b"),
+        lineage: Some(lineage()),
+        promised: Some(BALLOT),
+        accepted: Some(proposed()),
+    }
+}
+
+fn report() -> Report {
+    let (lineage, head) = (lineage(), snapshot().head);
+    Report {
+        voter: voter("b"),
+        process: Generation(302),
+        map: Some(KnownMap { lineage, head }),
+        promised: Some(BALLOT),
+        leads: true,
+        has_coordinator: true,
+        is_stalled: true,
+        awaits_nodes: true,
+        tokens: tokens_with(&[], Token(10)),
+    }
+}
+
+/// Returns one entry of each kind. They continue [`snapshot`].
+fn entries() -> Vec<Entry> {
+    let payloads = [
+        EntryPayload::Blank,
+        EntryPayload::Membership(membership(&electorate("d"))),
+        EntryPayload::Normal(Payload(Arc::new(Record::LeasesOver { index: 1 }))),
+    ];
+    let entry = |(index, payload)| Entry {
+        log_id: id(2, index),
+        payload,
+    };
+    (5..).zip(payloads).map(entry).collect()
+}
+
+fn append() -> AppendEntriesRequest<Types> {
+    AppendEntriesRequest {
+        vote: vote(),
+        prev_log_id: Some(id(1, 4)),
+        entries: entries(),
+        leader_commit: Some(id(2, 5)),
+    }
+}
+
+fn requests() -> Vec<Request> {
+    let questions = [
+        Question::Hello(report()),
+        Question::Fetch,
+        Question::Prepare {
+            parent: Some(MAP),
+            ballot: BALLOT,
+        },
+        Question::Accept(proposed()),
+        Question::Begin(BALLOT),
+    ];
+    let campaign = VoteRequest {
+        vote: Vote::new(4, voter("b")),
+        last_log_id: Some(id(2, 7)),
+        leadership_transfer_from: Some(vote()),
+    };
+    let calls = [
+        RaftCall::Append(append()),
+        RaftCall::Campaign(campaign.clone()),
+        RaftCall::PreVote(campaign),
+        RaftCall::Install(vote(), snapshot()),
+        RaftCall::Transfer(TransferLeaderRequest::new(
+            vote(),
+            voter("b"),
+            Some(id(2, 7)),
+        )),
+    ];
+    let calls = calls.map(|call| Request::Raft {
+        map: MAP,
+        voter: voter("b"),
+        call,
+    });
+    let lease_request = LeaseRequest {
+        voter: voter("b"),
+        process: Generation(302),
+        token: Token(10),
+        holder: Some(Holder(11)),
+        resigns: true,
+        is_temporary: true,
+    };
+    let others = [
+        Request::RenewLease(MAP, lease_request),
+        Request::Submit(MAP, vec![Record::LeasesOver { index: 1 }]),
+    ];
+    [&questions.map(Request::Founding)[..], &calls, &others].concat()
+}
+
+fn replies() -> Vec<Reply> {
+    let (report, committed) = (report(), snapshot());
+    let answers = [
+        Answer::Report(report.clone()),
+        Answer::Map { report, committed },
+        Answer::Promise(Promise {
+            ballot: BALLOT,
+            voter: voter("b"),
+            process: Generation(302),
+            tokens: tokens_with(&[], Token(10)),
+            log: Some(snapshot()),
+            accepted: Some(proposed()),
+        }),
+        Answer::Accepted(BALLOT),
+        Answer::Begun(BALLOT),
+    ];
+    let (log_id, hint) = (id(1, 4), None);
+    let others = [
+        Reply::Lease { has_lease: true },
+        Reply::Taken,
+        Reply::Appended(Ok(Some(id(2, 7)))),
+        Reply::Appended(Err(AppendError::Conflict { log_id, hint })),
+        Reply::Appended(Err(AppendError::HigherVote(vote()))),
+        Reply::Voted(VoteResponse::new(vote(), Some(id(2, 7)), true)),
+        Reply::Installed(vote()),
+    ];
+    [&answers.map(Reply::Founding)[..], &others].concat()
+}
+
+/// Returns a file whose last entry was dropped again.
+fn file() -> Vec<Saved> {
+    let mut log = RaftLog::from_snapshot(snapshot());
+    log.entries = entries().into();
+    let changes = [Kind::Vote(vote().into_proto()), Kind::Truncate(7)];
+    [to_file(&pledge(), Some(&log)), changes.map(saved).into()].concat()
+}
+
+fn recovered(records: Vec<Saved>) -> RecoveredLog {
+    let condition = Condition::Whole;
+    RecoveredLog::from_file(SavedLog { records, condition })
+}
+
+/// Shows a change of the encoding, which needs a new `PROTOCOL_VERSION`, or a new format on disk.
+#[test]
+fn all_messages_survive_encoding_and_it_is_unchanged() {
+    fn encoded<T>(value: T) -> Vec<u8>
+    where
+        T: Wire<Proto: prost::Message + Default> + std::fmt::Debug,
+    {
+        let (before, bytes) = (format!("{value:?}"), value.encode_to_vec());
+        assert_eq!(format!("{:?}", T::decode(&bytes).unwrap()), before);
+        bytes
+    }
+    let requests = requests().into_iter().map(|one| ("request", encoded(one)));
+    let replies = replies().into_iter().map(|one| ("reply", encoded(one)));
+    let file = file().into_iter().map(|one| ("file", one.encode_to_vec()));
+    let mut found = String::new();
+    for (name, bytes) in requests.chain(replies).chain(file) {
+        write!(found, "{name}: ").unwrap();
+        for byte in bytes {
+            write!(found, "{byte:02x}").unwrap();
+        }
+        found.push('\n');
+    }
+    assert!(found == include_str!("golden.txt"), "found:\n{found}");
+}
+
+#[test]
+fn entries_that_raft_cannot_take_are_refused() {
+    fn electorate(append: &mut proto::request::Append) -> &mut proto::Electorate {
+        match &mut append.entries[1].kind {
+            Some(proto::entry::Kind::Electorate(electorate)) => electorate,
+            other => panic!("{other:?}"),
+        }
+    }
+    let forgeries: [fn(&mut proto::request::Append); 7] = [
+        |append| drop(append.entries.remove(1)),
+        |append| append.previous = Some(id(3, 4).into_proto()),
+        |append| append.vote = Some(Vote::new_committed(1, voter("a")).into_proto()),
+        |append| append.vote = Some(Vote::new(3, voter("a")).into_proto()),
+        |append| electorate(append).sets.clear(),
+        |append| electorate(append).sets[0].voters.clear(),
+        |append| electorate(append).learners.push(voter("a").into_proto()),
+    ];
+    for forgery in forgeries {
+        let mut proto = append().into_proto();
+        forgery(&mut proto);
+        assert!(AppendEntriesRequest::<Types>::from_proto(proto).is_err());
+    }
+}
+
+#[test]
+fn a_file_gives_back_the_pledge_the_vote_and_the_entries_that_were_not_dropped() {
+    let found = recovered(file());
+    assert_eq!(
+        (found.pledge, found.condition),
+        (Some(pledge()), Condition::Whole)
+    );
+    let log = found.log.unwrap();
+    assert_eq!((&log.vote, &log.applied), (&vote(), &snapshot()));
+    let head = Head {
+        position: position(2, 6),
+        electorate: electorate("d").into(),
+    };
+    assert_eq!((log.head(), log.whole().head), (head.clone(), head));
+}
+
+#[test]
+fn a_file_with_a_gap_is_damaged_and_keeps_what_came_before() {
+    let mut records = file();
+    records.remove(2);
+    let found = recovered(records);
+    assert_eq!(found.condition, Condition::Damaged);
+    assert_eq!(found.log.unwrap().head().position, position(2, 5));
+}
+
+#[test]
+fn entries_that_a_leaders_snapshot_has_overruled_are_not_kept() {
+    let mut log = recovered(file()).log.unwrap();
+    log.applied.head.position = position(3, 5);
+    assert_eq!(log.head().position, position(3, 5));
+    assert!(log.compacted().entries.is_empty());
+}
+
+#[test]
+fn a_paused_voter_keeps_its_vote_and_its_later_entries_when_it_catches_up() {
+    let log = recovered(file()).log.unwrap();
+    let mut committed = snapshot();
+    committed.head.position = position(2, 5);
+    let resumed = log.caught_up(committed.clone()).caught_up(snapshot());
+    assert_eq!(resumed.head().position, position(2, 6));
+    assert_eq!((resumed.vote, resumed.applied), (vote(), committed));
+}

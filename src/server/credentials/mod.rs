@@ -1,0 +1,137 @@
+//! Keys, secrets, certificates and access rules from files that are read again when they change.
+
+mod api_keys;
+mod certificates;
+mod files;
+mod peers;
+#[cfg(feature = "postgres")]
+mod pinning;
+#[cfg(feature = "postgres")]
+mod postgres;
+mod tls;
+mod tokens;
+
+use std::sync::Arc;
+
+pub(crate) use self::api_keys::{ApiKeys, KeyRights};
+pub(crate) use self::certificates::check_certificates;
+pub(crate) use self::files::{Files, Reloaded};
+pub(crate) use self::peers::{Admitted, PeerTls, reason};
+#[cfg(feature = "postgres")]
+pub(crate) use self::postgres::PostgresLogin;
+pub(crate) use self::tls::{ServerTls, speaks_plain_http};
+pub(crate) use self::tokens::{KeyStore, Provider, TokenKeys};
+
+use self::files::Loaded;
+use crate::base::config::{Config, ConfigError};
+use crate::base::tls::RootCertificates;
+use crate::messaging::auth::access::{Access, Rules};
+
+/// All that a node reads from files to authenticate others and itself.
+pub(crate) struct Trust {
+    /// Verifies users; `None`: clients name their user without proof.
+    pub tokens: Option<Arc<TokenKeys>>,
+    /// Verifies other nodes; `None`: every connection to the peer address is trusted.
+    pub peers: Option<Arc<PeerTls>>,
+    /// Verifies backends; `None`: every request to the admin address is trusted.
+    pub api_keys: Option<Arc<Reloaded<ApiKeys>>>,
+    /// Decides what clients may do.
+    pub access: Arc<Reloaded<Access>>,
+    /// `None`: clients speak plain HTTP.
+    pub tls: Option<ServerTls>,
+    /// `None`: operators and backends speak plain HTTP.
+    pub admin_tls: Option<ServerTls>,
+    /// Root certificates for the `https://` URLs that the node calls.
+    pub roots: Arc<Reloaded<RootCertificates>>,
+    /// Signs requests to the backend; empty if the node makes none.
+    pub backend_secret: Arc<Reloaded<Vec<u8>>>,
+    /// `None` without `--postgres-url-file`.
+    #[cfg(feature = "postgres")]
+    pub postgres: Option<Arc<Reloaded<PostgresLogin>>>,
+    /// The files behind these values. The values are reloaded only while [`Files::follow`] runs.
+    pub files: Files,
+}
+
+impl Trust {
+    /// Reads all configured files. Fails with the first one that is unreadable or invalid.
+    pub fn load(config: &Config) -> Result<Self, ConfigError> {
+        let mut files = Files::default();
+        let api_keys = config.api_keys.as_ref().map(|path| {
+            let file = [("api-keys-file", path)];
+            files.load(file, |files| files[0].parse(ApiKeys::parse))
+        });
+        let (is_on, users) = (config.peers.is_on(), &config.users);
+        let peers = is_on.then(|| peers::load(config, &mut files));
+        let tokens =
+            (!config.insecure_users).then(|| TokenKeys::load(users, &mut files).map(Arc::new));
+        let tls = [("tls-cert", &config.tls_cert), ("tls-key", &config.tls_key)];
+        let (cert, key) = (&config.admin_tls_cert, &config.admin_tls_key);
+        let admin_tls = [("admin-tls-cert", cert), ("admin-tls-key", key)];
+        Ok(Self {
+            api_keys: api_keys.transpose()?,
+            // WebSocket over HTTP/2 (RFC 8441) is not supported.
+            tls: ServerTls::load(tls, &[b"http/1.1"], &mut files)?,
+            admin_tls: ServerTls::load(admin_tls, &[b"h2", b"http/1.1"], &mut files)?,
+            tokens: tokens.transpose()?,
+            peers: peers.transpose()?,
+            access: access(config, &mut files)?,
+            roots: roots(config, &mut files)?,
+            backend_secret: backend_secret(config, &mut files)?,
+            #[cfg(feature = "postgres")]
+            postgres: PostgresLogin::load(&config.postgres, &mut files)?,
+            files,
+        })
+    }
+}
+
+fn access(config: &Config, files: &mut Files) -> Loaded<Access> {
+    let (is_open, clients_may_broadcast) = (config.insecure_users, config.clients_may_broadcast);
+    let (has_backend, has_anonymous) = (config.access.url.is_some(), config.users.anonymous);
+    let parse = move |file: &[u8]| {
+        let text = std::str::from_utf8(file).map_err(|_| "it is not UTF-8 text")?;
+        let rules = Rules::parse(text).map_err(|error| error.to_string())?;
+        if rules.ask_the_backend() && !has_backend {
+            return Err("a rule says \"backend\": give its URL with --access-url".to_owned());
+        }
+        for warning in rules.warnings(has_anonymous) {
+            tracing::warn!("--access: {warning}");
+        }
+        Ok(rules)
+    };
+    let file = config.access.rules.iter().map(|path| (files::RULES, path));
+    files.load(file, move |files| {
+        let rules = files.first().map(|file| file.parse(parse)).transpose()?;
+        Ok(Access {
+            rules: rules.unwrap_or_default(),
+            is_open,
+            clients_may_broadcast,
+        })
+    })
+}
+
+fn backend_secret(config: &Config, files: &mut Files) -> Loaded<Vec<u8>> {
+    let webhook = config.webhook.clone();
+    if webhook.url.is_none() && config.access.url.is_none() && webhook.secret_file.is_none() {
+        return Ok(Arc::default());
+    }
+    let file = config.webhook.secret_file.iter();
+    files.load(file.map(|path| ("webhook-secret-file", path)), move |_| {
+        webhook.secret()
+    })
+}
+
+/// Reads the root certificates for `https://` URLs, or the system's if they are needed.
+fn roots(config: &Config, files: &mut Files) -> Loaded<RootCertificates> {
+    if config.https_ca.is_none() && config.calls_https() {
+        // Fail at the start. Otherwise every call would fail later, and only the log would tell.
+        RootCertificates::system().config().map_err(|error| {
+            let reason = format!("{error}; install them (ca-certificates), or give a file");
+            ConfigError::new("https-ca", "", reason)
+        })?;
+    }
+    let file = config.https_ca.iter().map(|path| ("https-ca", path));
+    files.load(file, |files| match files.first() {
+        None => Ok(RootCertificates::system()),
+        Some(file) => file.parse(RootCertificates::from_pem),
+    })
+}

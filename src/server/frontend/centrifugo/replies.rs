@@ -1,0 +1,71 @@
+//! Translates those replies of the node that change nothing in the state of a client.
+
+use super::messages::{
+    TOKEN_EXPIRED, answer, data, failed, presence, presence_stats, refused, rpc_result, subscribed,
+};
+use super::pending::Method;
+use super::proto;
+use crate::base::error::ErrorCode;
+use crate::protocol::client::centrifugo::number_of;
+use crate::protocol::client::json::conversations::RoomList;
+use crate::protocol::client::json::objects::Status;
+use crate::protocol::client::{Receipt, Reply};
+
+/// Returns the reply to the command `id`, which has asked for `method`.
+pub(super) fn translate(id: u32, method: &Method, reply: &Reply) -> proto::Reply {
+    let empty = Some(proto::Empty {});
+    match reply {
+        Reply::Receipts { receipt, .. } => match (method, receipt) {
+            (_, Receipt::Failed { code, message, .. }) => refused(id, *code, message),
+            (Method::Change, _) => rpc_result(id, &Status::from(receipt)),
+            _ => answer(id, |reply| reply.publish = empty),
+        },
+        Reply::Failed { refusal, .. } => match (method, refusal.code) {
+            // With another code, the session has refused the command for exceeding the message rate.
+            (Method::Invalid(error), ErrorCode::BadRequest) => error.reply(id),
+            (_, code) => refused(id, code, &refusal.message),
+        },
+        Reply::OverLimit { refusal, .. } => refused(id, ErrorCode::TooLarge, &refusal.message),
+        Reply::TurnedOff { refusal, .. } => refused(id, ErrorCode::Unsupported, &refusal.message),
+        Reply::CallFailed { refusal, .. } => {
+            // A call with an unknown outcome may have had its effect, so the client should not simply repeat it.
+            let is_temporary = refusal.code.retry() && refusal.code != ErrorCode::Unknown;
+            failed(id, number_of(refusal.code), &refusal.message, is_temporary)
+        }
+        Reply::TokenExpired { refusal, .. } => {
+            // After `sub_refresh`, the libraries get another token only if the error is temporary.
+            let is_temporary = matches!(method, Method::SubRefresh);
+            failed(id, TOKEN_EXPIRED, &refusal.message, is_temporary)
+        }
+        // The join was refused, or the client has unsubscribed while it waited.
+        Reply::JoinedAll {
+            rooms, token_data, ..
+        } => match &rooms[0].outcome {
+            Err(refusal) => refused(id, refusal.code, &refusal.message),
+            Ok(start) => {
+                let result = proto::SubscribeResult {
+                    data: token_data.as_deref().map(data).unwrap_or_default(),
+                    ..subscribed(*start)
+                };
+                answer(id, |reply| reply.subscribe = Some(Box::new(result)))
+            }
+        },
+        Reply::Left { .. } => answer(id, |reply| reply.unsubscribe = empty),
+        Reply::Clients { clients, .. } => match method {
+            Method::PresenceStats => presence_stats(id, clients),
+            _ => presence(id, clients),
+        },
+        Reply::Rooms { page, .. } => rpc_result(id, &RoomList::from(page)),
+        Reply::Result { body, .. } => answer(id, |reply| {
+            reply.rpc = Some(proto::RpcResult { data: data(body) });
+        }),
+        Reply::Pong { .. } => answer(id, |reply| reply.ping = empty),
+        Reply::History { .. } | Reply::Renewed { .. } => {
+            unreachable!("these change the state of the client, which answers them itself")
+        }
+        Reply::Joined { .. }
+        | Reply::Presence { .. }
+        | Reply::RoomPresence { .. }
+        | Reply::Members { .. } => unreachable!("no command becomes a request with this reply"),
+    }
+}

@@ -1,0 +1,252 @@
+//! The endpoint of Ringpost's own clients. It authenticates a client in the handshake, and then opens a session or redirects
+//! the client to its user's owner.
+
+use std::sync::Arc;
+
+use hyper::HeaderMap;
+use hyper::body::Incoming;
+use hyper::header::AUTHORIZATION;
+use hyper::http::request::Parts;
+
+use super::admitted::Admitted;
+use super::authenticate::Credentials;
+use super::checks::STARTING;
+use super::driver::NewSession;
+use super::endpoint::{AfterUpgrade, Answer, Endpoint};
+use super::response::{HttpResult, JSON, response};
+use crate::base::config::{Redirect, address};
+use crate::base::error::{CloseCode, ErrorCode, Refusal};
+use crate::base::id::NodeId;
+use crate::base::util::hidden::Hidden;
+use crate::base::util::lock::locked;
+use crate::messaging::auth::login::{LoginDetails, Principal};
+use crate::messaging::limits::rate::Rate;
+use crate::protocol::client::json::{self, JsonProtocol};
+use crate::protocol::client::query::Query;
+use crate::protocol::client::raw::RawProtocol;
+use crate::protocol::client::redirect::{self, RedirectMode};
+use crate::protocol::client::{ClientProtocol, Close, Event, Reason};
+use crate::protocol::websocket::handshake::{self, Rejection, SUBPROTOCOL_JSON};
+use crate::server::router::{Recovery, SessionConfig, Slot};
+
+const NO_TICKET: &str = "the user's node has not been reached yet: connect to any node";
+
+/// The endpoint `/ws`, which speaks [`JsonProtocol`], or [`RawProtocol`] if the node's handler has a protocol of its own.
+pub(super) struct Native;
+
+#[async_trait::async_trait]
+impl Endpoint for Native {
+    fn paths(&self) -> &'static [&'static str] {
+        &["/ws"]
+    }
+
+    fn serves_raw_handlers(&self) -> bool {
+        true
+    }
+
+    async fn answer(&self, client: &Arc<Admitted>, _: &str, head: &Parts, _: Incoming) -> Answer {
+        (websocket(client, head).await)
+            .unwrap_or_else(|refused| client.refuse_handshake(refused).into())
+    }
+}
+
+/// The node that should serve a client.
+enum Destination {
+    Here(SessionConfig, Slot),
+    /// The user's owner, with the URL for the client.
+    Elsewhere {
+        node: NodeId,
+        url: String,
+    },
+}
+
+/// Answers a WebSocket handshake.
+async fn websocket(client: &Admitted, head: &Parts) -> Result<Answer, Rejection> {
+    let upgrade = handshake::check_upgrade(head, &[SUBPROTOCOL_JSON])?;
+    let query = Query::parse(head.uri.query().unwrap_or_default())?;
+    let mode = redirect::mode(query.redirect, &head.headers);
+    let destination = match client.check_origin(&head.headers) {
+        // A page with a forbidden origin gets a WebSocket with the reason only if it asks for that with `redirect`.
+        Err(foreign) if query.redirect.is_none() => return Err(foreign),
+        Err(foreign) => Err(foreign),
+        Ok(_) => destination(client, head, &query, mode).await,
+    };
+    // A browser does not show a page the HTTP status of a handshake. So it gets a WebSocket, and the refusal as a message.
+    let refuses_in_frames = mode == RedirectMode::Frame
+        || mode == RedirectMode::Never && redirect::is_browser(&head.headers);
+    let next = match destination {
+        Ok(Destination::Here(config, slot)) => {
+            let (protocol, protocol_name): (Box<dyn ClientProtocol>, _) = if config.is_raw {
+                (Box::new(RawProtocol), "raw")
+            } else {
+                (Box::new(JsonProtocol), "ringpost")
+            };
+            AfterUpgrade::Session(NewSession {
+                config,
+                protocol,
+                protocol_name,
+                slot,
+            })
+        }
+        Ok(Destination::Elsewhere { url, .. }) if mode == RedirectMode::Frame => {
+            let redirect = Event::Redirect {
+                url,
+                reason: Reason::NotOwner,
+                after_ms: None,
+            };
+            let close = Close::new(CloseCode::Redirect.number(), "not the owner");
+            AfterUpgrade::Close(
+                [json::encode(&redirect.into()), close.frame()]
+                    .concat()
+                    .into(),
+            )
+        }
+        Ok(Destination::Elsewhere { node, url }) => {
+            let location = redirect::location(&url, client.server.config.redirect_location);
+            // The client continues at another node and does not need this connection.
+            let headers = [JSON, ("location", &*location), ("connection", "close")];
+            let body = redirect::redirect_body(&node, &url);
+            return Ok(response(307, &headers, body).into());
+        }
+        // Another node may serve the client. A proxy tries the next one by itself if it sees the status.
+        Err(refused) if refused.status == 503 || !refuses_in_frames => return Err(refused),
+        Err(refused) => {
+            client.count_refusal(&refused);
+            let (code, close) = match refused.final_close_code() {
+                Some(close) => (ErrorCode::NotAllowed, close),
+                None => (ErrorCode::RateLimited, CloseCode::TryLater),
+            };
+            let close = Close::new(close.number(), &refused.message);
+            let mut refusal = Refusal::new(code, refused.message);
+            refusal.retry_after = code.retry().then_some(handshake::RETRY_AFTER);
+            let error = json::encode(&Event::Error(refusal).into());
+            AfterUpgrade::Close([error, close.frame()].concat().into())
+        }
+    };
+    Ok(Answer::upgrade(client, head, &upgrade, next))
+}
+
+/// Checks the limits and the user, and returns the node that should serve the client.
+async fn destination(
+    client: &Admitted,
+    head: &Parts,
+    query: &Query,
+    mode: RedirectMode,
+) -> Result<Destination, Rejection> {
+    client.count_handshake()?;
+    let may_redirect = !query.hop && mode != RedirectMode::Never;
+    if !may_redirect {
+        // Checked before the ticket is redeemed, so that the client can use the ticket for another attempt.
+        client.check_serving()?;
+    }
+    let principal = authenticate(client, &head.headers, query).await?;
+    let router = &client.server.router;
+    let (topology, redirects) = (router.topology(), &router.sessions.redirects);
+    let owner = topology.destination(principal.user.as_str());
+    // If the client has used the owner's URL, a load balancer has sent it here. A redirect to the same URL could
+    // reach any node. `may_lead_to` covers this when all members share a URL, but not while the URL changes.
+    let urls = owner.zip(handshake::host(&head.headers));
+    // An anonymous client has no inbox, so no node is better for it than another.
+    let may_move = mode != RedirectMode::Never
+        && !principal.user.is_anonymous()
+        && !urls.is_some_and(|(owner, host)| address::is_reached_by(&owner.url, host));
+    let raw_query = head.uri.query().unwrap_or_default();
+    if may_redirect
+        && may_move
+        && let Some(owner) = owner
+        && redirects.may_lead_to(&topology.view, &owner.id)
+        && topology.is_reachable(&owner.id)
+        && let Some(url) =
+            redirects.onward_url(&topology, &principal, owner, &Query::onward(raw_query), 0)
+    {
+        router.counters().redirects.add();
+        let node = owner.id.clone();
+        return Ok(Destination::Elsewhere { node, url });
+    }
+    // The wait for a slot must not keep an old topology in memory.
+    drop(topology);
+    client.check_serving()?;
+    let slot = (client.take_slot(&principal.user).await).map_err(|why| Rejection::new(503, why))?;
+    let config = SessionConfig {
+        principal,
+        onward: Query::onward_later(raw_query).into_boxed_str(),
+        resume: query.resume,
+        is_raw: client.server.is_raw(),
+        sees_clients: false,
+        needs_subscriptions: false,
+        may_move,
+        room_positions: Vec::new(),
+        recovery: Recovery::Partial,
+    };
+    Ok(Destination::Here(config, slot))
+}
+
+/// Authenticates the client by its request.
+async fn authenticate(
+    client: &Admitted,
+    headers: &HeaderMap,
+    query: &Query,
+) -> Result<Principal, Rejection> {
+    let token = match handshake::token(headers, query.token.as_ref()) {
+        Err(several) if query.ticket.is_none() && client.server.tokens.is_some() => {
+            client.server.router.counters().unauthorized.add();
+            return Err(Rejection::new(401, several));
+        }
+        token => token.unwrap_or_default(),
+    };
+    // Without keys no token is valid, and `Authorization` may be meant for the backend.
+    let users = &client.server.config.users;
+    let is_for_backend = !users.is_on()
+        && headers.contains_key(AUTHORIZATION)
+        && (users.login_header_names())
+            .any(|name| name.eq_ignore_ascii_case(AUTHORIZATION.as_str()));
+    let credentials = Credentials {
+        user: query.user.as_ref(),
+        ticket: query.ticket.as_ref().map(Hidden::reveal),
+        token: token.filter(|_| !is_for_backend),
+        headers: &client.login_headers(headers),
+        introduction: LoginDetails::default(),
+    };
+    Ok(client.authenticate(credentials).await?.principal)
+}
+
+/// Tells a client which node owns its user, and how to get there.
+pub(super) async fn locate(client: &Admitted, head: &Parts) -> HttpResult {
+    client.count_handshake()?;
+    match head.method.as_str() {
+        "OPTIONS" => return Ok(client.preflight("GET", "Authorization")),
+        "GET" | "HEAD" => {}
+        _ => return Err(Rejection::new(405, "only GET is allowed here")),
+    }
+    let (router, config) = (&client.server.router, &client.server.config);
+    let rate = Rate::new(config.limits.locate_rate, config.limits.locate_rate);
+    let now = client.server.started.elapsed();
+    if !rate.take(&mut locked(&client.server.locates), now) {
+        router.counters().locates_over_rate.add();
+        return Err(Rejection::new(429, "too many lookups"));
+    }
+    let raw_query = head.uri.query().unwrap_or_default();
+    let mut query = Query::parse(raw_query)?;
+    // A ticket can be redeemed once, and only for a session.
+    query.ticket = None;
+    let principal = authenticate(client, &head.headers, &query).await?;
+    let user = &principal.user;
+    let (topology, redirects) = (router.topology(), &router.sessions.redirects);
+    let view = &topology.view;
+    let owner = topology.destination(user.as_str()).or_else(|| view.me());
+    let Some(owner) = owner.filter(|_| router.cluster.has_joined()) else {
+        return Err(Rejection::new(503, STARTING));
+    };
+    // The URL needs a ticket. Without a URL, the client stays at the node that it connects to.
+    let has_url = principal.fits_into_ticket()
+        && !user.is_anonymous()
+        && (config.redirect == Redirect::Auto || config.advertise_url.is_some());
+    let entrance = redirects.entrance_to(owner, view).filter(|_| has_url);
+    let url = entrance.map(|member| {
+        let url = redirects.onward_url(&topology, &principal, member, &Query::onward(raw_query), 0);
+        url.ok_or_else(|| Rejection::new(503, NO_TICKET))
+    });
+    let digest = view.ring.digest.to_string();
+    let body = redirect::locate_body(user, &owner.id, url.transpose()?.as_deref(), &digest);
+    Ok(response(200, &[JSON], body))
+}

@@ -1,0 +1,192 @@
+//! The sockets of clients: reading without a buffer for each socket, and ending a connection so that its last bytes arrive.
+//!
+//! All connections of a thread read into one buffer, and the decoder copies only messages and incomplete frames.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::time::timeout;
+
+use super::transport::Transport;
+use crate::protocol::websocket::frame::{Decoder, Deflate, Event, Events, FrameLimits};
+
+/// Most bytes that one read returns.
+const READ_BYTES: usize = 64 * 1024;
+/// Time for the client to read the last bytes and to end the connection.
+const END_TIMEOUT: Duration = Duration::from_secs(2);
+
+thread_local! {
+    /// The read buffer of all connections of a thread.
+    static BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; READ_BYTES].into());
+}
+
+/// A client's socket: TCP, or TLS over TCP.
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for S {}
+
+/// A WebSocket after its handshake.
+pub(super) struct WebSocket<S> {
+    stream: S,
+    already_read: AlreadyRead,
+    decoder: Decoder,
+}
+
+/// What has arrived before the session began.
+enum AlreadyRead {
+    Bytes(Bytes),
+    Events(Events),
+}
+
+impl<S> WebSocket<S> {
+    /// Takes over a socket. With `deflate` the client may compress its messages.
+    pub fn new(stream: S, already_read: Bytes, deflate: Option<Deflate>) -> Self {
+        Self {
+            stream,
+            already_read: AlreadyRead::Bytes(already_read),
+            decoder: Decoder::of_client(deflate.is_some()),
+        }
+    }
+
+    /// Takes over a socket of which `decoder` has decoded these events.
+    pub fn with_events(stream: S, decoder: Decoder, events: Events) -> Self {
+        Self {
+            stream,
+            already_read: AlreadyRead::Events(events),
+            decoder,
+        }
+    }
+}
+
+impl<S: Stream> Transport for WebSocket<S> {
+    type Output = S;
+
+    fn output(&mut self) -> &mut S {
+        &mut self.stream
+    }
+
+    fn poll_receive(
+        &mut self,
+        cx: &mut Context<'_>,
+        limits: &FrameLimits,
+    ) -> Poll<io::Result<Events>> {
+        let mut decode = |read: &mut [u8]| self.decoder.decode(limits, read);
+        let events = match &mut self.already_read {
+            AlreadyRead::Bytes(bytes) if !bytes.is_empty() => {
+                decode(&mut Vec::from(std::mem::take(bytes)))
+            }
+            AlreadyRead::Events(events) if !events.is_empty() => std::mem::take(events),
+            _ => ready!(poll_read(&mut self.stream, cx, decode))?,
+        };
+        Poll::Ready(Ok(events))
+    }
+
+    async fn end(&mut self, has_client_closed: bool, limits: &FrameLimits) {
+        if has_client_closed {
+            end(&mut self.stream, b"").await;
+        } else {
+            close_websocket(&mut self.stream, b"", &mut self.decoder, limits).await;
+        }
+    }
+}
+
+/// Reads available bytes and passes them to `take`, which must copy what it needs, because the next connection uses
+/// the same buffer. The end of the connection is an error.
+fn poll_read<T>(
+    socket: &mut (impl AsyncRead + Unpin),
+    cx: &mut Context<'_>,
+    take: impl FnOnce(&mut [u8]) -> T,
+) -> Poll<io::Result<T>> {
+    BUFFER.with_borrow_mut(|buffer| {
+        let mut read = ReadBuf::new(buffer);
+        ready!(Pin::new(socket).poll_read(cx, &mut read))?;
+        Poll::Ready(match read.filled_mut() {
+            [] => Err(io::ErrorKind::UnexpectedEof.into()),
+            read => Ok(take(read)),
+        })
+    })
+}
+
+/// Waits for frames, and decodes them.
+pub(super) async fn read(
+    socket: &mut (impl AsyncRead + Unpin),
+    decoder: &mut Decoder,
+    limits: &FrameLimits,
+) -> io::Result<Events> {
+    poll_fn(|cx| poll_read(socket, cx, |read| decoder.decode(limits, read))).await
+}
+
+/// Sends the last frames, and waits for the client's Close frame before it ends the connection. Some proxies drop what is
+/// under way to the client as soon as this side ends the connection.
+pub(super) async fn close_websocket(
+    socket: &mut impl Stream,
+    last: &[u8],
+    decoder: &mut Decoder,
+    limits: &FrameLimits,
+) {
+    let closing = async {
+        socket.write_all(last).await?;
+        socket.flush().await?;
+        loop {
+            let events = read(socket, decoder, limits).await?;
+            if let Some(Ok(Event::Close(_)) | Err(_)) = events.last() {
+                return Ok(());
+            }
+            tokio::task::yield_now().await;
+        }
+    };
+    let _: Result<io::Result<()>, _> = timeout(END_TIMEOUT, closing).await;
+    end(socket, b"").await;
+}
+
+/// Sends the last bytes, and waits until the client has ended the connection. Closing a socket with unread input resets the
+/// connection, and the client might never see the last bytes. So the input is read and discarded.
+pub(super) async fn end(socket: &mut impl Stream, last: &[u8]) {
+    let closing = async {
+        socket.write_all(last).await?;
+        socket.shutdown().await?;
+        loop {
+            poll_fn(|cx| poll_read(socket, cx, |_| ())).await?;
+            // Other tasks get their turn, however much the client sends.
+            tokio::task::yield_now().await;
+        }
+    };
+    // After the timeout the socket is closed anyway.
+    let _: Result<io::Result<()>, _> = timeout(END_TIMEOUT, closing).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::poll;
+    use tokio::io::{AsyncReadExt as _, duplex};
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_connection_stays_open_until_the_client_has_answered_the_close() {
+        let (mut socket, mut client) = duplex(1024);
+        let limits = FrameLimits {
+            message_bytes_max: 1024,
+            fragments_max: 1,
+        };
+        let (mut decoder, start) = (Decoder::of_client(false), Instant::now());
+        let mut closing = pin!(close_websocket(&mut socket, b"last", &mut decoder, &limits));
+        assert!(poll!(&mut closing).is_pending());
+        let mut last = [0; 4];
+        client.read_exact(&mut last).await.unwrap();
+        assert_eq!(&last, b"last");
+        client.write_all(b"\x88\x80\0\0\0\0").await.unwrap();
+        drop(client);
+        closing.await;
+        assert!(start.elapsed() < END_TIMEOUT);
+    }
+}

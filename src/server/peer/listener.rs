@@ -1,0 +1,103 @@
+//! Accepts the connections of other nodes: limits them, authenticates them, and passes them to the [`Server`].
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::AsyncReadExt as _;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+
+use super::connection::{PeerInfo, PeerStream, Socket, Transport};
+use super::server::Server;
+use super::slots::{Slot, Slots};
+use crate::base::util::networks::permits;
+use crate::server::net::accept::accept_all;
+
+/// Time from an accepted connection to the end of its HTTP/2 preface.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Every HTTP/2 connection begins with these bytes (RFC 9113, section 3.4).
+const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+/// First byte of a TLS connection: the type of a handshake record.
+const TLS_RECORD: u8 = 22;
+
+/// Serves the peers of a node until it stops. Handshakes run on the present runtime.
+pub(crate) fn serve(socket: TcpListener, server: Server) {
+    let tasks = server.tasks.clone();
+    let listener = Arc::new(Listener { server });
+    let slots = Slots::new();
+    tasks.spawn_essential("peer listener", async move {
+        let Server { gate, tasks, .. } = &listener.server;
+        let take = |stream, remote: SocketAddr| {
+            if permits(&gate.networks, remote.ip()) {
+                let slot = slots.reserve(remote.ip());
+                tasks.spawn(Arc::clone(&listener).accept(stream, remote, slot));
+            } else {
+                gate.refuse(remote, "it is not in --peer-networks");
+            }
+        };
+        accept_all(socket, gate.router.counters(), &tasks.stop, take).await;
+    });
+}
+
+struct Listener {
+    server: Server,
+}
+
+impl Listener {
+    /// Passes a connection to the server after its handshake.
+    async fn accept(self: Arc<Self>, stream: TcpStream, remote: SocketAddr, slot: Slot) {
+        let gate = &self.server.gate;
+        let handshake = tokio::select! {
+            handshake = timeout(HANDSHAKE_TIMEOUT, self.handshake(stream, remote)) => handshake,
+            reason = slot.evicted() => return gate.refuse(remote, reason),
+        };
+        match handshake {
+            Ok(Some(stream)) => self.server.serve(stream, slot).await,
+            // `handshake` has logged the reason, if there is one.
+            Ok(None) => {}
+            Err(_) => {
+                let limit = HANDSHAKE_TIMEOUT;
+                let reason = format!("it has not completed its handshake within {limit:?}");
+                gate.refuse(remote, reason);
+            }
+        }
+    }
+
+    /// Authenticates the other end, and reads the HTTP/2 preface. Returns `None` if the other end is not a peer.
+    async fn handshake(&self, stream: TcpStream, remote: SocketAddr) -> Option<PeerStream> {
+        let gate = &self.server.gate;
+        let stream = Transport::Left(stream);
+        let (io, admitted) = match &gate.tls {
+            None => (Socket::Left(stream), None),
+            Some(tls) => {
+                let credentials = tls.load_full();
+                let acceptor = TlsAcceptor::from(Arc::clone(&credentials.server));
+                let accepted = acceptor.accept(stream).await;
+                let stream = accepted.map_err(|error| gate.tls_failed(remote, &error));
+                let stream = stream.ok()?;
+                let admitted = credentials.admit(stream.get_ref().1.peer_certificates());
+                let admitted = admitted.map_err(|reason| gate.refuse(remote, reason));
+                (Socket::Right(Box::new(stream.into())), Some(admitted.ok()?))
+            }
+        };
+        let info = PeerInfo { remote, admitted };
+        let mut stream = PeerStream::new(io, Arc::clone(gate), info);
+        // Port scans and health checks close the connection here, which is not worth a warning.
+        let mut preface = [0; PREFACE.len()];
+        stream.read_exact(&mut preface).await.ok()?;
+        if preface != *PREFACE {
+            let reason = if preface[0] == TLS_RECORD {
+                "it speaks TLS: it has a cluster secret or certificates, and this node has neither --cluster-secret-file nor \
+             --peer-ca"
+            } else {
+                "it does not speak HTTP/2"
+            };
+            gate.refuse(remote, reason);
+            return None;
+        }
+        stream.head = PREFACE;
+        Some(stream)
+    }
+}

@@ -1,0 +1,88 @@
+//! Settings of the router.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+
+use crate::base::config::{Config, millis};
+use crate::chat::{FeedFilter, StreamLimits, WhenFull, share};
+use crate::messaging::auth::access::Access;
+use crate::messaging::auth::login::TicketKey;
+use crate::messaging::delivery::FAN_OUT_WORK;
+use crate::replication::{FeedConfig, PartitionConfig};
+
+/// The settings of a router. Simulations change some that a node's configuration does not have.
+#[derive(Debug, Clone)]
+pub struct RouterConfig {
+    pub node: Config,
+    /// Settings for storage and replication of inboxes and rooms, made from those of the node.
+    pub streams: PartitionConfig,
+    /// Maximum work of one turn in which a room's messages go to its listeners.
+    pub fan_out_work: usize,
+    /// Access rules and options of single rooms. They can change while the node runs.
+    pub access: Arc<ArcSwap<Access>>,
+    /// The random key of tickets for this node. `None` if users need no authentication.
+    pub ticket_key: Option<TicketKey>,
+}
+
+/// Maximum number of a room's messages that a node with listeners has not received, a guess. At this limit senders wait.
+const ROOM_UNDELIVERED_MAX: usize = 8192;
+/// Maximum size of these messages.
+const ROOM_UNDELIVERED_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+impl RouterConfig {
+    /// Takes the settings of a node. `access` has its rules.
+    pub fn new(config: &Config, access: Arc<ArcSwap<Access>>) -> Self {
+        let (inbox, room, webhook) = (&config.inbox, &config.room, &config.webhook);
+        let events = webhook.url.as_ref().map_or(&[][..], |_| &webhook.events);
+        let rooms = StreamLimits {
+            waiting_max: ROOM_UNDELIVERED_MAX,
+            waiting_bytes_max: ROOM_UNDELIVERED_BYTES_MAX,
+            read_max: room.messages_max,
+            read_bytes_max: room.bytes_max,
+            age_max_ms: millis(room.age_max),
+            ids_max: room.dedupe_ids_max,
+            when_full: WhenFull::Refuse,
+        };
+        let streams = PartitionConfig {
+            min_copies: config.min_copies,
+            inboxes: StreamLimits {
+                waiting_max: inbox.messages_max,
+                waiting_bytes_max: inbox.bytes_max,
+                read_max: inbox.messages_max,
+                read_bytes_max: inbox.bytes_max,
+                age_max_ms: millis(inbox.age_max),
+                ids_max: inbox.dedupe_ids_max,
+                when_full: WhenFull::Refuse,
+            },
+            rooms,
+            conversations: StreamLimits {
+                read_max: room.conversation_messages_max,
+                read_bytes_max: room.conversation_bytes_max,
+                age_max_ms: millis(room.conversation_age),
+                ..rooms
+            },
+            room_members_max: room.members_max,
+            ids_ms: millis(inbox.dedupe_window),
+            absence_ms: millis(config.max_absence.unwrap_or(Config::MAX_ABSENCE)),
+            repair_after_ms: config.repair_after.map(millis),
+            node_bytes_max: inbox.node_bytes_max,
+            message_bytes_max: config.limits.message_bytes_max,
+            open_bytes_max: config.limits.open_bytes_max,
+            shares: inbox.shares,
+            feed: FeedConfig {
+                filter: FeedFilter::new(events, config.postgres.archive),
+                bytes_max: share(inbox.node_bytes_max, webhook.feed_share),
+                unread_after_ms: millis(webhook.unread_after),
+            },
+        };
+        Self {
+            node: config.clone(),
+            streams,
+            fan_out_work: FAN_OUT_WORK,
+            access,
+            ticket_key: None,
+        }
+    }
+}

@@ -1,0 +1,2082 @@
+//! [`Router`]: it finds the shard, locks it, calls the subject, and carries out the effects.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::time::{Duration, Instant};
+
+use arc_swap::Guard;
+use tokio::sync::{Notify, mpsc, oneshot};
+
+use super::archive::{self, ArchiveRequest};
+use super::cluster::{Cluster, NotSent};
+use super::config::RouterConfig;
+use super::continuation::{Continuation, InShard, Waiter};
+use super::door::Door;
+use super::fan_out_queue::FanOutQueue;
+use super::hooks::{Hooks, SessionControl};
+use super::inspection::Inspections;
+use super::join::{JoinAnswer, Joining};
+use super::journal::JournalHandle;
+use super::memory::Memory;
+use super::observer::Observer;
+use super::owner_sync::{FETCH_TIMEOUT, OwnerSync, SyncStep};
+use super::peer_link::PeerLink;
+use super::removal::Removals;
+use super::replies::{ReplyQueue, ReplyTo};
+use super::senders::{
+    Path, PendingReceipt, ReceiptSender, Sender, TransientSender, TransientSource,
+};
+use super::session::{Session, SessionConfig, SessionServices};
+use super::sessions::Sessions;
+use super::shard::{Job, Output, Shard, in_shard};
+use super::shards::{LockedShard, Shards};
+use super::slots::Slots;
+use super::standstill::Standstills;
+use super::stats::Stats;
+use super::topology::Topology;
+use super::user_work::UserWork;
+use crate::base::config::millis;
+use crate::base::error::{ErrorCode, Outcome, Refusal};
+use crate::base::id::{Generation, NodeId, Quoted, RoomName, StreamKey, UserId};
+use crate::base::metrics::counters::Counters;
+use crate::base::metrics::timings::Timings;
+use crate::base::util::lock::locked;
+use crate::base::util::span;
+use crate::base::util::trace::TraceContext;
+use crate::chat::{
+    Budget, Consumer, Journal, JournalRecord, Message, MessageKey, MessageRecord, Meta, Millis,
+    PART_BYTES, PartitionLog, Position, Process, Replay, Resume, SendCondition, SentMarks, Served,
+};
+use crate::cluster::map;
+use crate::cluster::ring::PartitionId;
+use crate::cluster::ring::view::{DiskState, View};
+use crate::messaging::conversations::{self, Call, Conversations, NextRound, Task, WALK_STEP};
+use crate::messaging::delivery::member_sessions::Hints;
+use crate::messaging::delivery::rooms::NewConversation;
+use crate::messaging::delivery::{CatchUpBudget, CatchUpQueue, MemberListeners, pages};
+use crate::messaging::feed::Payload;
+use crate::messaging::limits::cpu::CpuCounter;
+use crate::messaging::limits::work;
+use crate::messaging::presence::{Queries, Query};
+use crate::messaging::sending::{BatchStart, Batches, Held, HeldMessages, Source, TransientBatch};
+use crate::messaging::subsystem::{
+    Caller, Context, PeerRequest, Queued, Response, SessionHandle, Subscriptions,
+};
+use crate::protocol::client::presence::ProfileFields;
+use crate::protocol::client::{
+    self, Byline, Join, JoinRoom, Page, Qos, Receipt, Recipient, RequestId, SendRequest, Shared,
+    TransientMessages,
+};
+use crate::protocol::inspect::{ActivityKind, Observation};
+use crate::protocol::link::{
+    Answer, Contents, Envelope, MemberGrant, PageReader, PeerId, PresenceState, Question, Reply,
+    Request, Traced,
+};
+use crate::replication::{
+    self, LocalDisk, Partition, PartitionSet, ReplicaMessage, Shortfall, Transfers,
+};
+use crate::server::runtime::clock::{Clock, NodeClock};
+use crate::server::runtime::log_throttle::LogThrottle;
+use crate::server::runtime::random;
+
+/// Interval between calls of [`Router::tick`].
+pub const TICK: Duration = Duration::from_millis(50);
+/// Number of ticks between two counts of under-replicated streams. A count takes longer than the rest while partitions move.
+const REPORT_TICKS: u32 = 4;
+/// Number of ticks after which the readers and listeners are removed that a node has registered while it counts as down. If it
+/// turns out to live, the new connection makes it register them again.
+const DOWN_NODE_TICKS: u32 = 40;
+
+/// Connects the sessions of this node with streams, rooms and the other nodes. All threads of a node share it.
+///
+/// The caller of a method holds none of the router's locks.
+#[derive(Debug)]
+pub struct Router {
+    me: PeerId,
+    pub(crate) config: RouterConfig,
+    clock: NodeClock,
+    counters: Arc<Counters>,
+    pub(crate) timings: Timings,
+    ticks: AtomicU32,
+    owner_sync: OwnerSync,
+
+    // The subjects. Those that are not in a shard may be locked under a shard's lock, never the other way round.
+    pub(super) shards: Shards,
+    conversations: Mutex<Conversations<Continuation>>,
+    queries: Mutex<Queries>,
+    held: Mutex<HeldMessages<Continuation>>,
+
+    // What the shards share.
+    member_listeners: Arc<MemberListeners>,
+    catch_up_budget: Arc<CatchUpBudget>,
+    catch_up_queue: Mutex<CatchUpQueue<Session>>,
+    fan_out_queue: FanOutQueue,
+    /// The chunks of copies that this node wants from others.
+    transfers: Mutex<Transfers>,
+
+    // The other parts of a node that have no socket.
+    /// The members, the links, and whether this node has a majority.
+    pub cluster: Cluster,
+    pub(crate) sessions: Sessions,
+    /// Refuses messages under overload.
+    pub door: Door,
+    pub(crate) slots: Slots,
+    pub(crate) standstills: Standstills,
+    pub(crate) removals: Removals,
+    pub(crate) observer: Arc<Observer>,
+    pub(crate) inspections: Inspections,
+    memory: Memory,
+    receipts: ReceiptSender,
+
+    // The ways out.
+    hooks: Hooks,
+    session_control: OnceLock<Weak<dyn SessionControl>>,
+    /// `None` without `--data-dir`.
+    journal: Option<JournalHandle>,
+    /// `None` without `--archive`.
+    archive: Option<mpsc::Sender<ArchiveRequest>>,
+    /// Wakes the consumers of the feed on each tick at which it has events.
+    pub(super) feed_has_events: Notify,
+    gap_warnings: Mutex<LogThrottle>,
+    feed_warnings: Mutex<LogThrottle>,
+}
+
+impl Router {
+    // ---- creating a router ----------------------------------------------------------------------
+
+    /// Creates the router of a node without peers. `first_session` is random, so that session ids reveal nothing.
+    pub fn new(
+        view: Arc<View>,
+        config: RouterConfig,
+        first_session: u64,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
+        let (id, partitions) = (view.me.clone(), view.partitions);
+        let generation = view
+            .me()
+            .map_or_else(Generation::default, |me| me.generation);
+        let me = PeerId {
+            node: id.clone(),
+            generation,
+        };
+        let (node, streams, clock) = (&config.node, &config.streams, NodeClock::start(clock));
+        let counters = Arc::<Counters>::default();
+        let observer = Arc::new(Observer::new(
+            id.clone(),
+            clock.clone(),
+            Arc::clone(&counters),
+        ));
+        let budget = Arc::new(Budget::new(
+            streams.node_bytes_max,
+            streams.shares.user_of_node,
+        ));
+        let (catch_up_budget, member_listeners) = (Arc::default(), Arc::default());
+        let count = Shards::MAX.min(partitions.count().into());
+        let shard = |index| {
+            let streams = PartitionSet::new(
+                Process::new(&id, generation),
+                (index, count),
+                &budget,
+                partitions,
+            );
+            Shard::new(
+                (index, me.clone()),
+                clock.clone(),
+                streams,
+                config.fan_out_work,
+                &catch_up_budget,
+                &member_listeners,
+            )
+        };
+        let services = SessionServices {
+            observer: Arc::clone(&observer),
+            counters: Arc::clone(&counters),
+            user_work: UserWork::new(node, clock.clone()),
+            access: Arc::clone(&config.access),
+        };
+        // A client that waits for its handshake should get the refusal before it gives up.
+        let slot_wait_max =
+            (!node.limits.overload_delay.is_zero()).then_some(node.limits.handshake_timeout / 2);
+        Self {
+            timings: Timings::default(),
+            ticks: AtomicU32::new(0),
+            owner_sync: OwnerSync::default(),
+            shards: Shards::new((0..count).map(shard)),
+            conversations: Mutex::default(),
+            queries: Mutex::default(),
+            held: Mutex::new(HeldMessages::new(node.limits.peer_window)),
+            member_listeners,
+            catch_up_budget,
+            catch_up_queue: Mutex::default(),
+            fan_out_queue: FanOutQueue::default(),
+            transfers: Mutex::new(Transfers::new(node.repair_rate)),
+            cluster: Cluster::new(view, &config, clock.clone(), Arc::clone(&counters)),
+            sessions: Sessions::new(&config, first_session, clock.clone(), services),
+            door: Door::new(
+                node.limits.overload_delay,
+                clock.clone(),
+                Arc::clone(&counters),
+            ),
+            slots: Slots::new(
+                id.clone(),
+                node.network_threads(),
+                slot_wait_max,
+                clock.clone(),
+            ),
+            standstills: Standstills::new(id.clone(), clock.clone(), Arc::clone(&counters)),
+            removals: Removals::new(clock.clone(), Arc::clone(&observer)),
+            inspections: Inspections::new(clock.clone(), Arc::clone(&observer)),
+            memory: Memory::new(budget),
+            receipts: ReceiptSender::new(
+                id,
+                clock.clone(),
+                Arc::clone(&counters),
+                Arc::clone(&observer),
+            ),
+            hooks: Hooks::default(),
+            session_control: OnceLock::new(),
+            journal: None,
+            archive: None,
+            feed_has_events: Notify::new(),
+            gap_warnings: Mutex::default(),
+            feed_warnings: Mutex::default(),
+            me,
+            config,
+            clock,
+            counters,
+            observer,
+        }
+    }
+
+    /// Returns this router with its listeners.
+    pub(crate) fn with_hooks(self, hooks: Hooks) -> Self {
+        Self { hooks, ..self }
+    }
+
+    /// Returns this router with an archive, which has to answer the requests in the returned queue.
+    pub fn with_archive(mut self) -> (Self, mpsc::Receiver<ArchiveRequest>) {
+        let (sender, requests) = mpsc::channel(archive::REQUESTS_MAX);
+        self.archive = Some(sender);
+        (self, requests)
+    }
+
+    /// Records all changes in a journal from now on. `copies` are those of an earlier process.
+    #[must_use]
+    pub fn with_journal(
+        mut self,
+        handle: JournalHandle,
+        mut copies: BTreeMap<PartitionId, Vec<PartitionLog>>,
+    ) -> Self {
+        // Other nodes get these marks before this one serves any copy.
+        for copy in copies.values().flatten() {
+            (self.removals.sent).add_from(millis(self.since_start()), copy, self.sent_marks_ms());
+        }
+        for mut shard in self.shards.each() {
+            shard.streams.attach_journal(&handle.journal, &mut copies);
+        }
+        self.journal = Some(handle);
+        self
+    }
+
+    /// Names the part of the node that takes orders for sessions. It owns the router, so the router does not own it.
+    pub(crate) fn set_session_control(&self, control: Weak<dyn SessionControl>) {
+        assert!(
+            self.session_control.set(control).is_ok(),
+            "a node has one of these"
+        );
+    }
+
+    // ---- what others may read -------------------------------------------------------------------
+
+    /// Returns the id of this node.
+    pub fn me(&self) -> &NodeId {
+        &self.me.node
+    }
+
+    /// Returns the generation of this node: its start, in milliseconds since the Unix epoch.
+    pub fn generation(&self) -> Generation {
+        (self.topology().view.me()).map_or_else(Generation::default, |me| me.generation)
+    }
+
+    /// Returns the present members, ring, map and links. It never waits.
+    pub fn topology(&self) -> Guard<Arc<Topology>> {
+        self.cluster.topology()
+    }
+
+    pub(crate) fn counters(&self) -> &Arc<Counters> {
+        &self.counters
+    }
+
+    pub(crate) fn clock(&self) -> &NodeClock {
+        &self.clock
+    }
+
+    /// Returns the wall-clock time in milliseconds since the Unix epoch.
+    pub(crate) fn unix_ms(&self) -> u64 {
+        self.clock.unix_ms()
+    }
+
+    /// Returns the monotonic time of the router's clock.
+    pub(crate) fn now(&self) -> Instant {
+        self.clock.now()
+    }
+
+    /// Returns the time that the pure modules get.
+    pub(crate) fn since_start(&self) -> Duration {
+        self.clock.since_start()
+    }
+
+    /// Returns the deadline of a request that begins now.
+    pub(crate) fn deadline(&self) -> Instant {
+        self.clock.now() + self.config.node.limits.request_timeout
+    }
+
+    /// Returns what counts the sessions, streams and memory of this node.
+    pub fn stats(&self) -> Stats<'_> {
+        Stats {
+            shards: &self.shards,
+            budget: &self.memory.budget,
+            member_listeners: &self.member_listeners,
+            counters: &self.counters,
+        }
+    }
+
+    /// Returns how long the first event of a consumer has waited, in the stream of this node that is furthest behind. `None`
+    /// if no event waits, or the node lacks that consumer.
+    pub fn feed_lag(&self, consumer: Consumer) -> Option<Duration> {
+        let has_consumer = self.config.streams.feed.filter.serves(consumer);
+        has_consumer.then(|| self.stats().feed_lag(consumer, self.unix_ms()))?
+    }
+
+    /// Returns the time for which this node's index keeps a new mark about a sender.
+    pub fn sent_marks_ms(&self) -> Millis {
+        (self.config.streams).sent_marks_ms(&self.config.access.load().rules)
+    }
+
+    /// Returns the open sessions of this node, each with its start in milliseconds since the Unix epoch. A shard is locked only
+    /// while its sessions are taken.
+    pub fn sessions_by_shard(&self) -> impl Iterator<Item = Vec<(Arc<Session>, u64)>> {
+        (self.shards.each()).map(|shard| shard.inboxes.all().map(owned).collect())
+    }
+
+    /// Like [`Self::sessions_by_shard`], for one user.
+    pub(crate) fn sessions_of(&self, user: &UserId) -> Vec<(Arc<Session>, u64)> {
+        let inbox = StreamKey::from(user);
+        self.lock(&inbox).inboxes.of(&inbox).map(owned).collect()
+    }
+
+    // ---- sessions open and close ----------------------------------------------------------------
+
+    /// Opens a session. This node accepts it once the owner of its user has registered it.
+    ///
+    /// The router does not watch tokens. So a node opens and closes its sessions through `session::Rights`.
+    pub fn open(&self, config: SessionConfig) -> Arc<Session> {
+        let resume = config.has_inbox().then_some(config.resume);
+        let account = &config.principal.user.account();
+        let budget = self.lock(&account.into()).user_budgets.open(account);
+        match (self.sessions).create(config, self.config.node.limits.outbound_bytes_max, budget) {
+            Ok(session) => {
+                self.with_shard(session.inbox(), |shard, ctx| {
+                    shard.inboxes.open(ctx, &session, resume);
+                });
+                session
+            }
+            Err(refused) => refused,
+        }
+    }
+
+    /// Removes an ended session. Repeated calls have no effect. See [`Self::open`] for who calls it.
+    pub fn close(&self, session: &Session) {
+        let Some(subscriptions) = session.end() else {
+            return;
+        };
+        self.sessions.ended(session);
+        for room in subscriptions.all_rooms() {
+            self.vacate(session, &room);
+        }
+        for key in subscriptions.watched() {
+            self.unwatch(session, &key);
+        }
+        self.with_shard(session.inbox(), |shard, ctx| shard.close(ctx, session));
+        let account = &session.user().account();
+        self.lock(&account.into()).user_budgets.close(account);
+        if session.has_connected_event() {
+            (self.hooks).emit(session.user(), Payload::Disconnected(session.id()));
+        }
+    }
+
+    /// Takes an ending session out of one room, whether it has joined or listens as that of a member.
+    pub(crate) fn vacate(&self, session: &Session, room: &RoomName) {
+        session.leave(room);
+        self.with_room(room, |shard, ctx| {
+            shard.rooms.remove_member(ctx, session, room);
+            shard.rooms.leave(ctx, session, room, PresenceState::Gone);
+        });
+    }
+
+    /// Continues to deliver to a session after its client has read more.
+    pub fn resume_delivery(&self, session: &Session) {
+        self.catch_up(session);
+        self.with_shard(session.inbox(), |shard, ctx| {
+            (shard.subscribers).resume_here(ctx, &mut shard.streams, session.inbox());
+        });
+    }
+
+    /// Handles a client's acknowledgement of everything up to a position. The next one makes up for one that is lost.
+    pub fn ack(&self, session: &Session, position: Position) {
+        if !session.user().is_anonymous() {
+            session.note_acknowledged(session.inbox(), Some(position));
+            self.offer_to_owner(
+                self.partition_of(session.inbox()),
+                Request::Ack(session.user().clone(), position),
+            );
+        }
+    }
+
+    /// Prepares for leaving the ring. From now on no session is told to move, except by [`Self::move_session`].
+    pub fn start_draining(&self) {
+        self.cluster.start_draining();
+        self.sessions.guests.clear();
+    }
+
+    /// Tells a client to move to its proper node, or returns `false` if it has to stay. The user's owner is told first:
+    /// the client may arrive there before its old session ends, and must not count twice.
+    pub fn move_session(&self, session: &Session) -> bool {
+        self.sessions.can_move(&self.topology(), session) && {
+            self.with_shard(session.inbox(), |shard, ctx| {
+                shard.inboxes.plan_move(ctx, session);
+            });
+            self.lock(session.inbox()).inboxes.is_moving(session)
+        }
+    }
+
+    // ---- sending --------------------------------------------------------------------------------
+
+    /// Sends a client's message. The caller has checked the rights. The receipt goes to the client, now or later.
+    pub fn send(&self, session: &Arc<Session>, send: &SendRequest<'_>) {
+        let mut batches = Batches::default();
+        self.enqueue(session, send, &mut batches);
+        self.flush(session, &mut batches);
+    }
+
+    /// Like [`Self::send`], but the message may wait in `batches` until the next [`Self::flush`].
+    pub(crate) fn enqueue(
+        &self,
+        session: &Arc<Session>,
+        send: &SendRequest<'_>,
+        batches: &mut Batches,
+    ) {
+        let mut meta = send.meta.view();
+        let (session_info, room_info);
+        if send.meta.byline == Byline::Session {
+            session_info = session.info();
+            room_info = match send.to.key() {
+                Some(StreamKey::Room(room)) => session.subscriptions(|all| all.room_info(room)),
+                _ => None,
+            };
+            meta.session = Some(session.id());
+            meta.session_info = session_info.as_deref().unwrap_or_default();
+            meta.room_info = room_info.as_deref().unwrap_or_default();
+            if meta.text_bytes() + send.body.len() > self.config.node.limits.message_bytes_max {
+                self.counters.requests_too_large.add();
+                return session.fail_send(send, ErrorCode::TooLarge);
+            }
+        }
+        let Some(to) = send.to.key() else {
+            self.flush(session, batches);
+            self.count_received(1, send.body.len());
+            if send.id.is_empty() {
+                return self.broadcast(session.user(), &random_id().to_string(), meta, &send.body);
+            }
+            self.broadcast(session.user(), &send.id, meta, &send.body);
+            return session.send_receipt(&send.id, Receipt::Sent);
+        };
+        if send.qos == Qos::AtLeastOnce {
+            self.count_received(1, send.body.len());
+            if let Err(refusal) = check_exists(to).and_then(|()| session.begin_stored(to, send)) {
+                return session.fail_send(send, refusal);
+            }
+        }
+        if batches.conflict_with(to, send) {
+            self.flush(session, batches);
+        }
+        if send.qos == Qos::AtLeastOnce {
+            let message = self.stored_message(session.user(), send, meta);
+            session.add_pending(message.content_len());
+            if batches.add_stored(to, message, send.meta.condition) {
+                self.flush(session, batches);
+            }
+            return;
+        }
+        let start = || BatchStart {
+            now: self.since_start(),
+            unix_ms: self.unix_ms(),
+            first_id: random_id(),
+        };
+        if batches.add_transient((session.user(), to), (send, meta), start) {
+            self.flush(session, batches);
+        }
+    }
+
+    /// Sends the messages that wait.
+    pub(crate) fn flush(&self, session: &Arc<Session>, batches: &mut Batches) {
+        let (stored, transient) = batches.take();
+        for batch in stored {
+            let messages = (batch.messages.into_iter())
+                .map(|message| (Sender::Session(Arc::clone(session)), message));
+            self.send_stored(
+                (batch.to, Source::Session(session.id())),
+                messages,
+                batch.condition,
+                None,
+            );
+        }
+        for batch in transient {
+            self.send_transient(session, batch);
+        }
+    }
+
+    /// Sends a backend's message in the name of a user. `pending` gets the receipt, now or later.
+    pub fn send_for_backend(
+        &self,
+        from: &UserId,
+        send: &SendRequest<'_>,
+        trace: Option<TraceContext>,
+        pending: PendingReceipt,
+    ) {
+        let meta = send.meta.view();
+        let Some(to) = send.to.key() else {
+            self.broadcast(from, &send.id, meta, &send.body);
+            return pending.settle(Receipt::Sent);
+        };
+        if send.qos == Qos::AtMostOnce {
+            let message = self.transient_message(from, send.to.clone(), &send.id, meta, &send.body);
+            let sender = TransientSender {
+                who: TransientSource::Backend(Box::new(pending), message.clone()),
+                read_at: self.since_start(),
+                path: Path::Local,
+            };
+            let envelope = Envelope {
+                trace: trace.map(|context| {
+                    Box::new(Traced {
+                        context,
+                        id: Box::from(&*send.id),
+                    })
+                }),
+                ..Envelope::new(to.clone(), Contents::Messages(message))
+            };
+            return self.route(
+                envelope,
+                Some(Continuation::new(Waiter::Receipt(sender))),
+                None,
+            );
+        }
+        if let Err(refusal) = check_exists(to) {
+            let seen = Observation::default().with_send(from, send);
+            self.observer.refused(&seen, refusal.code, &refusal.message);
+            return pending.settle(refusal.into());
+        }
+        let mut message = self.stored_message(from, send, meta);
+        message.mark_of_backend();
+        let messages = [(Sender::Backend(Box::new(pending)), message)];
+        self.send_stored(
+            (to.clone(), Source::Backends(from.clone())),
+            messages,
+            send.meta.condition,
+            trace,
+        );
+    }
+
+    /// Notes that a message of a session, or else of a backend, was refused because its sender is too fast; see
+    /// [`Sending::note_over_rate`](crate::messaging::sending::Sending::note_over_rate).
+    pub(crate) fn note_over_rate(
+        &self,
+        from: &UserId,
+        session: Option<&Arc<Session>>,
+        send: &SendRequest<'_>,
+    ) {
+        let Some(to) = send.to.key().filter(|_| send.meta.kind.is_part_of_text()) else {
+            return;
+        };
+        let source = session.map_or_else(
+            || Source::Backends(from.clone()),
+            |session| Source::Session(session.id()),
+        );
+        let (queue, sender) = ((to.clone(), source), session.cloned().map(Sender::Session));
+        let message = self.stored_message(from, send, send.meta.view());
+        self.with_shard(to, |shard, ctx| {
+            shard
+                .sending
+                .note_over_rate(ctx, &queue, sender.as_ref(), &message);
+        });
+    }
+
+    /// Queues a message of the program for one session, without storing it. Returns whether the session took it.
+    pub(crate) fn say(&self, session: &Session, from: &UserId, id: &str, body: &str) -> bool {
+        let message =
+            self.transient_message(from, session.user().into(), id, Meta::default(), body);
+        let is_taken = session.offer(&Contents::Messages(message)) == Queued::Yes;
+        self.counters.handed(u64::from(is_taken), 1, body.len());
+        is_taken
+    }
+
+    fn send_stored(
+        &self,
+        queue: (StreamKey, Source),
+        messages: impl IntoIterator<Item = (Sender, Message)>,
+        condition: SendCondition,
+        trace: Option<TraceContext>,
+    ) {
+        self.with_partition(self.partition_of(&queue.0), |shard, ctx| {
+            shard.sending.send(ctx, queue, messages, condition, trace);
+        });
+    }
+
+    fn send_transient(&self, session: &Arc<Session>, batch: TransientBatch) {
+        let messages = &batch.messages;
+        self.count_received(messages.count(), messages.body_bytes());
+        (self.door).note_transient(usize::try_from(messages.count()).unwrap_or(usize::MAX));
+        (self.observer).show_each(ActivityKind::Sent, &session.observed(), messages.messages());
+        let sender = batch.read_at.map(|read_at| {
+            let who = TransientSource::Session {
+                session: Arc::clone(session),
+                to: batch.to().clone(),
+                ids: messages
+                    .messages()
+                    .map(|message| RequestId::new(message.id))
+                    .collect(),
+            };
+            Continuation::new(Waiter::Receipt(TransientSender {
+                who,
+                read_at,
+                path: Path::Local,
+            }))
+        });
+        self.route(batch.into_envelope(session.id()), sender, None);
+    }
+
+    /// Forwards an envelope to the owner of its stream, or delivers it here. If it has been held before, it may be `held_until` then.
+    pub(super) fn route(
+        &self,
+        envelope: Envelope,
+        sender: Option<Continuation>,
+        held_until: Option<Duration>,
+    ) {
+        let topology = self.topology();
+        let (partition, is_copy) = (
+            topology.view.partition(envelope.to.as_str()),
+            envelope.to_guests,
+        );
+        if let Some(owner) = topology.link_to_owner(partition).filter(|_| !is_copy) {
+            return self.forward(&topology, owner.node(), envelope, sender);
+        }
+        let mut waiting = Held {
+            envelope,
+            sender,
+            until: Duration::ZERO,
+        };
+        // A user who is online may get the message at once, but a room may have listeners everywhere.
+        let has_reader = |to: &StreamKey| {
+            let shard = self.shards.lock_partition(partition);
+            !to.is_room()
+                && (shard.subscribers.is_read(to) || shard.inboxes.of(to).next().is_some())
+        };
+        if !is_copy && !topology.owners.is_ready(partition) && !has_reader(&waiting.envelope.to) {
+            let now = self.since_start();
+            // The sender's node waits for the whole timeout.
+            waiting.until = held_until.unwrap_or(now + self.config.node.limits.request_timeout / 2);
+            let Some(refused) = locked(&self.held).push(waiting, now) else {
+                return;
+            };
+            waiting = refused;
+        }
+        let (request, then) = (
+            Request::Envelope(waiting.envelope),
+            waiting.sender.unwrap_or(Continuation::NOBODY),
+        );
+        self.with_partition(partition, |shard, ctx| {
+            shard.handle(ctx, &self.me, request, then);
+        });
+    }
+
+    fn forward(
+        &self,
+        topology: &Topology,
+        owner: &NodeId,
+        envelope: Envelope,
+        sender: Option<Continuation>,
+    ) {
+        let messages = envelope.messages();
+        if envelope.hops > 0 {
+            self.counters.strays.add_many(messages);
+        }
+        let request = PeerRequest {
+            to: owner.clone(),
+            request: Request::Envelope(envelope),
+            then: sender,
+            deadline: self.since_start() + self.config.node.limits.request_timeout,
+            waits_for_connection: true,
+        };
+        match self.cluster.send(topology, request) {
+            Ok(()) => {}
+            Err(NotSent {
+                then: Some(sender),
+                outcome,
+            }) => self.resume(*sender, outcome.into()),
+            Err(NotSent { then: None, .. }) => {
+                self.counters.unreachable.add_many(messages);
+                (self.counters.refusals(ErrorCode::Unreachable)).add_many(messages);
+            }
+        }
+    }
+
+    /// Sends a message to every session in the cluster. Deliveries are not confirmed, and a node without a connection misses it.
+    pub(super) fn broadcast(&self, from: &UserId, id: &str, meta: Meta<'_>, body: &str) {
+        let request =
+            Request::Broadcast(self.transient_message(from, Recipient::Everyone, id, meta, body));
+        self.cluster.tell_all(&request);
+        self.serve(&self.me, request, ReplyTo::Nobody);
+    }
+
+    fn stored_message(&self, from: &UserId, send: &SendRequest<'_>, meta: Meta<'_>) -> Message {
+        Message::joined(
+            from.as_str(),
+            &send.id,
+            meta,
+            &send.body,
+            self.unix_ms(),
+            send.notify,
+        )
+    }
+
+    /// Returns a single transient message, and shows it to operators.
+    fn transient_message(
+        &self,
+        from: &UserId,
+        to: Recipient,
+        id: &str,
+        meta: Meta<'_>,
+        body: &str,
+    ) -> Shared<TransientMessages> {
+        let mut messages = TransientMessages::new(from.clone(), to, self.unix_ms());
+        messages.push_with(id, meta, body);
+        (self.observer).show_each(
+            ActivityKind::Sent,
+            &Observation::default(),
+            messages.messages(),
+        );
+        Shared::new(messages)
+    }
+
+    fn count_received(&self, messages: u64, body_bytes: usize) {
+        self.counters.messages_in.add_many(messages);
+        self.counters.received_bytes.add_many(body_bytes as u64);
+    }
+
+    // ---- rooms ----------------------------------------------------------------------------------
+
+    /// Starts a `join` of a client, whose answer has an error for each refused room. The caller joins the others with
+    /// [`Self::join_next`]. Returns `None` if the session would be in too many rooms; the client has been told. `is_claimed` if
+    /// these are the rooms of the connection's token.
+    pub fn begin_join(
+        &self,
+        session: &Arc<Session>,
+        join: Join<'_>,
+        is_claimed: bool,
+    ) -> Option<Joining> {
+        let id = RequestId::new(&join.id);
+        let (rooms, answer) = JoinAnswer::for_client(join, is_claimed);
+        let too_many = |refusal| session.send_reply(client::Reply::OverLimit { id, refusal });
+        self.enter(session, rooms, answer).map_err(too_many).ok()
+    }
+
+    /// Like [`Self::begin_join`], for anyone who may want the answer.
+    ///
+    /// # Errors
+    /// The session or its user would be in too many rooms. Nothing has changed.
+    pub(crate) fn enter(
+        &self,
+        session: &Arc<Session>,
+        mut joins: Vec<JoinRoom>,
+        answer: JoinAnswer,
+    ) -> Result<Joining, Refusal> {
+        // This lock prevents other sessions of the user from subscribing meanwhile.
+        let shard = self.lock(session.inbox());
+        (self.sessions).enter(
+            &self.config,
+            (session, shard.subscriptions_of_others(session)),
+            &mut joins,
+        )?;
+        drop(shard);
+        let deadline = self.since_start() + self.config.node.limits.request_timeout;
+        Ok(Joining::new(Arc::clone(session), joins, answer, deadline))
+    }
+
+    /// Joins the next room, and returns whether there was one. If the caller stops early, the client gets no answer.
+    pub fn join_next(&self, joining: &mut Joining) -> bool {
+        let Some((join, ticket)) = joining.next_room() else {
+            return false;
+        };
+        self.with_room(&join.room.clone(), |shard, ctx| {
+            shard.join(ctx, join, ticket);
+        });
+        true
+    }
+
+    /// Returns whether a session is in a room, and its `join` is answered.
+    pub(crate) fn has_joined(&self, session: &Session, room: &RoomName) -> bool {
+        let shard = self.lock(&StreamKey::Room(room.clone()));
+        (shard.rooms.get(room)).is_some_and(|room| room.has_joined(session.id()))
+            && session.is_in(room)
+    }
+
+    /// Removes a session from a room, and returns whether it was there. The client is not told.
+    pub fn leave(&self, session: &Session, room: &RoomName) -> bool {
+        let was_there = session.leave(room);
+        if was_there {
+            self.remove_listener(session, room);
+        }
+        was_there
+    }
+
+    /// Like [`Self::leave`], for a room that the session's own subscriptions no longer have.
+    pub(crate) fn remove_listener(&self, session: &Session, room: &RoomName) {
+        self.with_room(room, |shard, ctx| {
+            shard.rooms.leave(ctx, session, room, PresenceState::Left);
+        });
+    }
+
+    /// Applies new rules or claims to the memberships of a session.
+    pub(crate) fn review_memberships(&self, session: &Session) {
+        let rooms = session.subscriptions(Subscriptions::member_rooms);
+        for room in &rooms {
+            self.with_room(room, |shard, ctx| {
+                shard.rooms.review_membership(ctx, session, room);
+            });
+        }
+    }
+
+    /// Answers a client's question for stored messages of a room or of its user's inbox, now or later. If the right to ask rests
+    /// on a membership, `grant` names it, and the owner checks it.
+    pub fn history(
+        &self,
+        session: &Arc<Session>,
+        id: &str,
+        room: Option<RoomName>,
+        page: Page,
+        grant: Option<MemberGrant>,
+    ) {
+        let key = room.map_or_else(|| session.inbox().clone(), StreamKey::Room);
+        if let Err(refusal) = check_exists(&key) {
+            return session.fail(id, refusal);
+        }
+        let (owner, user) = (self.topology().owner(key.as_str()), session.user().clone());
+        let question = Question::page(key.clone(), &page, Some(PageReader { user, grant }));
+        let caller = ReplyTo::Caller(pages::request_of(session, id, (key, page)));
+        self.send_request(PeerRequest {
+            to: owner,
+            request: Request::Ask(question),
+            then: Some(Continuation::from(caller).paid_by(Some(session.cpu().clone()))),
+            deadline: self.since_start() + self.config.node.limits.request_timeout,
+            waits_for_connection: true,
+        });
+    }
+
+    /// Runs the next turn of the room that has waited longest. Returns whether there was one.
+    pub fn fan_out_next(&self) -> bool {
+        let Some(room) = self.fan_out_queue.pop() else {
+            return false;
+        };
+        self.with_room(&room.clone(), |shard, ctx| shard.fan_out(ctx, room));
+        true
+    }
+
+    /// Runs the turns of all rooms, and yields to other tasks in between. Never returns.
+    pub async fn keep_fanning_out(&self) {
+        loop {
+            self.fan_out_queue.wait().await;
+            while self.fan_out_next() {
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    /// Fetches pages for the rooms of a session that wait for one, in turn, until one has to go on waiting.
+    fn catch_up(&self, session: &Session) {
+        while let Some(room) = session.subscriptions(Subscriptions::next_turn)
+            && self.with_room(&room, |shard, ctx| {
+                shard.rooms.take_turn(ctx, session, &room)
+            })
+        {}
+    }
+
+    /// Gives at most `count` sessions that wait for the node's budget a turn, while that lasts.
+    fn catch_up_waiting(&self, count: usize) {
+        // A session that has to go on waiting comes back at the end of the queue.
+        let count = count.min(locked(&self.catch_up_queue).len());
+        let next = || {
+            self.catch_up_budget
+                .lasts()
+                .then(|| locked(&self.catch_up_queue).pop())?
+        };
+        std::iter::from_fn(next)
+            .take(count)
+            .for_each(|session| self.catch_up(&session));
+    }
+
+    fn give_hints(&self, of_shard: usize, hints: Hints<Session>) {
+        let waiter = |part| in_shard(of_shard, InShard::MemberSessions(part));
+        for room in &hints.rooms {
+            self.with_room(room, |shard, ctx| {
+                (shard.rooms).take_hint(
+                    ctx,
+                    (&hints.session, room),
+                    hints.hint,
+                    hints.part().map(waiter),
+                );
+            });
+        }
+        if let Some(part) = hints.finish() {
+            self.resume(waiter(part), Outcome::Done.into());
+        }
+    }
+
+    /// Joins a conversation and tells the client, unless the session is in the room.
+    fn join_conversation(
+        &self,
+        NewConversation {
+            session,
+            room,
+            start,
+            has_begun,
+        }: NewConversation<Session>,
+    ) {
+        let (position, is_new) = session
+            .change_subscriptions(|all| (all.take_position(&room), all.enter_conversation(&room)));
+        // The rules are read after entering: new ones that come later find the lease.
+        if is_new && !session.may_have_conversation(&room) {
+            self.leave(&session, &room);
+        } else if is_new {
+            session.charge(work::ROOM_US);
+            // A position from before the addition would bring messages that a new member has to ask for.
+            let since = position.filter(|_| !has_begun).or(start.map(Resume::After));
+            let deadline = self.since_start() + self.config.node.limits.request_timeout;
+            let joins = vec![JoinRoom::conversation(room, since)];
+            self.join_next(&mut Joining::new(
+                session,
+                joins,
+                JoinAnswer::Member,
+                deadline,
+            ));
+        }
+    }
+
+    // ---- presence -------------------------------------------------------------------------------
+
+    /// Answers a question about presence, now or later. `payer` is charged for it on all nodes.
+    pub fn query_presence(&self, query: Query, payer: Option<&CpuCounter>) {
+        self.with_queries(payer, |queries, ctx| queries.begin(ctx, query));
+    }
+
+    /// Subscribes a client to changes of presence, or unsubscribes it.
+    ///
+    /// # Errors
+    /// The session or its user would have too many subscriptions. Nothing has changed.
+    pub fn watch(
+        &self,
+        session: &Arc<Session>,
+        keys: &[StreamKey],
+        is_wanted: bool,
+    ) -> Result<(), Refusal> {
+        if !is_wanted {
+            let ended = keys
+                .iter()
+                .filter(|key| session.change_subscriptions(|all| all.unwatch(key)));
+            ended.for_each(|key| self.unwatch(session, key));
+            return Ok(());
+        }
+        // This lock prevents other sessions of the user from subscribing meanwhile.
+        let shard = self.lock(session.inbox());
+        let added = (self.sessions).watch(
+            &self.config,
+            (session, shard.subscriptions_of_others(session)),
+            keys,
+        );
+        drop(shard);
+        added.inspect_err(|_| self.counters.rooms_over_limit.add())?;
+        for key in keys {
+            self.with_shard(key, |shard, ctx| shard.presence.watch(ctx, session, key));
+        }
+        Ok(())
+    }
+
+    /// Ends a presence subscription that the session's own subscriptions no longer have.
+    pub(crate) fn unwatch(&self, session: &Session, key: &StreamKey) {
+        self.with_shard(key, |shard, ctx| shard.presence.unwatch(ctx, session, key));
+    }
+
+    /// Applies the info of a session's new token to all of its rooms.
+    pub(crate) fn renew_session_info(&self, session: &Arc<Session>) {
+        let rooms = session.subscriptions(Subscriptions::rooms);
+        for room in &rooms {
+            let change = |profile: &mut ProfileFields| profile.session_info = session.info();
+            self.with_room(room, |shard, ctx| {
+                shard.presence.change_profile(ctx, session, room, change);
+            });
+        }
+    }
+
+    /// Applies the info of a session's new token for a room.
+    pub(crate) fn renew_room_info(
+        &self,
+        session: &Arc<Session>,
+        room: &RoomName,
+        info: Option<Arc<str>>,
+    ) {
+        session.change_subscriptions(|all| all.set_room_info(room, info.clone()));
+        let change = |profile: &mut ProfileFields| profile.room_info = info;
+        self.with_room(room, |shard, ctx| {
+            shard.presence.change_profile(ctx, session, room, change);
+        });
+    }
+
+    // ---- conversations --------------------------------------------------------------------------
+
+    /// Begins a call about conversations. Its caller gets exactly one result, within twice `--request-timeout`.
+    /// `payer` is charged for it on all nodes.
+    pub fn call_conversations(&self, call: Call, payer: Option<&CpuCounter>) {
+        self.advance_call(payer, |ctx| call.begin(ctx));
+    }
+
+    /// Works out the next round of a call without any lock, and begins it.
+    fn advance_call(
+        &self,
+        payer: Option<&CpuCounter>,
+        next: impl FnOnce(&Context<'_>) -> Option<NextRound>,
+    ) {
+        if let Some(round) = self.with_context(|ctx, _| next(ctx)) {
+            self.with_conversations(payer, |conversations, ctx| conversations.go_on(ctx, round));
+        }
+    }
+
+    /// Shows the shards to the repair of the users' indexes. Its steps go out only afterwards, which bounds the work of one tick.
+    fn repair_indexes(&self) {
+        let (count, mut effects) = (self.shards.count(), Vec::new());
+        if self.shards.each().any(|shard| shard.streams.needs_repair()) {
+            for task in [Task::Index, Task::Expel] {
+                let next = || locked(&self.conversations).shard_to_sweep(task);
+                for index in std::iter::from_fn(next).take(count) {
+                    let shard = self.shards.lock(index);
+                    self.lock_conversations(&mut effects, |conversations, ctx| {
+                        conversations.sweep(ctx, &shard.streams, task, count);
+                    });
+                }
+            }
+        }
+        let (mut seen, next) = (0, || locked(&self.conversations).partition_to_walk());
+        while seen < WALK_STEP
+            && let Some(partition) = next()
+        {
+            let shard = self.shards.lock_partition(partition);
+            self.lock_conversations(&mut effects, |conversations, ctx| {
+                seen += conversations.walk(ctx, &shard.streams, partition);
+            });
+        }
+        self.carry_out_for_conversations(None, effects);
+    }
+
+    // ---- requests between nodes -----------------------------------------------------------------
+
+    /// Sends a request to a node, which may be this one, also while there is no connection. Without an answer of the node, the
+    /// outcome is `Unreachable` or `Unknown`.
+    pub(crate) fn request(
+        &self,
+        node: &NodeId,
+        request: Request,
+        deadline: Instant,
+        caller: Caller<Response>,
+    ) {
+        let reply_to = ReplyTo::Caller(caller);
+        if node == self.me() {
+            return self.serve(&self.me, request, reply_to);
+        }
+        let refused = match self.topology().link(node) {
+            Some(link) => link
+                .push(request, Some(reply_to.into()), deadline)
+                .err()
+                .flatten(),
+            None => Some(reply_to.into()),
+        };
+        if let Some(then) = refused {
+            self.resume(then, Outcome::Unreachable.into());
+        }
+    }
+
+    /// Like [`Self::request`], for a task, which awaits the outcome and the answer.
+    pub fn request_and_wait(
+        &self,
+        node: &NodeId,
+        request: Request,
+        deadline: Instant,
+    ) -> oneshot::Receiver<(Outcome, Answer)> {
+        let (sender, response) = oneshot::channel();
+        // The task may have stopped waiting.
+        let caller = Caller::new(|Response { outcome, answer }| _ = sender.send((outcome, answer)));
+        self.request(node, request, deadline, caller);
+        response
+    }
+
+    /// Sends a request of a subject that is in no shard.
+    fn send_request(&self, request: PeerRequest<Continuation>) {
+        if request.to == self.me.node {
+            return self.handle(
+                &self.me,
+                request.request,
+                request.then.unwrap_or(Continuation::NOBODY),
+            );
+        }
+        if let Err(NotSent {
+            then: Some(then),
+            outcome,
+        }) = self.cluster.send(&self.topology(), request)
+        {
+            self.resume(*then, outcome.into());
+        }
+    }
+
+    /// Sends a request whose loss does no harm to the owner of a partition, unless the link to that is busy.
+    fn offer_to_owner(&self, partition: PartitionId, request: Request) {
+        let topology = self.topology();
+        match topology.link_to_owner(partition) {
+            Some(owner) => _ = self.cluster.offer(&topology, owner.node(), request),
+            None => self.handle(&self.me, request, Continuation::NOBODY),
+        }
+    }
+
+    /// Handles a batch of requests from a peer. The replies go to `replies`, now or later.
+    pub fn peer_requests(
+        &self,
+        peer: &PeerId,
+        batch: impl IntoIterator<Item = (u64, Request)>,
+        replies: &Arc<ReplyQueue>,
+    ) {
+        // Each partition gets its consecutive messages at once, so it answers many operations with one acknowledgement.
+        let mut by_partition: BTreeMap<PartitionId, Vec<ReplicaMessage>> = BTreeMap::new();
+        let replicate = |by_partition: &mut BTreeMap<_, _>| {
+            while let Some((partition, messages)) = by_partition.pop_first() {
+                self.replicate(peer, partition, messages);
+            }
+        };
+        for (seq, request) in batch {
+            if let Request::Replica(partition, message) = request {
+                by_partition.entry(partition).or_default().push(*message);
+            } else {
+                replicate(&mut by_partition);
+                let reply_to = if seq == 0 {
+                    ReplyTo::Nobody
+                } else {
+                    ReplyTo::Peer {
+                        replies: Arc::clone(replies),
+                        seq,
+                        cpu: request.is_metered().then(CpuCounter::default),
+                    }
+                };
+                self.serve(peer, request, reply_to);
+            }
+        }
+        replicate(&mut by_partition);
+        self.cluster.heard_from(&peer.node);
+        self.request_chunks();
+    }
+
+    /// Handles a request of a peer or of a caller on this node.
+    fn serve(&self, from: &PeerId, request: Request, reply_to: ReplyTo) {
+        let mut response = Response::from(Outcome::Done);
+        match request {
+            Request::Envelope(envelope) => {
+                return self.route(envelope, Continuation::from(reply_to).if_awaited(), None);
+            }
+            Request::Replica(partition, message) => self.replicate(from, partition, vec![*message]),
+            Request::Broadcast(messages) => {
+                let (count, body_bytes, contents) = (
+                    messages.count(),
+                    messages.body_bytes(),
+                    Contents::Messages(messages),
+                );
+                for shard in self.shards.each() {
+                    let takers = (shard.inboxes.all())
+                        .filter(|(session, _)| session.offer(&contents) == Queued::Yes);
+                    self.counters
+                        .handed(takers.count() as u64, count, body_bytes);
+                }
+            }
+            Request::Remove {
+                remove,
+                not_after_ms,
+            } => {
+                let place = (&self.shards, &**self.topology());
+                return self
+                    .removals
+                    .remove(place, (remove, not_after_ms), reply_to, |removal| {
+                        self.with_shard(removal.stream, |shard, ctx| {
+                            removal.apply(ctx, &mut shard.streams)
+                        })
+                    });
+            }
+            Request::SentMarks(marks) => {
+                if self.removals.take_marks(&marks) {
+                    self.with_each_shard(|shard, ctx| shard.streams.remove_sent(ctx));
+                }
+            }
+            Request::Order(order) => match self.session_control() {
+                Some(control) => return control.take_order(*order, reply_to),
+                None => response.outcome = Outcome::Unreachable,
+            },
+            Request::Command(key, command) => {
+                let sink = self.hooks.commands.as_ref();
+                response.outcome =
+                    sink.map_or(Outcome::Offline, |sink| sink.deliver(&key, command.into()));
+            }
+            Request::Compact(number) => {
+                let nothing_to_do = || Response::done(Answer::Count(0));
+                response = (self.journal.as_ref())
+                    .map_or_else(nothing_to_do, |journal| journal.compact(number));
+            }
+            Request::Inspect(inspection) => {
+                let json =
+                    (self.inspections).answer(&self.shards, &self.topology().view, inspection);
+                response.answer = Answer::Inspected(json);
+            }
+            Request::Registered(routing) => self.cluster.note_readers_of(&from.node, routing),
+            Request::UnderReplicated(streams, ring) => {
+                self.cluster.note_shortfall_of(&from.node, streams, ring);
+            }
+            other => return self.handle(from, other, reply_to.into()),
+        }
+        reply_to.answer(response);
+    }
+
+    /// Handles a request that a subject of this node may make, too.
+    fn handle(&self, from: &PeerId, request: Request, then: Continuation) {
+        let result = match request {
+            Request::Steps(steps) => {
+                return self.with_conversations(
+                    then.payer.clone().as_ref(),
+                    |conversations, ctx| {
+                        conversations.take_steps(ctx, steps, then);
+                    },
+                );
+            }
+            Request::Reindex(partitions) => {
+                self.with_conversations(None, |conversations, ctx| {
+                    conversations.reindex(ctx, partitions);
+                });
+                Ok(Answer::None)
+            }
+            Request::Clock => Ok(Answer::Count(self.unix_ms())),
+            Request::Ask(Question::Online(users)) => {
+                let online = users.iter().map(|user| {
+                    let inbox = StreamKey::from(user);
+                    self.with_shard(&inbox, |shard, ctx| {
+                        ctx.may_serve(&inbox)
+                            .then(|| shard.subscribers.is_read(&inbox))
+                    })
+                });
+                let online = self
+                    .clock
+                    .charge(then.payer.as_ref(), || online.collect::<Option<_>>());
+                online.map(Answer::Online).ok_or(Outcome::NotOwner)
+            }
+            Request::Ask(Question::Owners) => {
+                Ok(Answer::Owners(Box::new(self.topology().owner_table())))
+            }
+            Request::Ask(Question::Node) => {
+                let uptime_ms = self.unix_ms().saturating_sub(self.generation().0);
+                Ok(Answer::Node(Box::new(self.stats().node_report(uptime_ms))))
+            }
+            Request::Ask(Question::Rooms { pattern, part }) => Ok(Answer::Rooms(
+                self.stats().room_list(pattern.as_ref(), part as usize),
+            )),
+            other => {
+                let partition = other.partition(&self.topology().view);
+                let partition =
+                    partition.expect("the router handles each request that is about no partition");
+                return self
+                    .with_partition(partition, |shard, ctx| shard.handle(ctx, from, other, then));
+            }
+        };
+        self.resume(then, result.into());
+    }
+
+    /// Lets someone who has waited for a response go on.
+    pub fn resume(&self, then: Continuation, response: Response) {
+        let (waiter, payer) = (then.waiter, then.payer.as_ref());
+        self.clock.charge(payer, || match waiter {
+            Waiter::Outside(reply_to) => reply_to.answer(response),
+            Waiter::Receipt(sender) => {
+                self.receipts
+                    .transient(&self.timings, sender, response.outcome);
+            }
+            Waiter::Shard(index, awaited) => {
+                self.with_locked(self.woken(index), |shard, ctx| {
+                    shard.resume(ctx, awaited, response);
+                });
+            }
+            Waiter::Conversations(awaited) => {
+                self.with_conversations(payer, |conversations, ctx| {
+                    conversations.resume(ctx, awaited, response);
+                });
+            }
+            Waiter::Query(awaited) => {
+                self.with_queries(payer, |queries, ctx| {
+                    queries.resume(ctx, awaited, response.answer);
+                });
+            }
+            Waiter::MissedOrders(member) => self
+                .cluster
+                .missed_orders_answered(&member, response.outcome),
+        });
+    }
+
+    // ---- links ----------------------------------------------------------------------------------
+
+    /// Handles a peer's reply to a request of this node.
+    pub fn link_reply(
+        &self,
+        link: &Arc<PeerLink>,
+        Reply {
+            seq,
+            outcome,
+            answer,
+            cpu_us,
+        }: Reply,
+    ) {
+        if let Some(then) = link.with_window(|link| link.reply(seq)) {
+            if let Some(payer) = &then.payer {
+                payer.add(Duration::from_micros(cpu_us.into()));
+            }
+            self.resume(then.via(Path::Hop), Response { outcome, answer });
+        }
+    }
+
+    /// Handles a new connection from a peer. Each side may have forgotten what the other has registered.
+    pub fn peer_opened(&self, peer: &NodeId) {
+        self.with_each_shard(|shard, ctx| shard.peer_starts_over(ctx, peer));
+        self.start_over_at(peer);
+    }
+
+    /// Handles a new connection to a peer.
+    pub fn link_connected(&self, link: &Arc<PeerLink>) {
+        // The registrations below replace these requests.
+        let outdated = link.lock().connected();
+        drop(outdated);
+        self.cluster.repeat_missed(link);
+        self.removals.send_marks(link, &self.removals.marks());
+        self.start_over_at(link.node());
+    }
+
+    /// Handles a broken connection to a peer. The requests in flight get the outcome `Unknown`.
+    pub fn link_disconnected(&self, link: &Arc<PeerLink>) {
+        let sent = link.lock().disconnected();
+        for then in sent {
+            self.resume(then, Outcome::Unknown.into());
+        }
+    }
+
+    /// Gives every pending request an outcome, so that its sender is told before the node stops.
+    pub fn abandon(&self) {
+        let held = locked(&self.held).take();
+        let mut unsent: Vec<_> = held.into_iter().filter_map(|held| held.sender).collect();
+        for link in self.topology().links() {
+            self.link_disconnected(link);
+            unsent.extend(
+                link.lock()
+                    .take_unsent()
+                    .into_iter()
+                    .filter_map(|(_, then)| then),
+            );
+        }
+        for then in unsent {
+            self.resume(then, Outcome::Unreachable.into());
+        }
+    }
+
+    fn start_over_at(&self, peer: &NodeId) {
+        self.with_each_shard(|shard, ctx| shard.start_over_at(ctx, peer));
+        self.cluster.repeat_own_readers(peer);
+        if let Some(process) = self.topology().view.member(peer).map(Process::from) {
+            locked(&self.transfers).connected(process);
+            self.with_each_shard(|shard, ctx| shard.replicate_again(ctx, process));
+        }
+    }
+
+    /// Closes the link to a lost peer. Requests in flight get the outcome `Unknown`, and unsent messages a new route.
+    fn retire(&self, link: &Arc<PeerLink>) {
+        link.gone.cancel();
+        self.link_disconnected(link);
+        let unsent = link.lock().take_unsent();
+        for (request, then) in unsent {
+            let outcome = match request {
+                Request::Envelope(envelope) if !envelope.to_guests => {
+                    let hops = envelope.hops.saturating_sub(1);
+                    self.route(Envelope { hops, ..envelope }, then, None);
+                    continue;
+                }
+                Request::Envelope(_) => Outcome::Offline,
+                // The send queue sends the message again.
+                Request::Append(_) => Outcome::Busy,
+                _ => Outcome::Unreachable,
+            };
+            self.resume(then.unwrap_or(Continuation::NOBODY), outcome.into());
+        }
+    }
+
+    // ---- the members, the map and the time ------------------------------------------------------
+
+    /// Applies a new view: opens and closes links, sets the owner of every session, and routes requests again that
+    /// waited for lost members. Calls must not overlap with each other, nor with [`Self::apply_standing`] and [`Self::tick`].
+    pub fn apply_view(&self, view: Arc<View>) -> Arc<Topology> {
+        let new = self.cluster.with_view(view);
+        let old = self.change_topology(&new);
+        self.sessions.redirects.note_shared_url(&new.view);
+        for link in self.cluster.note_new_view(&old, &new) {
+            self.retire(&link);
+        }
+        new
+    }
+
+    /// Applies what this node knows of the partition map now, and of its own place in it.
+    pub fn apply_standing(&self, standing: map::Standing) {
+        if let Some(new) = self.cluster.with_standing(standing) {
+            self.change_topology(&new);
+        } else if self.observe_majority() {
+            self.update_shards(true);
+        }
+    }
+
+    /// Publishes a topology, and tells the shards what is new in it. Returns the one before.
+    fn change_topology(&self, new: &Arc<Topology>) -> Arc<Topology> {
+        self.cluster.publish(new, |old| {
+            // Most views only have other suspicions, which matter to no shard.
+            let is_same =
+                new.placement == old.placement && new.view.ring.digest == old.view.ring.digest;
+            if self.observe_majority() || !is_same {
+                self.update_shards(true);
+            } else if !Arc::ptr_eq(&new.standing.map, &old.standing.map) {
+                // Readers follow their owners with the next tick. That searches all sessions, and records may come much more often.
+                self.with_each_shard(|shard, ctx| shard.streams.update(ctx, false));
+            }
+        })
+    }
+
+    /// Notes whether this node has a majority. Returns true if that has changed.
+    fn observe_majority(&self) -> bool {
+        let has_changed = self.cluster.observe_majority();
+        let open = || {
+            self.sessions_by_shard()
+                .flatten()
+                .map(|(session, _)| session)
+                .collect()
+        };
+        self.sessions.follow_majority(&self.cluster, open);
+        has_changed
+    }
+
+    /// Applies timeouts, retries what has failed, and tells the next few sessions to move.
+    pub fn tick(&self) {
+        for link in Arc::clone(&self.topology()).links() {
+            for (then, outcome) in link.with_window(|link| link.expire(self.now())) {
+                self.resume(then, outcome.into());
+            }
+        }
+        let ticks = self.ticks.fetch_add(1, Ordering::Relaxed);
+        let has_heard_down_node =
+            ticks.is_multiple_of(DOWN_NODE_TICKS) && self.cluster.take_heard_down_node();
+        if self.observe_majority() || has_heard_down_node {
+            self.update_shards(true);
+        }
+        self.sync_owners();
+        self.update_shards(false);
+
+        let (topology, now) = (Arc::clone(&self.topology()), self.since_start());
+        self.door.adjust(&topology, now);
+        self.slots.expire(now, || topology.reaches_all_owners());
+        self.observer.tick();
+        self.tick_copies(&topology, millis(now));
+        if ticks.is_multiple_of(REPORT_TICKS) {
+            self.cluster
+                .report_shortfall(topology.view.ring.digest, self.shortfall());
+        }
+        self.catch_up_budget.refill();
+        self.catch_up_waiting(usize::MAX);
+        let held = locked(&self.held).take();
+        for Held {
+            envelope,
+            sender,
+            until,
+        } in held
+        {
+            self.route(envelope, sender, Some(until));
+        }
+        for PeerId { node, generation } in self.cluster.take_dead_nodes(now) {
+            let lane = UserId::new(node.as_str()).expect("every node id is a valid user id");
+            self.hooks.emit(&lane, Payload::NodeDown(generation));
+        }
+        while let Some(guest) = self.sessions.next_to_move(&self.cluster) {
+            self.move_session(&guest);
+        }
+        self.repair_indexes();
+        self.with_conversations(None, Conversations::tick);
+    }
+
+    /// Catches up with the routing of the other nodes; see [`OwnerSync`].
+    fn sync_owners(&self) {
+        match self.owner_sync.poll(&self.cluster) {
+            Some(SyncStep::Fetch(peer)) => {
+                self.with_each_shard(|shard, ctx| shard.streams.note_stale_routing(ctx));
+                let request = Request::Ask(Question::Owners);
+                let response = self.request_and_wait(&peer, request, self.now() + FETCH_TIMEOUT);
+                self.owner_sync.wait_for(response);
+            }
+            Some(SyncStep::RouteBy(table)) => {
+                self.change_topology(&self.cluster.with_owners(table));
+            }
+            None => {}
+        }
+    }
+
+    /// Ticks the shards that do not rest, or all if there `is_new_view`; see [`Shard::tick`].
+    fn update_shards(&self, is_new_view: bool) {
+        let (topology, now) = (Arc::clone(&self.topology()), self.since_start());
+        let registered = self.cluster.readers_registered(&topology);
+        for mut shard in self.shards.each() {
+            if is_new_view {
+                shard.wake();
+            }
+            if is_new_view || shard.takes_tick(now) || shard.is_busy(now) {
+                self.with_locked(shard, |shard, ctx| shard.tick(ctx, is_new_view, registered));
+            }
+        }
+        self.cluster.note_own_readers(topology.routing());
+    }
+
+    // ---- the copies of streams ------------------------------------------------------------------
+
+    fn tick_copies(&self, topology: &Topology, now: Millis) {
+        let stalled = locked(&self.transfers).take_stalled(now);
+        self.counters
+            .transfers_stalled
+            .add_many(stalled.len() as u64);
+        for (from, partition) in stalled {
+            self.with_partition(partition, |shard, ctx| {
+                shard.streams.give_up_transfer(ctx, from, partition);
+            });
+        }
+        self.request_chunks();
+        if self.stats().feed_bytes() > 0 {
+            self.feed_has_events.notify_waiters();
+        }
+        // The next survey makes up for a request that is not sent.
+        for (partition, trim) in
+            (self.memory).feed_trims(now, &self.shards, self.config.streams.feed.bytes_max)
+        {
+            self.offer_to_owner(partition, trim);
+        }
+        for (partition, eviction) in self.memory.evictions(now, &self.shards) {
+            self.offer_to_owner(partition, eviction);
+        }
+        if self.removals.tick(&self.shards, topology) {
+            self.with_each_shard(|shard, ctx| shard.streams.remove_sent(ctx));
+        }
+    }
+
+    fn replicate(&self, peer: &PeerId, partition: PartitionId, messages: Vec<ReplicaMessage>) {
+        let from = Process::new(&peer.node, peer.generation);
+        self.with_partition(partition, |shard, ctx| {
+            for answer in messages.iter().filter(|message| message.answers_fetch()) {
+                self.counters.fetched_bytes.add_many(answer.size() as u64);
+                locked(&self.transfers).answered(millis(ctx.now), from, partition, answer);
+            }
+            shard.replicate(ctx, from, partition, messages);
+        });
+    }
+
+    /// Asks other nodes for as many chunks as the windows and the disk allow. If the disk is behind, a later tick goes on.
+    fn request_chunks(&self) {
+        let journal = self.journal.as_ref().map(|handle| &handle.journal);
+        while !journal.is_some_and(|journal| journal.delays_transfers()) {
+            let Some(request) = locked(&self.transfers).next_request(millis(self.since_start()))
+            else {
+                return;
+            };
+            let (from, partition) = (request.from, request.partition);
+            if !self.with_partition(partition, |shard, ctx| {
+                shard.streams.next_chunk(ctx, from, partition)
+            }) {
+                locked(&self.transfers).withdraw(request);
+            } else if let Some(journal) = journal {
+                journal.count_chunk(request.bytes);
+            }
+        }
+    }
+
+    /// Returns the number of streams here with too few copies, plus one while a partition lacks an owner or a copy.
+    pub fn under_replicated(&self) -> u64 {
+        self.shortfall().under_replicated()
+    }
+
+    /// Returns the last known value of [`Self::under_replicated`] for any member. After a ring change it is at least 1
+    /// until the member has reported it.
+    pub fn under_replicated_at(&self, node: &NodeId) -> u64 {
+        if node == self.me() {
+            return self.under_replicated();
+        }
+        self.cluster.under_replicated_at(node)
+    }
+
+    fn shortfall(&self) -> Shortfall {
+        // A partition counts only once its shard has applied the last change, before the count and after it.
+        let topology = Arc::clone(&self.topology());
+        let mut all =
+            Shortfall::new(self.cluster.has_majority() && self.cluster.is_applied(&topology));
+        for shard in self
+            .shards
+            .each()
+            .filter(|shard| !shard.streams.is_settled())
+        {
+            all.add(self.with_context(|ctx, _| shard.streams.shortfall(ctx)));
+        }
+        all.add(Shortfall::new(self.cluster.is_applied(&topology)));
+        all
+    }
+
+    /// Returns whether a partition would be without its owner, or messages would be lost, if this node stopped now.
+    pub fn is_needed(&self) -> bool {
+        let mut shards = self.shards.each();
+        if self.topology().view.ring.is_empty() {
+            // A node that is down may come back in time to take the messages, the members and the marks.
+            return self.topology().others_stay()
+                && shards.any(|shard| shard.streams.streams_with_data().next().is_some());
+        }
+        shards.any(|shard| self.with_context(|ctx, _| shard.streams.has_any(ctx)))
+    }
+
+    /// Calls `look` with this node's part in a partition, under the lock of its shard.
+    pub fn look_at<R>(
+        &self,
+        id: PartitionId,
+        look: impl FnOnce(&Partition<Continuation>) -> R,
+    ) -> R {
+        look(self.shards.lock_partition(id).streams.of(id))
+    }
+
+    /// Returns the ids of all partitions of the cluster.
+    pub fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {
+        self.topology().view.partitions.all()
+    }
+
+    /// Calls `read` with a stream and the node's marks about senders, under the lock of its shard.
+    ///
+    /// # Errors
+    /// [`Outcome::NotOwner`] and [`Outcome::Busy`] if this node does not serve the stream now.
+    pub fn read_served<R>(
+        &self,
+        key: &StreamKey,
+        read: impl FnOnce(&Served<'_>, &SentMarks) -> R,
+    ) -> Result<R, Outcome> {
+        self.with_shard(key, |shard, ctx| {
+            Ok(read(&shard.streams.served_or_refusal(ctx, key)?, ctx.sent))
+        })
+    }
+
+    /// Takes the archived message that a change is about, or the outcome of that change.
+    pub fn take_target(
+        &self,
+        key: &StreamKey,
+        change: MessageKey,
+        target: Result<MessageRecord, Outcome>,
+    ) {
+        self.lock(key).streams.targets.answer(change, target);
+    }
+
+    // ---- the disk -------------------------------------------------------------------------------
+
+    /// Begins to repeat the changes that an earlier process of this node has written.
+    pub fn replay(&self, journal: &Arc<Journal>) -> Replay {
+        Replay::new(journal, &self.memory.budget, self.wall_clock_at_zero())
+    }
+
+    /// Returns the wall clock at the time 0 of this node, in milliseconds since the Unix epoch.
+    pub fn wall_clock_at_zero(&self) -> u64 {
+        self.unix_ms().saturating_sub(millis(self.since_start()))
+    }
+
+    /// Continues with what has waited for the disk.
+    pub fn changes_written(&self) {
+        for mut shard in self
+            .shards
+            .each()
+            .filter(|shard| shard.streams.awaits_disk())
+        {
+            shard.wake();
+            self.with_locked(shard, |shard, ctx| shard.streams.changes_written(ctx));
+        }
+    }
+
+    /// Returns the copies of a partition as records for the disk; see [`Journal::checkpoint`].
+    pub fn checkpoint_of(&self, id: PartitionId) -> Vec<JournalRecord> {
+        let (now, clock) = (millis(self.since_start()), self.wall_clock_at_zero());
+        self.look_at(id, |partition| partition.checkpoint(now, clock, PART_BYTES))
+    }
+
+    /// Returns the state of this node's disk, or `None` without a data directory.
+    pub(crate) fn disk_state(&self) -> Option<DiskState> {
+        self.journal.as_ref().map(JournalHandle::disk_state)
+    }
+
+    // ---- locks and effects ----------------------------------------------------------------------
+
+    fn partition_of(&self, key: &StreamKey) -> PartitionId {
+        self.topology().view.partition(key.as_str())
+    }
+
+    /// Locks the shard of a key, for work that has no effects.
+    pub(super) fn lock(&self, key: &StreamKey) -> LockedShard<'_> {
+        self.shards.lock_partition(self.partition_of(key))
+    }
+
+    /// Locks a shard, and lets it get each tick for a while.
+    fn woken(&self, index: usize) -> LockedShard<'_> {
+        let mut shard = self.shards.lock(index);
+        shard.wake();
+        shard
+    }
+
+    /// Calls `work` with the shard of a user or room, and then carries out the effects.
+    pub(super) fn with_shard<R>(
+        &self,
+        key: &StreamKey,
+        work: impl FnOnce(&mut Shard, &Context<'_>) -> R,
+    ) -> R {
+        self.with_partition(self.partition_of(key), work)
+    }
+
+    fn with_room<R>(&self, room: &RoomName, work: impl FnOnce(&mut Shard, &Context<'_>) -> R) -> R {
+        let partition = self.topology().view.partition(room.as_str());
+        self.with_partition(partition, work)
+    }
+
+    fn with_partition<R>(
+        &self,
+        partition: PartitionId,
+        work: impl FnOnce(&mut Shard, &Context<'_>) -> R,
+    ) -> R {
+        self.with_locked(self.woken(self.shards.index_of(partition)), work)
+    }
+
+    fn with_each_shard(&self, mut work: impl FnMut(&mut Shard, &Context<'_>)) {
+        for index in 0..self.shards.count() {
+            self.with_locked(self.woken(index), &mut work);
+        }
+    }
+
+    fn with_locked<R>(
+        &self,
+        mut shard: LockedShard<'_>,
+        work: impl FnOnce(&mut Shard, &Context<'_>) -> R,
+    ) -> R {
+        let mut jobs = Vec::new();
+        // The topology is loaded under the shard's lock: a newer one is applied to this shard after the lock is released.
+        let result = self.with_context(|ctx, topology| {
+            let result = work(shard.without_waking(), ctx);
+            self.carry_out(shard.without_waking(), ctx, topology, &mut jobs);
+            result
+        });
+        drop(shard);
+        if let Some(journal) = &self.journal {
+            journal.wake_writer();
+        }
+        for job in jobs {
+            self.run(job);
+        }
+        result
+    }
+
+    fn with_context<R>(&self, work: impl FnOnce(&Context<'_>, &Topology) -> R) -> R {
+        let (topology, access, now) = (
+            self.topology(),
+            self.config.access.load(),
+            self.since_start(),
+        );
+        let has_majority = self.cluster.has_majority_in(&topology, now);
+        let ctx = Context {
+            cluster: replication::Context {
+                now,
+                unix_us: self.clock.unix_us(),
+                map: &topology.standing.map,
+                has_majority,
+                is_cut_off: !has_majority && self.cluster.is_cut_off(),
+                sent: &self.removals.sent,
+                view: &topology.view,
+                placement: &topology.placement,
+                owners: &topology.owners,
+                config: &self.config.streams,
+                rules: &access.rules,
+                disk: (self.journal.as_ref()).map_or(LocalDisk::Usual, JournalHandle::local_disk),
+            },
+            links: &**topology,
+            settings: &self.config.node,
+            access: &self.config.access,
+            counters: &self.counters,
+            timings: &self.timings,
+            is_stale: &|read_at| self.standstills.is_stale(read_at),
+            backlog_of: &|owner| Arc::clone(self.door.backlog_of(&topology, owner)),
+        };
+        work(&ctx, &topology)
+    }
+
+    /// Carries out what a shard wants, until nothing is left but `jobs`.
+    fn carry_out(
+        &self,
+        shard: &mut Shard,
+        ctx: &Context<'_>,
+        topology: &Topology,
+        jobs: &mut Vec<Job>,
+    ) {
+        while let Some(output) = shard.next_output(ctx) {
+            match output {
+                Output::Request(request) => {
+                    if let Err(NotSent {
+                        then: Some(then),
+                        outcome,
+                    }) = self.cluster.send(topology, request)
+                    {
+                        shard.answer(ctx, *then, outcome.into());
+                    }
+                }
+                Output::Announce(node, request) => {
+                    if let Some(request) = self.cluster.offer(topology, &node, request) {
+                        shard.presence.not_announced(ctx, &node, &request);
+                    }
+                }
+                Output::Answer(
+                    to @ Continuation {
+                        waiter: Waiter::Outside(_) | Waiter::Receipt(_),
+                        ..
+                    },
+                    response,
+                ) => self.resume(to, response),
+                Output::Answer(to, response) => jobs.push(Job::Resume(to, response)),
+                Output::Receipts(receipts) => self.receipts.stored(receipts),
+                Output::Failed(messages, outcome) => {
+                    self.receipts.failed_unseen(&messages, outcome);
+                }
+                Output::Dropped(messages) => {
+                    (self.observer).dropped(
+                        &Observation::default(),
+                        &messages,
+                        "too many messages wait in the room",
+                    );
+                }
+                // Strangers could fill the queue of events, and the ids of anonymous clients mean nothing to a backend.
+                Output::Connected(session)
+                    if session.is_gone() || session.user().is_anonymous() => {}
+                Output::Connected(session) => {
+                    session.note_connected_event();
+                    self.hooks
+                        .emit(session.user(), Payload::Connected(session.id()));
+                }
+                Output::Event(user, event) => self.hooks.emit(&user, event),
+                Output::Guest(session) => self.sessions.queue_guest(&self.cluster, &session),
+                Output::Redirect(session) => {
+                    if self.sessions.redirect(&self.cluster, &session) {
+                        shard.inboxes.note_redirected(&session);
+                    }
+                }
+                Output::NextTurn(room) => self.fan_out_queue.push(room),
+                Output::AwaitsBudget(session) => locked(&self.catch_up_queue).push(session),
+                Output::Gap(room) => {
+                    if let Some(count) = locked(&self.gap_warnings).allow() {
+                        let _span = span::partition(self.me(), ctx.view.partition(room.as_str()).0)
+                            .entered();
+                        tracing::warn!(room = %Quoted::new(room.as_str()), count, "listeners of a room may have missed messages");
+                    }
+                }
+                Output::GivenUp(consumer, stream, count) => {
+                    self.counters.feed_dropped.add_many(count as u64);
+                    if locked(&self.feed_warnings).allow().is_some() {
+                        tracing::warn!(node = %self.me(), ?consumer, ?stream, count, dropped = self.counters.feed_dropped.get(),
+                            "events of the feed are given up: they exceed --max-feed-share, or their consumer does not take them");
+                    }
+                }
+                Output::Archive(request) => match (
+                    self.archive
+                        .as_ref()
+                        .and_then(|queue| queue.try_reserve().ok()),
+                    request,
+                ) {
+                    (Some(place), request) => place.send(request),
+                    (None, ArchiveRequest::Lookup(lookup)) => shard
+                        .streams
+                        .targets
+                        .answer(lookup.change, Err(Outcome::Busy)),
+                    (
+                        None,
+                        ArchiveRequest::Page {
+                            page,
+                            coverage,
+                            reply_to,
+                            ..
+                        },
+                    ) => {
+                        shard.answer(ctx, reply_to, pages::archive_answer(&page, coverage).into());
+                    }
+                },
+                Output::WantsChunk(from, partition, priority) => {
+                    locked(&self.transfers).want(from, partition, priority);
+                }
+                Output::Propose(change) => self.cluster.propose(change),
+                Output::Later(job) => jobs.push(job),
+            }
+        }
+    }
+
+    fn run(&self, job: Job) {
+        match job {
+            Job::Resume(then, response) => self.resume(then, response),
+            Job::Route(envelope, sender) => self.route(envelope, sender, None),
+            Job::Hints(of_shard, hints) => self.give_hints(of_shard, hints),
+            Job::Subscribe(conversation) => self.join_conversation(conversation),
+            Job::MembershipEnded(session, room) => {
+                if let Some(control) = self.session_control() {
+                    control.membership_ended(&session, &room);
+                }
+            }
+            Job::PageArrived(session) => {
+                // The estimate for the page is free again: for this session's other rooms, and for other sessions.
+                self.catch_up(&session);
+                self.clock.exempt(|| self.catch_up_waiting(2));
+            }
+            Job::Propagate(changes) => {
+                self.with_conversations(None, |conversations, ctx| {
+                    conversations.propagate(ctx, *changes);
+                });
+            }
+            Job::Opened(partitions) => self.with_conversations(None, |conversations, ctx| {
+                for (partition, follows_loss) in partitions {
+                    conversations.opened(ctx, partition, follows_loss);
+                }
+            }),
+        }
+    }
+
+    /// Calls `work`, and carries out its effects. They belong to the same call, so they inherit its `payer`.
+    fn with_conversations(
+        &self,
+        payer: Option<&CpuCounter>,
+        work: impl FnOnce(&mut Conversations<Continuation>, &Context<'_>),
+    ) {
+        let mut effects = Vec::new();
+        self.lock_conversations(&mut effects, work);
+        self.carry_out_for_conversations(payer, effects);
+    }
+
+    /// Calls `work`, and takes its effects under the same lock. So each thread carries out only what it has caused.
+    fn lock_conversations(
+        &self,
+        effects: &mut Vec<conversations::Effect<Continuation>>,
+        work: impl FnOnce(&mut Conversations<Continuation>, &Context<'_>),
+    ) {
+        self.with_context(|ctx, _| {
+            let mut conversations = locked(&self.conversations);
+            work(&mut conversations, ctx);
+            effects.extend(std::iter::from_fn(|| conversations.next_effect()));
+        });
+    }
+
+    fn carry_out_for_conversations(
+        &self,
+        payer: Option<&CpuCounter>,
+        effects: Vec<conversations::Effect<Continuation>>,
+    ) {
+        use conversations::Effect;
+        let waiter =
+            |awaited| Continuation::new(Waiter::Conversations(awaited)).paid_by(payer.cloned());
+        for effect in effects {
+            match effect {
+                Effect::Request(request) => self.send_request(request.map(waiter)),
+                Effect::Answer(to, response) => self.resume(to, response),
+                Effect::Step {
+                    step,
+                    not_after_ms,
+                    then,
+                } => {
+                    self.with_shard(&step.stream(), |shard, ctx| {
+                        shard.take_step(ctx, (step, not_after_ms), waiter(then));
+                    });
+                }
+                Effect::WriteIndexes(partition, writes) => {
+                    let writes = writes
+                        .into_iter()
+                        .map(|(write, then)| (write, waiter(then)))
+                        .collect();
+                    self.with_partition(partition, |shard, ctx| {
+                        shard.write_indexes(ctx, (partition, writes));
+                    });
+                }
+                Effect::Advance(stage, results) => {
+                    self.advance_call(payer, |ctx| stage.advance(ctx, results));
+                }
+                Effect::ClearPending(changes) => {
+                    self.with_room(&changes[0].room, |shard, ctx| {
+                        shard.streams.clear_pending(ctx, &changes);
+                    });
+                    locked(&self.conversations).cleared(&changes);
+                }
+            }
+        }
+    }
+
+    fn with_queries(
+        &self,
+        payer: Option<&CpuCounter>,
+        work: impl FnOnce(&mut Queries, &Context<'_>),
+    ) {
+        let requests: Vec<_> = self.with_context(|ctx, _| {
+            let mut queries = locked(&self.queries);
+            work(&mut queries, ctx);
+            std::iter::from_fn(|| queries.next_request()).collect()
+        });
+        let waiter = |awaited| Continuation::new(Waiter::Query(awaited)).paid_by(payer.cloned());
+        for request in requests {
+            self.send_request(request.map(waiter));
+        }
+    }
+
+    /// Returns `None` for a router without clients, as in unit tests, and while the node stops.
+    fn session_control(&self) -> Option<Arc<dyn SessionControl>> {
+        self.session_control.get()?.upgrade()
+    }
+}
+
+fn owned((session, since_ms): (&Arc<Session>, u64)) -> (Arc<Session>, u64) {
+    (Arc::clone(session), since_ms)
+}
+
+/// Refuses to store or to read messages in the inbox of an anonymous client.
+fn check_exists(stream: &StreamKey) -> Result<(), Refusal> {
+    match stream {
+        StreamKey::Inbox(user) if user.is_anonymous() => Err(Refusal::new(
+            ErrorCode::NotAllowed,
+            "an anonymous client has no inbox: only messages with qos 0 reach it",
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Returns an id for a message that came without one. Recipients recognise repeats by the sender and the id. 48 bits are
+/// enough for that.
+fn random_id() -> u64 {
+    random::bits() >> 16
+}

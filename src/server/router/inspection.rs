@@ -1,0 +1,172 @@
+//! This node's part in the answers to operators.
+
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex, OnceLock};
+
+use bytes::Bytes;
+use tokio::sync::watch;
+
+use super::hooks::ProgramControls;
+use super::observer::Observer;
+use super::session::Session;
+use super::shard::Shard;
+use super::shards::Shards;
+use crate::base::id::{RoomName, StreamKey};
+use crate::base::metrics::history::History;
+use crate::base::util::json::to_vec;
+use crate::base::util::lock::locked;
+use crate::cluster::ring::view::View;
+use crate::messaging::subsystem::SessionHandle as _;
+use crate::protocol::inspect::{
+    Inspection, RoomRanking, RoomState, RoomSummary, SessionDetails, SubjectReport,
+};
+use crate::server::runtime::clock::NodeClock;
+
+/// Maximum number of a user's sessions that a node describes.
+const SESSIONS_MAX: usize = 100;
+/// Maximum number of a session's rooms that are named.
+const SESSION_ROOMS_MAX: usize = 100;
+const MINUTE_MS: u64 = 60_000;
+
+/// What operators may ask of this node.
+#[derive(Debug)]
+pub(crate) struct Inspections {
+    clock: NodeClock,
+    observer: Arc<Observer>,
+    /// The metrics of the last minutes, for the dashboard.
+    pub samples: Mutex<History>,
+    /// Empty unless the program is `ringpost serve`.
+    pub controls: OnceLock<Box<dyn ProgramControls>>,
+    /// True once an operator has removed this node. It has a receiver only while the program waits for that.
+    pub is_dismissed: watch::Sender<bool>,
+}
+
+impl Inspections {
+    pub(super) fn new(clock: NodeClock, observer: Arc<Observer>) -> Self {
+        Self {
+            clock,
+            observer,
+            samples: Mutex::default(),
+            controls: OnceLock::new(),
+            is_dismissed: watch::Sender::default(),
+        }
+    }
+
+    /// Returns the answer to an operator's request, in JSON.
+    pub(super) fn answer(&self, shards: &Shards, view: &View, inspection: Inspection) -> Bytes {
+        let controls = self.controls.get();
+        let json = match inspection {
+            Inspection::Subject(subject) => to_vec(&self.subject_report(shards, view, &subject)),
+            Inspection::Rooms {
+                prefix,
+                limit,
+                part,
+            } => {
+                let mut ranking = self.owned_rooms(shards, view, &prefix, part.into());
+                ranking.keep_busiest(limit);
+                to_vec(&ranking)
+            }
+            Inspection::Tail(request) => to_vec(&self.observer.poll_tail(request)),
+            Inspection::Stats(since_ms) => to_vec(&locked(&self.samples).report(since_ms)),
+            Inspection::Settings => to_vec(&controls.map(|controls| controls.settings())),
+            Inspection::SetLogFilter(filter) => {
+                to_vec(&controls.and_then(|controls| controls.set_log_filter(&filter)))
+            }
+            Inspection::Leave => {
+                let is_repeat = *self.is_dismissed.borrow();
+                to_vec(&(is_repeat || self.is_dismissed.send(true).is_ok()))
+            }
+        };
+        json.into()
+    }
+
+    fn subject_report(&self, shards: &Shards, view: &View, subject: &StreamKey) -> SubjectReport {
+        let mut report = SubjectReport {
+            recent: self.observer.recent(subject),
+            ..SubjectReport::default()
+        };
+        let shard = shards.lock_partition(view.partition(subject.as_str()));
+        if let StreamKey::Room(room) = subject {
+            report.room = room_summary(&shard, view, room, self.clock.unix_ms());
+        }
+        let sessions = shard.inboxes.of(subject).take(SESSIONS_MAX);
+        let sessions: Vec<_> = sessions
+            .map(|(session, since_ms)| (Arc::clone(session), since_ms))
+            .collect();
+        drop(shard);
+        let details = (sessions.iter())
+            .filter_map(|(session, since_ms)| session_details(view, session, *since_ms));
+        report.sessions = details.collect();
+        report
+    }
+
+    /// Lists the rooms of one shard that this node owns, and that have messages, members or users.
+    fn owned_rooms(&self, shards: &Shards, view: &View, prefix: &str, part: usize) -> RoomRanking {
+        if part >= shards.count() {
+            return RoomRanking::default();
+        }
+        let (shard, unix_ms) = (shards.lock(part), self.clock.unix_ms());
+        let stored = shard
+            .streams
+            .streams_with_data()
+            .filter_map(|stream| match stream {
+                StreamKey::Room(room) => Some(room),
+                StreamKey::Inbox(_) => None,
+            });
+        let names = stored.chain(shard.presence.held_rooms());
+        let names: HashSet<_> = names
+            .filter(|room| room.as_str().starts_with(prefix))
+            .collect();
+        let rooms =
+            (names.into_iter()).filter_map(|room| room_summary(&shard, view, room, unix_ms));
+        let rooms: Vec<_> = (rooms
+            .filter(|room| room.users > 0 || room.state.members + room.state.stored > 0))
+        .collect();
+        RoomRanking {
+            total: rooms.len(),
+            rooms,
+            more: part + 1 < shards.count(),
+        }
+    }
+}
+
+fn session_details(view: &View, session: &Session, since: u64) -> Option<SessionDetails> {
+    let client = session.client.get()?;
+    let mut rooms = session.all_rooms();
+    rooms.sort_unstable();
+    Some(SessionDetails {
+        node: view.me.to_string(),
+        session: session.id().to_string(),
+        since,
+        address: client.address.to_string(),
+        user_agent: client.user_agent.clone(),
+        protocol: client.protocol.to_owned(),
+        rooms: rooms
+            .iter()
+            .take(SESSION_ROOMS_MAX)
+            .map(ToString::to_string)
+            .collect(),
+        room_count: rooms.len(),
+        queued_bytes: session.queued_bytes(),
+    })
+}
+
+/// Returns `None` unless this node serves the room.
+fn room_summary(shard: &Shard, view: &View, room: &RoomName, unix_ms: u64) -> Option<RoomSummary> {
+    let (copy, _) = shard.streams.of(view.partition(room.as_str())).served()?;
+    let key = StreamKey::Room(room.clone());
+    let stream = copy.stream(&key);
+    let count_since = |unix_ms| stream.map_or(0, |stream| stream.count_since(unix_ms));
+    let last = stream.and_then(|stream| stream.after(0).next_back());
+    Some(RoomSummary {
+        room: room.to_string(),
+        users: shard.presence.user_count(room),
+        state: RoomState {
+            owner: view.me.to_string(),
+            members: copy.count_live(&key),
+            stored: count_since(0),
+            per_minute: count_since(unix_ms.saturating_sub(MINUTE_MS)),
+            last_at: last.map(|entry| entry.message.ts_ms),
+        },
+    })
+}

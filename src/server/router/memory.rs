@@ -1,0 +1,86 @@
+//! Keeps the copies of a node, and the feed in them, within their memory. The choice of what goes is in [`crate::chat`]; this
+//! shows it the shards. Only the owner of a partition may remove something, so the results are requests.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use super::shards::Shards;
+use crate::base::util::lock::locked;
+use crate::chat::{Budget, Eviction, Evictor, FeedSurvey, Millis};
+use crate::cluster::ring::PartitionId;
+use crate::protocol::link::Request;
+
+/// A survey of the feed is followed by a pause of a millisecond for so many events, which is about five times as long as it took.
+const SURVEY_EVENTS_PER_MS: u64 = 1000;
+
+/// The memory of all copies on this node.
+#[derive(Debug)]
+pub(super) struct Memory {
+    pub budget: Arc<Budget>,
+    evictor: Mutex<Evictor>,
+    /// Time before which the feed is not searched again for events to give up, in milliseconds.
+    feed_survey_due_ms: AtomicU64,
+}
+
+impl Memory {
+    pub fn new(budget: Arc<Budget>) -> Self {
+        Self {
+            budget,
+            evictor: Mutex::default(),
+            feed_survey_due_ms: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns the requests that evict the oldest history, if the node or a user is short of memory.
+    pub fn evictions(&self, now: Millis, shards: &Shards) -> Vec<(PartitionId, Request)> {
+        let surveys = locked(&self.evictor).begin(now, &self.budget.shortages());
+        let mut requests = Vec::new();
+        for mut survey in surveys {
+            for shard in shards.each() {
+                for (partition, copy) in shard.streams.copies() {
+                    survey.read(partition, copy);
+                }
+            }
+            let plan = locked(&self.evictor).finish(now, survey);
+            for (ends, of_conversations) in [(plan.through, false), (plan.conversations, true)] {
+                for (partition, offset) in ends {
+                    let shard = shards.lock_partition(partition);
+                    let eviction = shard.streams.of(partition).copy().map(|copy| Eviction {
+                        partition,
+                        through: copy.history().position(offset),
+                        user: plan.user.clone(),
+                        of_conversations,
+                    });
+                    requests.extend(eviction.map(|eviction| (partition, Request::Evict(eviction))));
+                }
+            }
+        }
+        requests
+    }
+
+    /// Returns the requests that give up the events of the greediest payers, if the feed has more than `bytes_max`.
+    pub fn feed_trims(
+        &self,
+        now: Millis,
+        shards: &Shards,
+        bytes_max: usize,
+    ) -> Vec<(PartitionId, Request)> {
+        let is_due = now >= self.feed_survey_due_ms.load(Ordering::Relaxed);
+        if !is_due || self.budget.feed_usage().expendable_bytes <= bytes_max {
+            return Vec::new();
+        }
+        let mut survey = FeedSurvey::default();
+        for shard in shards.each() {
+            for (partition, copy) in shard.streams.copies() {
+                survey.read(partition, copy);
+            }
+        }
+        let pause_ms = survey.events() as u64 / SURVEY_EVENTS_PER_MS;
+        self.feed_survey_due_ms
+            .store(now + pause_ms, Ordering::Relaxed);
+        let trims = survey.finish(bytes_max).into_iter();
+        trims
+            .map(|trim| (trim.partition, Request::TrimFeed(trim)))
+            .collect()
+    }
+}

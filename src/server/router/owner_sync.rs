@@ -1,0 +1,73 @@
+//! Keeps routing consistent without a majority.
+//!
+//! Raft delivers the partition map only while it has a leader. Without one, a node that has just
+//! started or has missed an election would pick other owners than its peers, and would report the
+//! users registered there as offline. Such a node fetches the [`OwnerTable`] from the peer with the
+//! newest one, and routes by it until its own map has caught up.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::oneshot::Receiver;
+use tokio::sync::oneshot::error::TryRecvError;
+
+use super::cluster::Cluster;
+use crate::base::error::Outcome;
+use crate::base::id::NodeId;
+use crate::base::util::lock::locked;
+use crate::messaging::subsystem::Links as _;
+use crate::protocol::link::Answer;
+use crate::replication::OwnerTable;
+
+/// Shorter than the 4 s that a partition waits for its readers. Each fetch restarts that wait, so
+/// it cannot expire while a connected peer is ahead.
+pub(super) const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The fetch in flight, if any. The tick polls it, because topology changes must not overlap.
+#[derive(Debug, Default)]
+pub(super) struct OwnerSync {
+    pending: Mutex<Option<Receiver<(Outcome, Answer)>>>,
+}
+
+/// What the router has to do next.
+#[derive(Debug)]
+pub(super) enum SyncStep {
+    /// Ask this peer for its table, and call [`OwnerSync::wait_for`].
+    Fetch(NodeId),
+    /// Route by this table, or by this node's own map again.
+    RouteBy(Option<Arc<OwnerTable>>),
+}
+
+impl OwnerSync {
+    /// Returns the step that is due. A failed fetch is retried.
+    pub fn poll(&self, cluster: &Cluster) -> Option<SyncStep> {
+        let topology = cluster.topology();
+        let current = topology.routing().owners;
+        let mut pending = locked(&self.pending);
+        if cluster.has_majority() {
+            *pending = None;
+            // The map will never catch up with a table from a rival generation.
+            let is_foreign = current.map != topology.standing.map.stamp.map;
+            return is_foreign.then_some(SyncStep::RouteBy(None));
+        }
+        let response = pending.as_mut().map(Receiver::try_recv);
+        if matches!(response, Some(Err(TryRecvError::Empty))) {
+            return None;
+        }
+        *pending = None;
+        if let Some(Ok((_, Answer::Owners(table)))) = response
+            && table.version > current
+        {
+            return Some(SyncStep::RouteBy(Some(table.into())));
+        }
+        let mut peers = cluster.peers_ahead(&topology).into_iter();
+        peers
+            .find(|peer| topology.is_connected(peer))
+            .map(SyncStep::Fetch)
+    }
+
+    /// Records the fetch that the router has started.
+    pub fn wait_for(&self, response: Receiver<(Outcome, Answer)>) {
+        *locked(&self.pending) = Some(response);
+    }
+}

@@ -1,0 +1,123 @@
+//! Where clients are redirected to, and the tickets with which they log in there.
+
+use std::iter;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::topology::Topology;
+use crate::base::config::Redirect;
+use crate::base::id::NodeId;
+use crate::base::util::lock::locked;
+use crate::cluster::ring::view::{Member, View};
+use crate::messaging::auth::login::ticket::TICKET_MS;
+use crate::messaging::auth::login::{BadTicket, Principal, SpentTickets, TicketKey};
+use crate::protocol::client::redirect;
+use crate::server::runtime::clock::NodeClock;
+
+/// Makes the URLs of redirects, for handshakes and for open sessions, and redeems the tickets in them.
+#[derive(Debug)]
+pub(crate) struct Redirects {
+    mode: Redirect,
+    /// `None` if users need no authentication.
+    tickets: Option<Tickets>,
+    clock: NodeClock,
+    /// The log already has the line that other members have this node's URL.
+    has_logged_shared_url: AtomicBool,
+}
+
+/// The ticket key of this node, and the tickets that were used.
+#[derive(Debug)]
+struct Tickets {
+    key: TicketKey,
+    spent: Mutex<SpentTickets>,
+}
+
+impl Redirects {
+    /// `ticket_key` is random, or `None` if users need no authentication.
+    pub(super) fn new(mode: Redirect, ticket_key: Option<TicketKey>, clock: NodeClock) -> Self {
+        let spent = Mutex::default();
+        Self {
+            mode,
+            tickets: ticket_key.map(|key| Tickets { key, spent }),
+            clock,
+            has_logged_shared_url: AtomicBool::new(false),
+        }
+    }
+
+    /// Returns the key of tickets for this node, which its peers get. `None` if users need no authentication.
+    pub fn ticket_key(&self) -> Option<&TicketKey> {
+        self.tickets.as_ref().map(|tickets| &tickets.key)
+    }
+
+    /// Returns whether clients are ever redirected to a node. If it shares its URL with other members, a redirected
+    /// client could reach any of them. So clients stay where they are, as with `--redirect never`.
+    pub fn may_lead_to(&self, view: &View, node: &NodeId) -> bool {
+        self.mode == Redirect::Auto && view.at_url_of(node).next().is_none()
+    }
+
+    /// Returns the member whose URL clients of this owner must use: the owner, or this node if it never redirects.
+    pub fn entrance_to<'a>(&self, owner: &'a Member, view: &'a View) -> Option<&'a Member> {
+        let is_here = || view.at_url_of(&view.me).any(|member| member.id == owner.id);
+        if self.mode == Redirect::Auto || is_here() {
+            Some(owner)
+        } else {
+            view.me()
+        }
+    }
+
+    /// Returns the URL for a client that moves to `node` within `after_ms`, with the query `onward`. Returns `None` if a
+    /// ticket is needed, but the node's key is still unknown or the claims are too large; the client stays where it is.
+    pub fn onward_url(
+        &self,
+        topology: &Topology,
+        principal: &Principal,
+        node: &Member,
+        onward: &str,
+        after_ms: u64,
+    ) -> Option<String> {
+        let url = redirect::target_url(&node.url, onward);
+        let Some(tickets) = &self.tickets else {
+            return Some(url);
+        };
+        let ends_at = self.clock.unix_ms() + after_ms + TICKET_MS;
+        let key = if node.id == topology.view.me {
+            &tickets.key
+        } else {
+            key_of(topology, &node.id)?
+        };
+        let ticket = key.issue(principal, &node.id, ends_at, rand::random())?;
+        Some(format!("{url}&ticket={ticket}"))
+    }
+
+    /// Returns the user of a ticket, and marks the ticket as used. Tickets for members with the same URL are valid here
+    /// too, because a load balancer chooses the member. Each member remembers only the tickets that were used there.
+    pub fn redeem_ticket(&self, topology: &Topology, ticket: &str) -> Result<Principal, BadTicket> {
+        let tickets = self.tickets.as_ref().ok_or(BadTicket::Wrong)?;
+        let spent = &mut locked(&tickets.spent);
+        let (now, me) = (self.clock.unix_ms(), &topology.view.me);
+        let others = topology.view.at_url_of(me);
+        let others = others.filter_map(|member| Some((&member.id, key_of(topology, &member.id)?)));
+        let keys = iter::once((me, &tickets.key)).chain(others);
+        keys.map(|(node, key)| key.redeem(ticket, node, now, spent))
+            .find(|redeemed| !matches!(redeemed, Err(BadTicket::Wrong)))
+            .unwrap_or(Err(BadTicket::Wrong))
+    }
+
+    /// Logs once that other members have the URL of this node.
+    pub(super) fn note_shared_url(&self, view: &View) {
+        let others: Vec<&str> = view
+            .at_url_of(&view.me)
+            .map(|member| member.id.as_str())
+            .collect();
+        if !others.is_empty() && !self.has_logged_shared_url.swap(true, Ordering::Relaxed) {
+            let url = view.me().map_or("", |me| &*me.url);
+            tracing::info!(node = %view.me, url, others = others.join(", "),
+                "other nodes have the same --advertise-url: clients are not redirected, \
+                 but served by the node that they reach");
+        }
+    }
+}
+
+fn key_of<'t>(topology: &'t Topology, node: &NodeId) -> Option<&'t TicketKey> {
+    topology.link(node)?.ticket_key.get()
+}

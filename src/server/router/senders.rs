@@ -1,0 +1,275 @@
+//! Who has sent a message, and gets its receipt.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+
+use super::observer::Observer;
+use super::session::Session;
+use crate::base::error::{ErrorCode, Outcome, Refusal};
+use crate::base::id::{NodeId, Quoted, StreamKey};
+use crate::base::metrics::counters::Counters;
+use crate::base::metrics::timings::Timings;
+use crate::base::util::lock::locked;
+use crate::chat::Position;
+use crate::messaging::limits::cpu::CpuCounter;
+use crate::messaging::sending::receipts::refusal_of_transient;
+use crate::messaging::sending::{self, Receipts, SenderHandle, SentMessage};
+use crate::messaging::subsystem::SessionHandle as _;
+use crate::protocol::client::{Receipt, Reply, RequestIds, Shared, TransientMessages};
+use crate::protocol::inspect::Observation;
+use crate::server::runtime::clock::NodeClock;
+use crate::server::runtime::log_throttle::LogThrottle;
+
+/// The sender of a stored message.
+#[derive(Debug)]
+pub enum Sender {
+    Session(Arc<Session>),
+    Backend(Box<PendingReceipt>),
+}
+
+impl SenderHandle for Sender {
+    fn session(&self) -> Option<Self> {
+        match self {
+            Self::Session(session) => Some(Self::Session(Arc::clone(session))),
+            Self::Backend(_) => None,
+        }
+    }
+
+    fn count_failed_parts(&self, before: usize, after: usize) {
+        if let Self::Session(session) = self {
+            session.count_failed_parts(before, after);
+        }
+    }
+}
+
+impl sending::Sender for Sender {
+    fn is_gone(&self) -> bool {
+        matches!(self, Self::Session(session) if session.is_gone())
+    }
+
+    fn read_at(&self) -> Option<Duration> {
+        match self {
+            Self::Backend(pending) => pending.read_at,
+            Self::Session(_) => None,
+        }
+    }
+
+    fn payer(&self) -> Option<&CpuCounter> {
+        match self {
+            Self::Session(session) => Some(session.cpu()),
+            Self::Backend(_) => None,
+        }
+    }
+}
+
+/// A sender of transient messages that wants a receipt.
+#[derive(Debug)]
+pub struct TransientSender {
+    pub who: TransientSource,
+    /// When the node has read the first message.
+    pub read_at: Duration,
+    /// Who has decided the outcome.
+    pub path: Path,
+}
+
+/// Who has sent transient messages.
+#[derive(Debug)]
+pub enum TransientSource {
+    Session {
+        session: Arc<Session>,
+        to: StreamKey,
+        /// The client's ids of the messages.
+        ids: RequestIds,
+    },
+    /// A backend, with its message.
+    Backend(Box<PendingReceipt>, Shared<TransientMessages>),
+}
+
+/// The node that has decided the outcome of transient messages, for the histogram of their delivery.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Path {
+    Local,
+    /// The owner, which is another node.
+    Hop,
+    /// The nodes of the recipient's sessions. The owner, which is this node, has recorded their time.
+    Guests,
+}
+
+/// What has become of a backend's message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BackendReceipt {
+    pub receipt: Receipt,
+    /// Where an accepted message is in its stream; for a repeat, where the first one is.
+    pub position: Option<Position>,
+}
+
+impl From<ErrorCode> for BackendReceipt {
+    fn from(code: ErrorCode) -> Self {
+        let (receipt, position) = (code.into(), None);
+        Self { receipt, position }
+    }
+}
+
+/// The receipt that a backend or the program waits for.
+#[derive(Debug)]
+pub struct PendingReceipt {
+    receipt: oneshot::Sender<BackendReceipt>,
+    /// When the node got the message from a backend. `None` for one of the program, which stands still with the node.
+    read_at: Option<Duration>,
+    /// The message's part of the memory for such messages, released on drop.
+    _memory: OwnedSemaphorePermit,
+}
+
+impl PendingReceipt {
+    /// Holds `memory` until the receipt is sent.
+    pub fn new(
+        receipt: oneshot::Sender<BackendReceipt>,
+        memory: OwnedSemaphorePermit,
+        read_at: Option<Duration>,
+    ) -> Self {
+        Self {
+            receipt,
+            read_at,
+            _memory: memory,
+        }
+    }
+
+    /// Sends a receipt that names no position.
+    pub fn settle(self, receipt: Receipt) {
+        self.settle_at(receipt, None);
+    }
+
+    fn settle_at(self, receipt: Receipt, position: Option<Position>) {
+        let position = position.filter(|_| matches!(receipt, Receipt::Accepted { .. }));
+        // The backend may have closed its connection.
+        let _ = self.receipt.send(BackendReceipt { receipt, position });
+    }
+}
+
+/// Gives senders their receipts, and shows these to operators. It takes no shard's lock, so it may be called under any.
+#[derive(Debug)]
+pub struct ReceiptSender {
+    me: NodeId,
+    clock: NodeClock,
+    counters: Arc<Counters>,
+    observer: Arc<Observer>,
+    /// Limits how often the log names a user who has filled its share of a node.
+    share_warnings: Mutex<LogThrottle>,
+}
+
+impl ReceiptSender {
+    pub(super) fn new(
+        me: NodeId,
+        clock: NodeClock,
+        counters: Arc<Counters>,
+        observer: Arc<Observer>,
+    ) -> Self {
+        Self {
+            me,
+            clock,
+            counters,
+            observer,
+            share_warnings: Mutex::default(),
+        }
+    }
+
+    /// Sends the receipts of stored messages.
+    pub(super) fn stored(&self, receipts: Receipts<Sender>) {
+        let Receipts {
+            to,
+            messages,
+            outcome,
+            receipt,
+            ..
+        } = receipts;
+        let first = &messages[0];
+        if outcome == Outcome::OverNodeShare
+            && let Some(refused) = locked(&self.share_warnings).allow()
+        {
+            tracing::warn!(node = %self.me, user = %Quoted::new(first.message.from()), refused,
+                "a user's messages have filled its share of a node's memory; more are refused");
+        }
+        let session = match &first.sender {
+            Sender::Session(session) => Some(Arc::clone(session)),
+            Sender::Backend(_) => None,
+        };
+        let seen = messages
+            .iter()
+            .map(|SentMessage { message, .. }| Observation {
+                from: Some(message.from()),
+                to: Some(&to),
+                id: Some(message.id()),
+                body: Some(message.meta_and_body().1),
+                ..(session.as_deref().map(Session::observed)).unwrap_or_default()
+            });
+        self.observer.receipt(&receipt, seen);
+        let ids = messages.iter().map(|sent| sent.message.id().into());
+        let client = session.map(|session| (session, ids.collect()));
+        let is_refused =
+            matches!(&receipt, Receipt::Failed { code, .. } if *code != ErrorCode::Unknown);
+        for SentMessage {
+            sender,
+            message,
+            position,
+        } in messages
+        {
+            match sender {
+                Sender::Session(session) => {
+                    // The id of a refused message may be used for another recipient.
+                    if is_refused {
+                        session.free(message.id());
+                    }
+                    session.take_pending(message.content_len());
+                }
+                Sender::Backend(pending) => pending.settle_at(receipt.clone(), position),
+            }
+        }
+        if let Some((session, ids)) = client {
+            session.send_reply(Reply::Receipts { ids, receipt });
+        }
+    }
+
+    /// Sends the receipts of transient messages, and records their time.
+    pub(super) fn transient(&self, timings: &Timings, sender: TransientSender, outcome: Outcome) {
+        let count = match &sender.who {
+            TransientSource::Session { ids, .. } => ids.len() as u64,
+            TransientSource::Backend(..) => 1,
+        };
+        let took = self.clock.since_start().saturating_sub(sender.read_at);
+        let refusal = refusal_of_transient(&self.counters, outcome, count);
+        timings.receipts[0].record_many(took, count);
+        match (&refusal, sender.path) {
+            (None, Path::Local) => timings.local.record_many(took, count),
+            (None, Path::Hop) => timings.hop.record_many(took, count),
+            (None, Path::Guests) | (Some(_), _) => {}
+        }
+        let receipt = refusal.map_or(Receipt::Sent, Refusal::into);
+        match sender.who {
+            TransientSource::Session { session, to, ids } => {
+                let seen = ids.iter().map(|id| Observation {
+                    from: Some(session.user().as_str()),
+                    to: Some(&to),
+                    id: Some(id),
+                    ..session.observed()
+                });
+                self.observer.receipt(&receipt, seen);
+                session.send_reply(Reply::Receipts { ids, receipt });
+            }
+            TransientSource::Backend(pending, message) => {
+                let seen = (message.messages())
+                    .map(|message| Observation::default().with_message(&message));
+                self.observer.receipt(&receipt, seen);
+                pending.settle(receipt);
+            }
+        }
+    }
+
+    /// Counts and shows the failure of transient messages whose sender wants no receipt.
+    pub(super) fn failed_unseen(&self, messages: &TransientMessages, outcome: Outcome) {
+        if let Some(refusal) = refusal_of_transient(&self.counters, outcome, messages.count()) {
+            (self.observer).refused_without_receipt(messages, refusal.code, &refusal.message);
+        }
+    }
+}

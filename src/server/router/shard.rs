@@ -1,0 +1,947 @@
+//! The streams and the subjects that share one lock, and the wires between them.
+//!
+//! A shard passes each effect of a subject on to the subject that it is meant for. That includes requests for this node, which
+//! take the same way as those of a peer. What is left, the router carries out: see [`Output`].
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::archive::ArchiveRequest;
+use super::continuation::{Continuation, InShard, Waiter};
+use super::join::JoinTicket;
+use super::senders::{Path, Sender};
+use super::session::Session;
+use crate::base::config::WebhookEvent;
+use crate::base::error::Outcome;
+use crate::base::id::{NodeId, RoomName, StreamKey, UserId};
+use crate::base::util::span;
+use crate::chat::{Consumer, Coverage, Offset, Process, SentMark};
+use crate::cluster::map::EntryChange;
+use crate::cluster::ring::PartitionId;
+use crate::messaging::conversations::owner::{self, Propagation};
+use crate::messaging::delivery::member_sessions::{self, Hints};
+use crate::messaging::delivery::rooms::{self, NewConversation};
+use crate::messaging::delivery::transients::{self, Recipients};
+use crate::messaging::delivery::{
+    CatchUpBudget, Inboxes, MemberListeners, MemberSessions, Rooms, Subscribers, Transients,
+    inboxes, pages, subscribers,
+};
+use crate::messaging::feed::{InboxWatch, Payload};
+use crate::messaging::limits::cpu::CpuCounter;
+use crate::messaging::limits::user_work::UserBudgets;
+use crate::messaging::presence::{self, Confirmed, Presence, Readership};
+use crate::messaging::sending::{self, Receipts, Sending};
+use crate::messaging::subsystem::{
+    Context, Effects, PeerRequest, Response, SessionHandle, SubscriptionCount, Subscriptions,
+};
+use crate::protocol::client::presence::{ClientEntry, Profile};
+use crate::protocol::client::{JoinRoom, Shared, TransientMessages};
+use crate::protocol::link::conversations::{IndexWrite, Step};
+use crate::protocol::link::{Answer, Append, Contents, Envelope, PeerId, Question, Request};
+use crate::replication::{self, ChunkPriority, PartitionSet, Registered, ReplicaMessage};
+use crate::server::runtime::clock::NodeClock;
+
+/// The state of the users and rooms of some partitions.
+#[derive(Debug)]
+pub(crate) struct Shard {
+    index: usize,
+    me: PeerId,
+    clock: NodeClock,
+    pub streams: PartitionSet<Continuation>,
+    pub(super) sending: Sending<Sender>,
+    pub(super) subscribers: Subscribers<Continuation>,
+    pub(super) inboxes: Inboxes<Session>,
+    pub(super) rooms: Rooms<Session, JoinTicket, Continuation>,
+    member_sessions: MemberSessions<Session, Continuation>,
+    transients: Transients<Continuation>,
+    pub(super) presence: Presence<Session>,
+    conversations: owner::Owner<Continuation>,
+    pub(super) user_budgets: UserBudgets,
+    /// Marks that partitions of this shard have brought into the node's index. The next tick passes them on.
+    pub(super) new_sent_marks: Vec<SentMark>,
+    /// The operation whose replication time is being measured. Only one is measured at a time.
+    timed_append: Option<TimedAppend>,
+    outputs: Effects<Output>,
+    /// Number of ticks that the shard has got.
+    #[cfg(test)]
+    pub(super) ticks: u128,
+}
+
+/// An operation on its way to a replica.
+#[derive(Debug, Clone, Copy)]
+struct TimedAppend {
+    replica: Process,
+    partition: PartitionId,
+    offset: Offset,
+    sent_at: Duration,
+}
+
+/// What a shard wants from the router. That carries it out before it releases the lock, so requests and receipts keep their order.
+#[derive(Debug)]
+pub(super) enum Output {
+    /// A request for another node.
+    Request(PeerRequest<Continuation>),
+    /// See [`presence::Effect::Announce`].
+    Announce(NodeId, Request),
+    /// A response for someone outside this shard.
+    Answer(Continuation, Response),
+    Receipts(Receipts<Sender>),
+    /// See [`transients::Effect::Failed`].
+    Failed(Shared<TransientMessages>, Outcome),
+    /// See [`rooms::Effect::Dropped`].
+    Dropped(Shared<TransientMessages>),
+    /// A session is admitted. Under this lock, so that its event `connected` comes before `disconnected`.
+    Connected(Arc<Session>),
+    /// An event about a user for the backend.
+    Event(UserId, Payload),
+    /// See [`inboxes::Effect::Guest`].
+    Guest(Arc<Session>),
+    /// See [`inboxes::Effect::Redirect`].
+    Redirect(Arc<Session>),
+    /// See [`rooms::Effect::NextTurn`].
+    NextTurn(RoomName),
+    /// See [`rooms::Effect::AwaitsBudget`].
+    AwaitsBudget(Arc<Session>),
+    /// Listeners of a room may have missed messages.
+    Gap(RoomName),
+    /// So many events of a stream were given up.
+    GivenUp(Consumer, StreamKey, usize),
+    Archive(ArchiveRequest),
+    /// A partition wants a chunk of another node's copy.
+    WantsChunk(Process, PartitionId, ChunkPriority),
+    /// A change for the partition map.
+    Propose(EntryChange),
+    /// Work that needs another lock.
+    Later(Job),
+}
+
+/// Work that the router does when it has released the lock of the shard.
+#[derive(Debug)]
+pub(super) enum Job {
+    Resume(Continuation, Response),
+    /// An envelope for another shard or node, and its sender.
+    Route(Envelope, Option<Continuation>),
+    /// Hints for the rooms of a session of the shard with this index.
+    Hints(usize, Hints<Session>),
+    /// See [`rooms::Effect::Subscribe`].
+    Subscribe(NewConversation<Session>),
+    /// See [`rooms::Effect::MembershipEnded`].
+    MembershipEnded(Arc<Session>, RoomName),
+    /// See [`rooms::Effect::PageArrived`].
+    PageArrived(Arc<Session>),
+    Propagate(Box<Propagation<Continuation>>),
+    /// This node has begun to serve these partitions. Each says whether it follows a loss.
+    Opened(Vec<(PartitionId, bool)>),
+}
+
+/// Maximum time of a replication message in a link's queue. The replication protocol has timeouts of its own.
+pub(super) const REPLICA_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl<C> Readership for Subscribers<C> {
+    fn is_online(&self, inbox: &StreamKey) -> bool {
+        self.is_read(inbox)
+    }
+
+    fn other_nodes(&self, room: &StreamKey) -> Vec<NodeId> {
+        Subscribers::other_nodes(self, room)
+    }
+}
+
+impl Shard {
+    /// Creates the shard with this index, without any session.
+    pub(super) fn new(
+        (index, me): (usize, PeerId),
+        clock: NodeClock,
+        streams: PartitionSet<Continuation>,
+        fan_out_work: usize,
+        catch_up_budget: &Arc<CatchUpBudget>,
+        member_listeners: &Arc<MemberListeners>,
+    ) -> Self {
+        let (budget, listeners) = (Arc::clone(catch_up_budget), Arc::clone(member_listeners));
+        Self {
+            index,
+            clock,
+            streams,
+            sending: Sending::default(),
+            subscribers: Subscribers::new(me.node.clone()),
+            inboxes: Inboxes::new(me.generation),
+            rooms: Rooms::new(me.generation, fan_out_work, budget, listeners),
+            member_sessions: MemberSessions::new(Arc::clone(member_listeners)),
+            transients: Transients::default(),
+            presence: Presence::default(),
+            conversations: owner::Owner::default(),
+            user_budgets: UserBudgets::default(),
+            new_sent_marks: Vec::new(),
+            timed_append: None,
+            outputs: Effects::default(),
+            #[cfg(test)]
+            ticks: 0,
+            me,
+        }
+    }
+
+    // ---- requests and responses -----------------------------------------------------------------
+
+    /// Handles a request about one of this shard's partitions, from a peer or from this node.
+    pub(super) fn handle(
+        &mut self,
+        ctx: &Context<'_>,
+        from: &PeerId,
+        request: Request,
+        then: Continuation,
+    ) {
+        self.charge(then.payer.clone(), |shard| {
+            shard.dispatch(ctx, from, request, then);
+        });
+    }
+
+    /// Runs `work`, and adds its CPU time to `payer`.
+    fn charge(&mut self, payer: Option<CpuCounter>, work: impl FnOnce(&mut Self)) {
+        let stopwatch = payer.map(|payer| (payer, self.clock.start_stopwatch()));
+        work(self);
+        if let Some((payer, stopwatch)) = stopwatch {
+            payer.add(self.clock.stop(stopwatch));
+        }
+    }
+
+    fn dispatch(&mut self, ctx: &Context<'_>, from: &PeerId, request: Request, then: Continuation) {
+        let (node, streams) = (&from.node, &mut self.streams);
+        let mut response = Response::from(Outcome::Done);
+        match request {
+            Request::Append(append) => return self.append(ctx, append, then),
+            Request::Envelope(envelope) => {
+                let (transients, recipients) = self.transients();
+                return transients.deliver(ctx, recipients, envelope, then.if_awaited());
+            }
+            Request::Register(registration) => {
+                let is_open = |inbox: &StreamKey, id| self.inboxes.is_open(inbox, id);
+                return (self.subscribers).register(
+                    ctx,
+                    streams,
+                    (node, registration),
+                    is_open,
+                    then,
+                );
+            }
+            Request::Unregister(key, session) => self.subscribers.unregister(node, key, session),
+            Request::Deliver(delivery) => {
+                response.outcome = match &delivery.key {
+                    StreamKey::Inbox(_) => self.inboxes.take_delivery(ctx, &delivery),
+                    StreamKey::Room(room) => self.rooms.take_delivery(ctx, room, &delivery),
+                };
+            }
+            Request::Ack(user, position) => streams.ack(ctx, &StreamKey::Inbox(user), position),
+            Request::Replace(user, session) => {
+                self.inboxes.replace(&StreamKey::Inbox(user), session);
+            }
+            Request::Announce(announcement) => {
+                return (self.member_sessions).take_announcement(
+                    ctx,
+                    &self.inboxes,
+                    &announcement,
+                    then,
+                );
+            }
+            Request::Members {
+                room,
+                extent,
+                members,
+            } => {
+                response.outcome = (self.presence).take_report(
+                    ctx,
+                    &self.subscribers,
+                    (from, &room),
+                    (extent, &members),
+                );
+            }
+            Request::Clients(changes) => self.presence.take_client_changes(ctx, node, changes),
+            Request::Watch { key, ends } => {
+                response = (self.presence).take_watch(ctx, &self.subscribers, (node, &key), ends);
+            }
+            Request::Presence { key, count, who } => {
+                self.presence.take_presence(ctx, &key, count, who.as_ref());
+            }
+            Request::Ask(question) => return self.ask(ctx, question, then),
+            Request::Evict(eviction) => {
+                let knows_readers = ctx.owners.is_ready(eviction.partition);
+                streams.evict(ctx, &eviction, |room| {
+                    knows_readers && self.subscribers.is_deserted(room)
+                });
+            }
+            Request::TrimFeed(trim) => streams.trim_feed(ctx, &trim),
+            Request::Save(cursor) => {
+                // If the partition waits for absent nodes or for a majority, this node's copy may be the last one.
+                let saved = if ctx.is_waiting(cursor.partition) {
+                    streams.save_unserved(ctx, &cursor)
+                } else {
+                    streams.save(ctx, &cursor)
+                };
+                response = saved.map(|part| Answer::Saved(Box::new(part))).into();
+            }
+            Request::Restore(partition, saved) => {
+                if let Some(first) = saved
+                    .first()
+                    .filter(|first| ctx.partition(&first.stream) == partition)
+                {
+                    streams.skip_archived_offsets(ctx, &first.stream);
+                }
+                let waiter =
+                    |skipped| in_shard(self.index, InShard::Restore(Box::new((skipped, then))));
+                return streams.restore(ctx, partition, saved, waiter);
+            }
+            other => unreachable!("the router handles this request: {other:?}"),
+        }
+        self.answer(ctx, then, response);
+    }
+
+    /// Handles messages of another node about a partition. It answers many operations with one acknowledgement.
+    pub(super) fn replicate(
+        &mut self,
+        ctx: &Context<'_>,
+        from: Process,
+        partition: PartitionId,
+        messages: Vec<ReplicaMessage>,
+    ) {
+        let is_acknowledged = |timed: &mut TimedAppend| {
+            let reaches = |message: &ReplicaMessage| matches!(message, ReplicaMessage::Acked { offset, .. } if *offset >= timed.offset);
+            (timed.replica, timed.partition) == (from, partition) && messages.iter().any(reaches)
+        };
+        if let Some(timed) = self.timed_append.take_if(is_acknowledged) {
+            (ctx.timings.replication).record(ctx.now.saturating_sub(timed.sent_at));
+        }
+        self.streams.receive(ctx, from, partition, messages);
+    }
+
+    /// Gives a response to the subject of this shard that waits for it.
+    pub(super) fn resume(&mut self, ctx: &Context<'_>, awaited: InShard, response: Response) {
+        match awaited {
+            InShard::Sending(attempt) => self.sending.resume(ctx, &attempt, &response),
+            InShard::Subscribers(awaited) => {
+                (self.subscribers).resume(ctx, &mut self.streams, awaited, response.outcome);
+            }
+            InShard::Inboxes(registration) => self.inboxes.resume(ctx, &registration, &response),
+            InShard::Rooms(awaited) => self.rooms.resume(ctx, awaited, response),
+            InShard::MemberSessions(awaited) => {
+                (self.member_sessions).resume(ctx, &self.inboxes, awaited, response.answer);
+            }
+            InShard::Transients(copy) => self.transients.resume(ctx, &copy, response.outcome),
+            InShard::Unconfirmed(room) => {
+                let (transients, recipients) = self.transients();
+                transients.release(ctx, recipients, room, response.outcome);
+            }
+            InShard::Presence(awaited) => self.presence.resume(ctx, awaited, &response),
+            InShard::Steps(awaited) => {
+                (self.conversations).resume(ctx, &self.streams, *awaited, &response);
+            }
+            InShard::Question(asked) => match (*asked, response.outcome) {
+                ((question, then), Outcome::Done) => self.answer_question(ctx, question, then),
+                ((_, then), failure) => self.answer(ctx, then, failure.into()),
+            },
+            InShard::Append(append) => {
+                let (watch, then) = *append;
+                let events = watch.events(&response.answer);
+                (self.outputs).extend(events.map(|event| Output::Event(watch.user.clone(), event)));
+                self.answer(ctx, then, response);
+            }
+            InShard::Restore(restore) => {
+                let (skipped, then) = *restore;
+                let answer = Answer::Restored(skipped);
+                self.answer(ctx, then, Response { answer, ..response });
+            }
+        }
+    }
+
+    /// Gives a response to whoever waits for it: at once in this shard, and else by way of the router.
+    pub(super) fn answer(&mut self, ctx: &Context<'_>, to: Continuation, response: Response) {
+        match to.waiter {
+            Waiter::Shard(index, awaited) if index == self.index => {
+                self.charge(to.payer, |shard| shard.resume(ctx, awaited, response));
+            }
+            _ => self
+                .outputs
+                .extend(to.if_awaited().map(|to| Output::Answer(to, response))),
+        }
+    }
+
+    fn request(&mut self, ctx: &Context<'_>, request: PeerRequest<InShard>) {
+        let request = request.map(|mut awaited| {
+            let payer = match &mut awaited {
+                InShard::Sending(attempt) => attempt.payer.take(),
+                _ => None,
+            };
+            in_shard(self.index, awaited).paid_by(payer)
+        });
+        if request.to == self.me.node {
+            let then = request.then.unwrap_or(Continuation::NOBODY);
+            // Gossip raises the generation if the clock was set back since the last start.
+            let me = ctx.view.me().map_or_else(|| self.me.clone(), PeerId::from);
+            self.handle(ctx, &me, request.request, then);
+        } else {
+            self.outputs.push(Output::Request(request));
+        }
+    }
+
+    fn transients(
+        &mut self,
+    ) -> (
+        &mut Transients<Continuation>,
+        Recipients<'_, Session, JoinTicket, Continuation>,
+    ) {
+        let recipients = Recipients {
+            streams: &self.streams,
+            subscribers: &self.subscribers,
+            inboxes: &self.inboxes,
+            rooms: &mut self.rooms,
+        };
+        (&mut self.transients, recipients)
+    }
+
+    fn append(&mut self, ctx: &Context<'_>, append: Append, mut then: Continuation) {
+        let webhook = &ctx.settings.webhook;
+        if webhook.url.is_some()
+            && webhook.events.contains(&WebhookEvent::InboxFull)
+            && let Some(watch) = InboxWatch::of(&append)
+        {
+            then = in_shard(self.index, InShard::Append(Box::new((watch, then))));
+        }
+        sending::append(ctx, &mut self.streams, append, then);
+    }
+
+    /// Answers a question. One about stored data waits until the replicas have confirmed that this node is still the owner.
+    fn ask(&mut self, ctx: &Context<'_>, question: Question, then: Continuation) {
+        let key = match &question {
+            Question::History { key, .. } => key.clone(),
+            Question::Membership { room, .. } => StreamKey::Room(room.clone()),
+            Question::IndexNames { user, .. } => user.into(),
+            _ => return self.answer_question(ctx, question, then),
+        };
+        let payer = then.payer.clone();
+        let waiter = in_shard(self.index, InShard::Question(Box::new((question, then))));
+        self.streams.confirm(ctx, &key, waiter.paid_by(payer));
+    }
+
+    fn answer_question(&mut self, ctx: &Context<'_>, question: Question, then: Continuation) {
+        let streams = &self.streams;
+        // A new owner must not call a user offline before all nodes have registered their sessions.
+        let knows = |key: &StreamKey| ctx.may_serve(key).then_some(()).ok_or(Outcome::NotOwner);
+        let result = match question {
+            Question::History {
+                key,
+                at,
+                latest: count @ 1..,
+                reads_archive: true,
+                around,
+                reader,
+            } if ctx.config.feed.filter.serves(Consumer::Archive) => {
+                let wanted = pages::Wanted {
+                    at,
+                    around,
+                    latest: count,
+                };
+                match pages::begin_archive_page(ctx, streams, &key, wanted, reader.as_deref()) {
+                    Ok(ControlFlow::Continue((page, Coverage::Whole))) => {
+                        pages::archive_answer(&page, Coverage::Whole)
+                    }
+                    Ok(ControlFlow::Continue((page, coverage))) => {
+                        return self.outputs.push(Output::Archive(ArchiveRequest::Page {
+                            page,
+                            coverage,
+                            user: reader.map(|reader| reader.user),
+                            reply_to: then,
+                        }));
+                    }
+                    Ok(ControlFlow::Break(check)) => Ok(check),
+                    Err(outcome) => Err(outcome),
+                }
+            }
+            Question::History {
+                key,
+                at,
+                latest,
+                around,
+                reader,
+                ..
+            } => {
+                let wanted = pages::Wanted { at, around, latest };
+                pages::read(ctx, streams, &key, wanted, reader.as_deref())
+            }
+            Question::Membership {
+                room,
+                user,
+                not_before,
+            } => pages::check_member(ctx, streams, &room, &user, not_before),
+            Question::IndexNames { user, after } => {
+                pages::index_names(ctx, streams, &user, after.as_ref())
+            }
+            Question::Sessions(user) => {
+                let (inbox, is_open) = (StreamKey::Inbox(user), |inbox: &StreamKey, id| {
+                    self.inboxes.is_open(inbox, id)
+                });
+                knows(&inbox).map(|()| {
+                    Answer::Sessions(self.subscribers.user_report(ctx, streams, &inbox, is_open))
+                })
+            }
+            Question::Roster { room, after, max } => knows(&StreamKey::Room(room.clone()))
+                .map(|()| Answer::Roster(self.presence.users(&room, after.as_ref(), max))),
+            Question::AnnouncedUsers(room) => knows(&StreamKey::Room(room.clone()))
+                .map(|()| Answer::Roster(self.presence.announced_users(&room))),
+            Question::Clients { key, bytes_max } => {
+                let clients = match &key {
+                    StreamKey::Room(room) => {
+                        knows(&key).map(|()| self.presence.clients(room, bytes_max))
+                    }
+                    StreamKey::Inbox(_) => Ok(self.inboxes.clients(&key, bytes_max)),
+                };
+                if clients
+                    .as_ref()
+                    .is_ok_and(|list| bytes_max > 0 && list.clients > list.entries.len() as u64)
+                {
+                    ctx.counters.client_lists_cut.add();
+                }
+                clients.map(Answer::Clients)
+            }
+            Question::Online(_) | Question::Node | Question::Owners | Question::Rooms { .. } => {
+                unreachable!("the router answers the questions about several shards")
+            }
+        };
+        self.answer(ctx, then, result.into());
+    }
+
+    // ---- work that involves several subjects ----------------------------------------------------
+
+    /// Joins a room for a session.
+    pub(super) fn join(&mut self, ctx: &Context<'_>, join: JoinRoom, ticket: JoinTicket) {
+        let (session, room) = (Arc::clone(ticket.session()), &join.room);
+        let Some(ticket) = self.rooms.check_join(ctx, &session, room, ticket) else {
+            return;
+        };
+        session
+            .change_subscriptions(|all| all.set_room_info(room, join.presence.room_info.clone()));
+        if let Some(own_join) = self.presence.join(ctx, &session, room, join.presence) {
+            ticket.tell_after_answer(own_join);
+        }
+        self.rooms.join(ctx, (&session, room), join.since, ticket);
+    }
+
+    /// Removes an ended session from the shard of its user.
+    pub(super) fn close(&mut self, ctx: &Context<'_>, session: &Session) {
+        if self.inboxes.close(ctx, session) {
+            self.presence.announce_session(ctx, session.entry(), false);
+        }
+    }
+
+    /// Counts the rooms and presence subscriptions of the other sessions of a user of this shard.
+    pub(super) fn subscriptions_of_others(&self, session: &Session) -> SubscriptionCount {
+        let mut sum = SubscriptionCount::default();
+        for other in self
+            .inboxes
+            .sessions_of(session.inbox())
+            .filter(|other| other.id() != session.id())
+        {
+            let SubscriptionCount { rooms, watched } = other.subscriptions(Subscriptions::count);
+            sum.rooms += rooms;
+            sum.watched += watched;
+        }
+        sum
+    }
+
+    /// Runs the next turn of a room's fan-out.
+    pub(super) fn fan_out(&mut self, ctx: &Context<'_>, room: RoomName) {
+        self.rooms.fan_out(ctx, &room);
+        // The room may have space for more messages now.
+        (self.subscribers).resume_here(ctx, &mut self.streams, &StreamKey::Room(room));
+    }
+
+    /// Carries out a step of a conversation; see [`owner::Owner::take_step`].
+    pub(super) fn take_step(&mut self, ctx: &Context<'_>, step: (Step, u64), then: Continuation) {
+        let (index, payer) = (self.index, then.payer.clone());
+        self.charge(payer.clone(), |shard| {
+            let waiter =
+                |awaited| in_shard(index, InShard::Steps(Box::new(awaited))).paid_by(payer.clone());
+            shard
+                .conversations
+                .take_step(ctx, &mut shard.streams, step, then, waiter);
+        });
+    }
+
+    /// See [`owner::Owner::write_indexes`].
+    pub(super) fn write_indexes(
+        &mut self,
+        ctx: &Context<'_>,
+        writes: (PartitionId, Vec<(IndexWrite, Continuation)>),
+    ) {
+        let waiter = |awaited| in_shard(self.index, InShard::Steps(Box::new(awaited)));
+        (self.conversations).write_indexes(ctx, &mut self.streams, writes, waiter);
+    }
+
+    /// Handles a new connection from a peer, which registers everything again.
+    pub(super) fn peer_starts_over(&mut self, ctx: &Context<'_>, peer: &NodeId) {
+        self.subscribers.peer_starts_over(ctx, peer);
+        self.presence.peer_starts_over(ctx, peer);
+    }
+
+    /// Registers everything again at a peer after a new connection in either direction, because earlier requests may be lost.
+    pub(super) fn start_over_at(&mut self, ctx: &Context<'_>, peer: &NodeId) {
+        self.inboxes.start_over_at(ctx, peer);
+        self.rooms.start_over_at(ctx, peer);
+        self.presence.start_over_at(ctx, peer);
+    }
+
+    /// Repeats the replication messages for a peer, for the same reason.
+    pub(super) fn replicate_again(&mut self, ctx: &Context<'_>, peer: Process) {
+        // The measured operation may never be acknowledged.
+        self.timed_append = None;
+        self.streams.connected(ctx, peer);
+    }
+
+    /// Does the work that is due. `has_new_view` is true if there are other members or another ring, or if this node has got or
+    /// lost its majority. `registered` says how far the other nodes have registered their readers.
+    pub(super) fn tick(&mut self, ctx: &Context<'_>, has_new_view: bool, registered: Registered) {
+        #[cfg(test)]
+        {
+            self.ticks += 1;
+        }
+        if has_new_view {
+            for (user, session) in self.subscribers.forget_dead_nodes(ctx) {
+                let profile = Profile::default();
+                (self.presence).announce_session(
+                    ctx,
+                    ClientEntry {
+                        user,
+                        session,
+                        profile,
+                    },
+                    false,
+                );
+            }
+            self.streams.update(ctx, true);
+        } else {
+            self.streams.tick(ctx);
+        }
+        let have_moved = std::mem::take(&mut self.streams.has_moved) || has_new_view;
+        if have_moved {
+            self.inboxes.follow_owners(ctx);
+            self.rooms.follow_owners(ctx);
+            // This node's own readers have to be subscribers before it says that it knows all readers.
+            self.settle_subjects(ctx);
+        }
+        self.streams.note_readers(ctx, registered);
+        let has_news = self.serve_opened(ctx) || have_moved;
+        self.inboxes.tick(ctx, has_news);
+        self.rooms.tick(ctx, has_news);
+        self.member_sessions.tick(ctx, &self.inboxes);
+        // The others go by the readers that are registered, and by the waits that have ended.
+        self.settle_subjects(ctx);
+        self.subscribers.tick(ctx, &mut self.streams);
+        self.sending.tick(ctx, have_moved);
+        if have_moved {
+            self.presence.follow_cluster(ctx);
+        }
+        let changed_users = self.subscribers.take_changed_users();
+        self.presence.tick(ctx, &self.subscribers, changed_users);
+        self.settle_subjects(ctx);
+        self.rooms.retry_listeners(ctx);
+        self.conversations.tick(ctx);
+        self.user_budgets.expire(ctx.now);
+    }
+
+    /// Makes the readers of the partitions that this node has begun to serve register again. Returns whether there are any.
+    fn serve_opened(&mut self, ctx: &Context<'_>) -> bool {
+        let opened = std::mem::take(&mut self.streams.opened);
+        if opened.is_empty() {
+            return false;
+        }
+        let with_loss = opened.iter().map(|&partition| {
+            let copy = self.streams.of(partition).copy();
+            (
+                partition,
+                copy.is_some_and(|copy| copy.history().follows_loss()),
+            )
+        });
+        self.outputs
+            .push(Output::Later(Job::Opened(with_loss.collect())));
+        (self.subscribers).serve_anew(ctx, &mut self.streams, |key| {
+            opened.contains(&ctx.partition(key))
+        });
+        // Those of this node learn of it at once, and register in this tick.
+        self.settle_subjects(ctx);
+        true
+    }
+
+    /// Returns true if somebody waits for work that the ticks repeat. Such a shard does not rest, however long that takes.
+    pub(super) fn is_busy(&self, now: Duration) -> bool {
+        !(self.streams.is_settled()
+            && !self
+                .streams
+                .has_due_timers(crate::base::config::millis(now))
+            && self.sending.is_idle()
+            && self.subscribers.is_idle()
+            && self.rooms.is_idle()
+            && self.presence.is_idle()
+            && self.member_sessions.is_idle())
+    }
+
+    // ---- effects --------------------------------------------------------------------------------
+
+    /// Passes on effects until one is for the router. All that follows from one effect of the streams comes before their next.
+    pub(super) fn next_output(&mut self, ctx: &Context<'_>) -> Option<Output> {
+        loop {
+            if let Some(output) = self.outputs.pop() {
+                return Some(output);
+            }
+            if self.pass_on_effect(ctx) {
+                continue;
+            }
+            if let Some(effect) = self.streams.next_effect() {
+                self.after_streams(ctx, effect);
+            } else {
+                // Last, so that all messages which have become ready meanwhile travel together.
+                let request = self.sending.next_request(ctx)?;
+                self.request(
+                    ctx,
+                    request.map(|attempt| InShard::Sending(Box::new(attempt))),
+                );
+            }
+        }
+    }
+
+    fn settle_subjects(&mut self, ctx: &Context<'_>) {
+        while self.pass_on_effect(ctx) {}
+    }
+
+    /// Passes on one effect of a subject, and returns whether there was one. Readers come before their owner, so that they are done
+    /// with one of its effects before they get the next.
+    fn pass_on_effect(&mut self, ctx: &Context<'_>) -> bool {
+        if let Some(receipts) = self.sending.next_receipts() {
+            self.outputs.push(Output::Receipts(receipts));
+        } else if let Some(effect) = self.inboxes.next_effect() {
+            self.after_inboxes(ctx, effect);
+        } else if let Some(effect) = self.member_sessions.next_effect() {
+            self.after_member_sessions(ctx, effect);
+        } else if let Some(effect) = self.rooms.next_effect(ctx) {
+            self.after_rooms(ctx, effect);
+        } else if let Some(effect) = self.subscribers.next_effect() {
+            match effect {
+                subscribers::Effect::Request(request) => {
+                    self.request(ctx, request.map(InShard::Subscribers));
+                }
+                subscribers::Effect::Answer(to, response) => self.answer(ctx, to, response),
+            }
+        } else if let Some(effect) = self.presence.next_effect() {
+            self.after_presence(ctx, effect);
+        } else if let Some(effect) = self.transients.next_effect() {
+            self.after_transients(ctx, effect);
+        } else if let Some(effect) = self.conversations.next_effect() {
+            self.after_conversations(ctx, effect);
+        } else {
+            return false;
+        }
+        true
+    }
+
+    fn after_inboxes(&mut self, ctx: &Context<'_>, effect: inboxes::Effect<Session>) {
+        use inboxes::Effect;
+        match effect {
+            Effect::Request(request) => self.request(ctx, request.map(InShard::Inboxes)),
+            Effect::Registered(session) => {
+                (self.member_sessions).registered(ctx, &self.inboxes, session);
+            }
+            Effect::Guest(session) => self.outputs.push(Output::Guest(session)),
+            Effect::Redirect(session) => self.outputs.push(Output::Redirect(session)),
+        }
+    }
+
+    fn after_member_sessions(
+        &mut self,
+        ctx: &Context<'_>,
+        effect: member_sessions::Effect<Session, Continuation>,
+    ) {
+        use member_sessions::Effect;
+        match effect {
+            Effect::Request(request) => self.request(ctx, request.map(InShard::MemberSessions)),
+            Effect::Answer(to, response) => self.answer(ctx, to, response),
+            Effect::Began(session) => {
+                self.presence.announce_session(ctx, session.entry(), true);
+                self.outputs.push(Output::Connected(session));
+            }
+            Effect::Hints(hints) => self.later(Job::Hints(self.index, hints)),
+        }
+    }
+
+    fn after_rooms(&mut self, ctx: &Context<'_>, effect: rooms::Effect<Session, Continuation>) {
+        use rooms::Effect;
+        match effect {
+            Effect::Request(request) => self.request(ctx, request.map(InShard::Rooms)),
+            Effect::Read(question, awaited) => {
+                self.answer_question(ctx, question, in_shard(self.index, InShard::Rooms(awaited)));
+            }
+            Effect::Answer(to, response) => self.answer(ctx, to, response),
+            Effect::MembershipApplied(to) => self.later(Job::Resume(to, Outcome::Done.into())),
+            Effect::Left(room, session, standing) => {
+                self.presence.leave(ctx, &room, session, standing);
+            }
+            Effect::NewOwner(room) => self.presence.tell_followers_of_gap(&room),
+            Effect::NextTurn(room) => self.outputs.push(Output::NextTurn(room)),
+            Effect::AwaitsBudget(session) => self.outputs.push(Output::AwaitsBudget(session)),
+            Effect::Gap(room) => self.outputs.push(Output::Gap(room)),
+            Effect::Dropped(messages) => self.outputs.push(Output::Dropped(messages)),
+            Effect::PageArrived(session) => self.later(Job::PageArrived(session)),
+            Effect::Subscribe(conversation) => self.later(Job::Subscribe(conversation)),
+            Effect::MembershipEnded(session, room) => {
+                self.later(Job::MembershipEnded(session, room));
+            }
+        }
+    }
+
+    fn after_presence(&mut self, ctx: &Context<'_>, effect: presence::Effect) {
+        use presence::Effect;
+        match effect {
+            Effect::Request(request) => self.request(ctx, request.map(InShard::Presence)),
+            Effect::Announce(node, request) => self.outputs.push(Output::Announce(node, request)),
+            Effect::Confirmed(room, Confirmed::One(session)) => {
+                self.rooms.mark_reported(&room, Some(session));
+            }
+            Effect::Confirmed(room, Confirmed::All) => self.rooms.mark_reported(&room, None),
+            Effect::UserChanged { room, user, joined } => {
+                self.rooms.tell_of_user(ctx, room, &user, joined);
+            }
+            Effect::Notice(notice) => self.later(Job::Route(notice, None)),
+        }
+    }
+
+    fn after_transients(&mut self, ctx: &Context<'_>, effect: transients::Effect<Continuation>) {
+        use transients::Effect;
+        match effect {
+            Effect::Request(request) => self.request(ctx, request.map(InShard::Transients)),
+            Effect::Confirm(room) => {
+                let waiter = in_shard(self.index, InShard::Unconfirmed(room.clone()));
+                self.streams.confirm(ctx, &room, waiter);
+            }
+            Effect::Reroute(envelope, sender) => self.later(Job::Route(envelope, sender)),
+            Effect::Answer(to, outcome) => self.answer(ctx, to, outcome.into()),
+            Effect::AnswerOfGuests(to, outcome) => {
+                self.answer(ctx, to.via(Path::Guests), outcome.into());
+            }
+            Effect::Failed(messages, outcome) => {
+                self.outputs.push(Output::Failed(messages, outcome));
+            }
+        }
+    }
+
+    fn after_conversations(&mut self, ctx: &Context<'_>, effect: owner::Effect<Continuation>) {
+        use owner::Effect;
+        match effect {
+            Effect::Answer(to, response) => self.answer(ctx, to, response),
+            Effect::Propagate(changes) => self.later(Job::Propagate(Box::new(changes))),
+            Effect::Announce(announcement, then) => {
+                self.subscribers.announce(ctx, &announcement, then);
+            }
+        }
+    }
+
+    fn after_streams(&mut self, ctx: &Context<'_>, effect: replication::Effect<Continuation>) {
+        use replication::Effect;
+        let counters = ctx.counters;
+        match effect {
+            Effect::Send(to, partition, message) => {
+                self.send_to_replica(ctx, to, partition, message);
+            }
+            Effect::Settled {
+                to,
+                copies,
+                outcomes,
+                positions,
+            } => {
+                let outcome = outcomes.first().copied().unwrap_or(Outcome::Done);
+                let answer = Answer::Appended {
+                    copies,
+                    outcomes,
+                    positions,
+                };
+                self.answer(ctx, to, Response { outcome, answer });
+            }
+            Effect::Committed(key) => self.subscribers.deliver(ctx, &mut self.streams, &key),
+            Effect::Read(sender, id, by) => {
+                if let StreamKey::Inbox(user) = by {
+                    let notice = Contents::Delivered {
+                        id: id.into(),
+                        user,
+                    };
+                    self.later(Job::Route(
+                        Envelope::new(StreamKey::Inbox(sender), notice),
+                        None,
+                    ));
+                }
+            }
+            Effect::WantsChunk(from, partition, priority) => self
+                .outputs
+                .push(Output::WantsChunk(from, partition, priority)),
+            Effect::Propose(change) => self.outputs.push(Output::Propose(change)),
+            Effect::GivenUp(consumer, stream, count) => {
+                self.outputs.push(Output::GivenUp(consumer, stream, count));
+            }
+            Effect::LookUp(lookup) => self
+                .outputs
+                .push(Output::Archive(ArchiveRequest::Lookup(lookup))),
+            Effect::SentMarks(mut marks) => self.new_sent_marks.append(&mut marks),
+            Effect::Expired(count) => counters.expired.add_many(count as u64),
+            Effect::Evicted(count) => counters.history_evicted.add_many(count as u64),
+            Effect::Displaced(count) => counters.unread_dropped.add_many(count as u64),
+            Effect::TimedOut(count) => counters.open_messages_cancelled.add_many(count as u64),
+            Effect::Silent(partition, process) => {
+                counters.holders_passed_over.add();
+                let replica = ctx.placement.member(ctx.view, process);
+                let _span = span::partition(ctx.me(), partition.0).entered();
+                tracing::debug!(replica = ?replica.map(|member| &member.id),
+                    "a replica does not acknowledge; another node takes its place");
+            }
+        }
+    }
+
+    /// Sends a message about a partition. Without a connection it is dropped: each new one begins by comparing both copies.
+    fn send_to_replica(
+        &mut self,
+        ctx: &Context<'_>,
+        replica: Process,
+        partition: PartitionId,
+        message: ReplicaMessage,
+    ) {
+        let Some(member) = ctx.placement.member(ctx.view, replica) else {
+            return;
+        };
+        if let (
+            None,
+            ReplicaMessage::Append {
+                before, operations, ..
+            },
+        ) = (self.timed_append, &message)
+            && !operations.is_empty()
+            && ctx.links.is_connected(&member.id)
+        {
+            self.timed_append = Some(TimedAppend {
+                replica,
+                partition,
+                offset: before + 1,
+                sent_at: ctx.now,
+            });
+        }
+        let request = PeerRequest::new(
+            ctx,
+            &member.id,
+            Request::Replica(partition, Box::new(message)),
+            None,
+        );
+        self.outputs
+            .push(Output::Request(request.until(ctx.now + REPLICA_TIMEOUT)));
+    }
+
+    fn later(&mut self, job: Job) {
+        self.outputs.push(Output::Later(job));
+    }
+}
+
+/// Returns the continuation for someone who waits in the shard with this index.
+pub(super) fn in_shard(index: usize, awaited: InShard) -> Continuation {
+    Continuation::new(Waiter::Shard(index, awaited))
+}

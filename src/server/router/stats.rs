@@ -1,0 +1,168 @@
+//! What a node has at this moment, for metrics, the admin address and a drain.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::shard::Shard;
+use super::shards::Shards;
+use crate::base::id::{NodeId, RoomName, SessionId, UserId};
+use crate::base::metrics::counters::Counters;
+use crate::chat::{Budget, Consumer, Usage};
+use crate::messaging::delivery::MemberListeners;
+use crate::protocol::api::sessions::{ListedRoom, NamePattern, NodeReport, RoomList};
+use crate::protocol::client::presence::{Clients, LIST_BYTES_MAX};
+use crate::replication::StreamCounts;
+
+/// Maximum number of rooms in one part of a list. With the longest names they take about 500 KB.
+const LISTED_ROOMS_MAX: usize = 2000;
+
+/// Counts what a node has. Most methods lock each shard in turn, and none wakes one.
+#[derive(Debug, Clone, Copy)]
+pub struct Stats<'a> {
+    pub(super) shards: &'a Shards,
+    pub(super) budget: &'a Budget,
+    pub(super) member_listeners: &'a MemberListeners,
+    pub(super) counters: &'a Counters,
+}
+
+/// What a node knows of a room, for the checks of tests.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RoomReport {
+    /// Sessions of this node that have joined or are joining.
+    pub members: Vec<SessionId>,
+    /// Some listeners are not live, or still have to get messages.
+    pub is_unsettled: bool,
+    /// Users in the room with their nodes, if this node is a holder. A user without a node may come back.
+    pub roster: Vec<(UserId, Vec<NodeId>)>,
+    /// The clients in that roster.
+    pub clients: Clients,
+}
+
+impl Stats<'_> {
+    /// Returns the number of open sessions on this node.
+    pub fn session_count(&self) -> u64 {
+        let closed = self.counters.sessions_closed.get();
+        self.counters.sessions_opened.get().saturating_sub(closed)
+    }
+
+    /// Returns the number of sessions on other nodes whose users this node owns.
+    pub fn guest_count(&self) -> usize {
+        self.sum(|shard| shard.subscribers.guest_count())
+    }
+
+    /// Returns the number of rooms in which sessions listen as those of members, once for each session.
+    pub fn member_listener_count(&self) -> usize {
+        self.member_listeners.count()
+    }
+
+    /// Returns the number of stored messages of this node's senders without an outcome.
+    pub fn pending_sends(&self) -> usize {
+        self.sum(|shard| shard.sending.pending())
+    }
+
+    /// Counts the copies on this node.
+    pub fn stream_counts(&self) -> StreamCounts {
+        let mut counts = StreamCounts::default();
+        self.shards
+            .each()
+            .for_each(|shard| shard.streams.count(&mut counts));
+        counts
+    }
+
+    /// Counts the inboxes and rooms of which this node has messages, members or marks. It visits each of them.
+    pub fn count_streams_with_data(&self) -> usize {
+        self.sum(|shard| shard.streams.streams_with_data().count())
+    }
+
+    /// Returns the memory that the copies on this node take.
+    pub fn memory(&self) -> Usage {
+        self.budget.usage()
+    }
+
+    /// Returns how often a message had to wait until history was evicted.
+    pub(crate) fn eviction_waits(&self) -> u64 {
+        self.budget.waits()
+    }
+
+    /// Returns the memory of the feed in all copies of this node, in bytes.
+    pub fn feed_bytes(&self) -> usize {
+        self.budget.feed_usage().bytes
+    }
+
+    /// Returns how long the first event of a consumer has waited at the time `unix_ms`, in the stream that is furthest behind.
+    pub(super) fn feed_lag(&self, consumer: Consumer, unix_ms: u64) -> Option<Duration> {
+        let oldest = self.shards.each().filter_map(|shard| {
+            let first =
+                (shard.streams.lanes(consumer)).filter_map(|(_, lane)| lane.values().next());
+            first.map(|event| event.at.unix_ms()).min()
+        });
+        Some(Duration::from_millis(unix_ms.saturating_sub(oldest.min()?)))
+    }
+
+    /// Counts the sessions of this node, their users and their rooms.
+    pub(super) fn node_report(&self, uptime_ms: u64) -> NodeReport {
+        let mut report = NodeReport {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            uptime_ms,
+            ..NodeReport::default()
+        };
+        for shard in self.shards.each() {
+            let mut last = None;
+            for user in shard.inboxes.all().map(|(session, _)| session.user()) {
+                report.sessions += 1;
+                report.users += u64::from(last.replace(user) != Some(user));
+            }
+            for (_, room) in shard.rooms.all() {
+                let subscribers = room.subscriber_count() as u64;
+                report.rooms += subscribers.min(1);
+                report.subscriptions += subscribers;
+            }
+        }
+        report
+    }
+
+    /// Lists the rooms with sessions on this node whose names match. Each shard is a part, so that no call takes long.
+    pub(super) fn room_list(&self, pattern: Option<&NamePattern>, part: usize) -> RoomList {
+        if part >= self.shards.count() {
+            return RoomList::default();
+        }
+        let shard = self.shards.lock(part);
+        let rooms = shard.rooms.all().map(|(name, room)| ListedRoom {
+            room: name.clone(),
+            sessions: room.subscriber_count() as u64,
+        });
+        let mut rooms: Vec<_> = rooms.filter(|listed| listed.sessions > 0).collect();
+        drop(shard);
+        rooms.retain(|listed| pattern.is_none_or(|pattern| pattern.matches(listed.room.as_str())));
+        let is_cut = rooms.len() > LISTED_ROOMS_MAX;
+        rooms.truncate(LISTED_ROOMS_MAX);
+        let more = part + 1 < self.shards.count();
+        RoomList {
+            rooms,
+            is_cut,
+            more,
+        }
+    }
+
+    /// Returns the state of each room that has listeners here or for which this node is a holder.
+    pub fn room_reports(&self) -> BTreeMap<RoomName, RoomReport> {
+        let mut reports: BTreeMap<RoomName, RoomReport> = BTreeMap::new();
+        for shard in self.shards.each() {
+            for (name, room) in shard.rooms.all() {
+                let report = reports.entry(name.clone()).or_default();
+                report.members = room.sessions().collect();
+                report.is_unsettled = !room.is_settled();
+            }
+            for (name, roster) in shard.presence.rosters() {
+                let report = reports.entry(name.clone()).or_default();
+                report.roster = roster;
+                report.clients = shard.presence.clients(name, LIST_BYTES_MAX);
+            }
+        }
+        reports
+    }
+
+    fn sum(&self, count: impl Fn(&Shard) -> usize) -> usize {
+        self.shards.each().map(|shard| count(&shard)).sum()
+    }
+}

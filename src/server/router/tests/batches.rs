@@ -1,0 +1,199 @@
+use std::sync::Arc;
+
+use super::counting::{link, message, user_elsewhere};
+use super::{doubtful, session, user_of, written};
+use crate::base::error::Outcome;
+use crate::base::id::{StreamKey, UserId};
+use crate::messaging::subsystem::SessionHandle as _;
+use crate::protocol::client;
+use crate::protocol::client::{Qos, Recipient, SendMeta, SendRequest};
+use crate::protocol::link::{Answer, Reply, Request};
+use crate::protocol::link::{Contents, Envelope};
+use crate::server::router::{Batches, PeerLink, Router, Session};
+
+/// Returns a node with a connection to another one, a user whom the other owns, and a session of a user here.
+fn linked() -> (Router, Arc<PeerLink>, UserId, Arc<Session>) {
+    let (router, _) = doubtful();
+    let link = link(&router);
+    link.lock().connected();
+    let theirs = user_elsewhere(&router);
+    let sender = session(&router, &user_of(&router));
+    (router, link, theirs, sender)
+}
+
+/// Sends messages with these ids in one go, in turn to both recipients.
+fn send_all(router: &Router, from: &Arc<Session>, to: [&UserId; 2], ids: &[&str]) {
+    let mut batches = Batches::default();
+    for id in ids {
+        for to in to {
+            let send = message(id, Recipient::from(to), Qos::AtMostOnce);
+            router.enqueue(from, &send, &mut batches);
+        }
+    }
+    router.flush(from, &mut batches);
+}
+
+/// Returns the messages in an envelope.
+fn messages(envelope: &Envelope) -> Vec<client::Message<'_>> {
+    match &envelope.payload {
+        Contents::Messages(messages) => messages.messages().collect(),
+        Contents::Delivered { .. } | Contents::Clients(_) => Vec::new(),
+    }
+}
+
+#[test]
+fn messages_sent_in_one_go_travel_together_in_order() {
+    let (router, _) = doubtful();
+    let link = link(&router);
+    link.lock().connected();
+    let (mine, theirs) = (user_of(&router), user_elsewhere(&router));
+    let sender = session(&router, &mine);
+    sender.outbox().open(None);
+    send_all(&router, &sender, [&mine, &theirs], &["a", "b", "c"]);
+    let batch = link.take_batch(10, 1 << 20);
+    let [(seq, Request::Envelope(envelope))] = &batch[..] else {
+        panic!("{batch:?}");
+    };
+    let ids: Vec<_> = messages(envelope)
+        .iter()
+        .map(|message| message.id)
+        .collect();
+    assert_eq!(ids, ["a", "b", "c"]);
+    assert_eq!((envelope.messages(), envelope.body_bytes()), (3, 15));
+    let counters = router.counters();
+    assert_eq!(counters.messages_in.get(), 6);
+    assert_eq!(counters.messages_out.get(), 3);
+    assert_eq!(counters.forwarded.get(), 3);
+    // Each message has a receipt.
+    let here = written(&sender);
+    assert_eq!(here.matches(r#""status":"sent""#).count(), 3, "{here}");
+    let (outcome, answer) = (Outcome::Offline, Answer::None);
+    router.link_reply(
+        &link,
+        Reply {
+            cpu_us: 0,
+            seq: *seq,
+            outcome,
+            answer,
+        },
+    );
+    let failed = written(&sender);
+    assert_eq!(failed.matches(r#""code":"offline""#).count(), 3, "{failed}");
+    assert_eq!(counters.offline.get(), 3);
+}
+
+#[test]
+fn messages_without_an_id_get_different_ones() {
+    let (router, link, theirs, sender) = linked();
+    let mut batches = Batches::default();
+    for body in ["1", "2"] {
+        let send = SendRequest {
+            body: body.into(),
+            ..message("", Recipient::from(&theirs), Qos::AtMostOnce)
+        };
+        router.enqueue(&sender, &send, &mut batches);
+    }
+    router.flush(&sender, &mut batches);
+    let batch = link.take_batch(10, 1 << 20);
+    let [(0, Request::Envelope(envelope))] = &batch[..] else {
+        panic!("{batch:?}");
+    };
+    let messages = messages(envelope);
+    assert_ne!(messages[0].id, messages[1].id);
+    for (message, body) in messages.iter().zip(["1", "2"]) {
+        assert_eq!((message.from, message.body), (sender.user().as_str(), body));
+        assert_eq!(message.to, Some(&StreamKey::from(&theirs)));
+    }
+    assert_eq!(router.counters().messages_in.get(), 2);
+}
+
+#[test]
+fn messages_without_an_id_need_no_answer_but_their_failures_are_counted() {
+    let (router, link, theirs, sender) = linked();
+    send_all(&router, &sender, [&theirs, &theirs], &["", ""]);
+    let batch = link.take_batch(10, 1 << 20);
+    assert!(matches!(&batch[..], [(0, Request::Envelope(envelope))] if envelope.messages() == 4));
+    // Without a connection and with a full queue, all of them fail.
+    drop(link.lock().disconnected());
+    let before = router.counters().unreachable.get();
+    let large = "x".repeat(1 << 20);
+    let mut send = message("", Recipient::from(&theirs), Qos::AtMostOnce);
+    send.body = large.into();
+    router.send(&sender, &send);
+    send_all(&router, &sender, [&theirs, &theirs], &["", ""]);
+    assert_eq!(router.counters().unreachable.get() - before, 4);
+}
+
+#[test]
+fn messages_to_one_recipient_stay_in_order() {
+    let (router, link, theirs, sender) = linked();
+    let mut batches = Batches::default();
+    let to = || Recipient::from(&theirs);
+    for (id, qos, echo) in [
+        ("", Qos::AtMostOnce, true),
+        ("named", Qos::AtMostOnce, true),
+        ("without echo", Qos::AtMostOnce, false),
+        ("named", Qos::AtMostOnce, true),
+        ("kept", Qos::AtLeastOnce, true),
+        ("kept too", Qos::AtLeastOnce, true),
+        ("named", Qos::AtMostOnce, true),
+    ] {
+        let send = SendRequest {
+            echo,
+            meta: SendMeta::default(),
+            ..message(id, to(), qos)
+        };
+        router.enqueue(&sender, &send, &mut batches);
+    }
+    router.flush(&sender, &mut batches);
+    let batch = link.take_batch(10, 1 << 20);
+    let kinds = batch.iter().map(|(seq, request)| match request {
+        Request::Envelope(_) if *seq == 0 => "unnamed",
+        Request::Envelope(it) if it.except.is_some() => "without echo",
+        Request::Envelope(_) => "named",
+        Request::Append(it) if it.messages.len() == 2 => "kept",
+        other => panic!("{other:?}"),
+    });
+    assert_eq!(
+        kinds.collect::<Vec<_>>(),
+        ["unnamed", "named", "without echo", "named", "kept", "named"]
+    );
+}
+
+#[test]
+fn a_long_series_of_messages_leaves_in_parts() {
+    let (router, link, theirs, sender) = linked();
+    send_all(&router, &sender, [&theirs, &theirs], &[""; 500]);
+    let batch = link.take_batch(100, 1 << 20);
+    let sizes = batch.iter().map(|(_, request)| request.size());
+    assert!(batch.len() > 1 && sizes.max().unwrap() < 20_000);
+}
+
+#[test]
+fn a_message_with_a_reused_id_does_not_hide_the_earlier_one_from_its_sender() {
+    let (router, _, theirs, sender) = linked();
+    let to = [Recipient::from(&theirs), Recipient::from(sender.user())];
+    for (to, echo) in to.into_iter().zip([true, false]) {
+        let send = SendRequest {
+            echo,
+            meta: SendMeta::default(),
+            ..message("m", to, Qos::AtLeastOnce)
+        };
+        router.send(&sender, &send);
+    }
+    assert!(!sender.is_muted(&StreamKey::from(&theirs), sender.user().as_str(), "m"));
+}
+
+#[test]
+fn a_message_without_echo_does_not_hide_its_id_in_another_stream() {
+    let (router, _, _, sender) = linked();
+    let room = |name| StreamKey::Room(crate::base::id::RoomName::new(name).unwrap());
+    let send = SendRequest {
+        echo: false,
+        meta: SendMeta::default(),
+        ..message("m", Recipient::Stream(room("a")), Qos::AtLeastOnce)
+    };
+    router.send(&sender, &send);
+    let is_muted = |name| sender.is_muted(&room(name), sender.user().as_str(), "m");
+    assert!(is_muted("a") && !is_muted("b"));
+}

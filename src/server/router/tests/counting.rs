@@ -1,0 +1,293 @@
+//! Counters and histograms of messages.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path as File;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{ManualClock, doubtful, doubtful_with, later, session, user_of, view};
+use crate::base::error::Outcome;
+use crate::base::id::{StreamKey, UserId};
+use crate::base::metrics::counters::Counters;
+use crate::base::metrics::histogram::{BOUNDS, Histogram};
+use crate::base::util::lock::locked;
+use crate::chat::Meta;
+use crate::cluster::ring::view::Member;
+use crate::cluster::ring::view::MemberState::{Alive, Down, Suspect};
+use crate::protocol::client::{Qos, Recipient, SendMeta, SendRequest};
+use crate::protocol::client::{Shared, TransientMessages};
+use crate::protocol::link::Contents;
+use crate::protocol::link::{Answer, Envelope, Reply, Request};
+use crate::server::router::{PeerLink, Router};
+
+/// Returns a user whom the other node owns.
+pub(super) fn user_elsewhere(router: &Router) -> UserId {
+    let users = (0..100).map(|n| UserId::new(&format!("u{n}")).unwrap());
+    let mut theirs = users.filter(|user| !router.topology().is_mine(user.as_str()));
+    theirs.next().unwrap()
+}
+
+pub(super) fn message(id: &str, to: Recipient, qos: Qos) -> SendRequest<'_> {
+    SendRequest {
+        id: id.into(),
+        to,
+        body: "12345".into(),
+        qos,
+        notify: false,
+        echo: true,
+        meta: SendMeta::default(),
+    }
+}
+
+pub(super) fn link(router: &Router) -> Arc<PeerLink> {
+    let topology = router.topology();
+    Arc::clone(topology.links().next().unwrap())
+}
+
+/// Returns a node with a connection to another one, and a queue for one message.
+fn narrow() -> (Router, Arc<ManualClock>, Arc<PeerLink>) {
+    let (router, clock) = doubtful_with(1);
+    let link = link(&router);
+    // Like `link_connected`, but without reports about guests.
+    link.lock().connected();
+    (router, clock, link)
+}
+
+/// Returns the forwarded messages, their bytes, and the requests that a full queue has refused.
+fn sent_on(router: &Router) -> (u64, u64, u64) {
+    let counters = router.counters();
+    (
+        counters.forwarded.get(),
+        counters.forwarded_bytes.get(),
+        counters.peer_queue_full.get(),
+    )
+}
+
+#[test]
+fn a_stored_message_is_forwarded_once_but_each_refusal_is_counted() {
+    let (router, clock, _link) = narrow();
+    let sender = session(&router, &user_of(&router));
+    let to = StreamKey::from(&user_elsewhere(&router));
+    for id in ["m1", "m2"] {
+        let send = message(id, Recipient::Stream(to.clone()), Qos::AtLeastOnce);
+        router.send(&sender, &send);
+    }
+    assert_eq!(sent_on(&router), (1, 5, 1));
+    for _ in 0..10 {
+        later(&router, &clock, Duration::from_millis(100));
+    }
+    let (messages, bytes, full) = sent_on(&router);
+    assert_eq!((messages, bytes), (1, 5));
+    assert!(full > 5, "{full}");
+}
+
+#[test]
+fn a_qos_0_message_refused_by_a_full_queue_does_not_count_as_forwarded() {
+    let (router, _, _link) = narrow();
+    let sender = session(&router, &user_of(&router));
+    let to = StreamKey::from(&user_elsewhere(&router));
+    for id in ["m1", "m2", "m3"] {
+        let send = message(id, Recipient::Stream(to.clone()), Qos::AtMostOnce);
+        router.send(&sender, &send);
+    }
+    assert_eq!(sent_on(&router), (1, 5, 2));
+}
+
+#[test]
+fn a_message_to_everyone_is_not_queued_for_a_disconnected_node() {
+    let (router, _) = doubtful();
+    let from = user_of(&router);
+    router.broadcast(&from, "m1", Meta::default(), "12345");
+    assert_eq!(sent_on(&router), (0, 0, 0));
+    link(&router).lock().connected();
+    router.broadcast(&from, "m2", Meta::default(), "12345");
+    assert_eq!(sent_on(&router), (1, 5, 0));
+}
+
+#[test]
+fn a_delivery_notice_does_not_count_as_a_message() {
+    let (router, _) = doubtful();
+    link(&router).lock().connected();
+    let mine = user_of(&router);
+    let theirs = user_elsewhere(&router);
+    let here = session(&router, &mine);
+    here.outbox().open(None);
+    let route = |to: &UserId, body_bytes| {
+        let payload = if body_bytes == 0 {
+            Contents::Delivered {
+                id: "m".into(),
+                user: mine.clone(),
+            }
+        } else {
+            let mut messages = TransientMessages::new(mine.clone(), to.into(), 0);
+            messages.push("m", &"1".repeat(body_bytes));
+            Contents::Messages(Shared::new(messages))
+        };
+        let envelope = Envelope::new(to.into(), payload);
+        router.route(envelope, None, None);
+    };
+    let counted = || {
+        let out = router.counters().messages_out.get();
+        (out, router.counters().forwarded.get())
+    };
+    route(&mine, 0);
+    route(&theirs, 0);
+    assert_eq!(counted(), (0, 0));
+    route(&mine, 1);
+    route(&theirs, 1);
+    assert_eq!(counted(), (1, 1));
+}
+
+#[test]
+fn a_full_window_is_counted_once_until_the_next_answer() {
+    let (router, _) = doubtful();
+    let link = link(&router);
+    link.lock().connected();
+    let sender = session(&router, &user_of(&router));
+    let to = StreamKey::from(&user_elsewhere(&router));
+    let full = || router.counters().peer_window_full.get();
+    for n in 0..10 {
+        let id = format!("m{n}");
+        let send = message(&id, Recipient::Stream(to.clone()), Qos::AtMostOnce);
+        router.send(&sender, &send);
+    }
+    // The window allows ten messages in flight.
+    assert_eq!(link.take_batch(100, 1 << 20).len(), 10);
+    assert_eq!(full(), 0);
+    for id in ["over1", "over2"] {
+        let send = message(id, Recipient::Stream(to.clone()), Qos::AtMostOnce);
+        router.send(&sender, &send);
+        assert!(link.take_batch(100, 1 << 20).is_empty());
+        assert_eq!(full(), 1);
+    }
+    let answer = |seq| Reply {
+        cpu_us: 0,
+        seq,
+        outcome: Outcome::Done,
+        answer: Answer::None,
+    };
+    router.link_reply(&link, answer(1));
+    assert_eq!(link.take_batch(100, 1 << 20).len(), 1);
+    assert_eq!(full(), 2, "the second message waits again");
+}
+
+#[test]
+// The durations are whole seconds.
+#[allow(clippy::float_cmp)]
+fn histograms_record_durations_by_path() {
+    let (router, clock) = doubtful();
+    let link = link(&router);
+    link.lock().connected();
+    let mine = user_of(&router);
+    let sender = session(&router, &mine);
+    sender.outbox().open(None);
+    let to = StreamKey::from(&user_elsewhere(&router));
+    for (id, qos) in [("kept", Qos::AtLeastOnce), ("passing", Qos::AtMostOnce)] {
+        router.send(&sender, &message(id, Recipient::Stream(to.clone()), qos));
+    }
+    let batch = link.take_batch(10, 1 << 20);
+    let kinds = batch.iter().map(|(seq, request)| match request {
+        Request::Append(_) => (
+            *seq,
+            Duration::from_secs(2),
+            Answer::Appended {
+                copies: 2,
+                positions: Vec::new(),
+                outcomes: vec![Outcome::Done],
+            },
+        ),
+        Request::Envelope(_) => (*seq, Duration::from_secs(1), Answer::None),
+        other => panic!("{other:?}"),
+    });
+    for (seq, took, answer) in kinds {
+        *locked(&clock.1) += took;
+        let outcome = Outcome::Done;
+        router.link_reply(
+            &link,
+            Reply {
+                cpu_us: 0,
+                seq,
+                outcome,
+                answer,
+            },
+        );
+    }
+    // A message to a local user, without a delay.
+    router.send(
+        &sender,
+        &message(
+            "home",
+            Recipient::Stream(StreamKey::from(&mine)),
+            Qos::AtMostOnce,
+        ),
+    );
+    let timings = &router.timings;
+    let told = |histogram: &Histogram| {
+        let durations = histogram.get();
+        let count = durations.buckets.iter().sum::<u64>();
+        (count, durations.sum.as_secs_f64())
+    };
+    // The stored message took two seconds and the other one three.
+    assert_eq!(told(&timings.hop), (2, 5.0));
+    assert_eq!(told(&timings.local), (1, 0.0));
+    assert_eq!(told(&timings.guest), (0, 0.0));
+    assert_eq!(told(&timings.receipts[1]), (1, 2.0));
+    assert_eq!(told(&timings.receipts[0]), (2, 3.0));
+    assert_eq!(told(&timings.replication), (0, 0.0));
+    let within = |seconds: f64| BOUNDS.partition_point(|bound| *bound < seconds);
+    let hops = timings.hop.get().buckets;
+    assert_eq!((hops[within(2.0)], hops[within(3.0)]), (1, 1));
+}
+
+#[test]
+fn a_suspicion_counts_again_only_after_the_member_was_alive() {
+    let (router, _) = doubtful();
+    let publish = |state| {
+        let known = view(&["n1", "n2", "n3"]);
+        let members = known.members.iter().map(|member| Member {
+            state: if member.id.as_str() == "n2" {
+                state
+            } else {
+                Alive
+            },
+            ..member.clone()
+        });
+        let next = known.with_members(members.collect());
+        router.apply_view(Arc::new(next));
+        router.counters().suspicions.get()
+    };
+    let states = [Alive, Suspect, Suspect, Alive, Suspect, Down];
+    assert_eq!(states.map(publish), [0, 1, 1, 1, 2, 2]);
+}
+
+fn sources(folder: &File, all: &mut String) {
+    for entry in fs::read_dir(folder).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            sources(&path, all);
+        } else if path.extension().is_some_and(|kind| kind == "rs") {
+            let text = fs::read_to_string(&path).unwrap();
+            all.extend(text.chars().filter(|c| !c.is_whitespace()));
+        }
+    }
+}
+
+#[test]
+fn every_counter_is_used() {
+    let mut all = String::new();
+    sources(&File::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut all);
+    // A counter is used directly, or by code that selects one of several.
+    let is_counted = |name: &str| {
+        let ways = [".add(", ".add_many(", ")", ",", ";"];
+        ways.iter()
+            .any(|way| all.contains(&format!("counters.{name}{way}")))
+            || all.contains(&format!("counters().{name};"))
+            || all.contains(&format!("counters().{name}.add"))
+            || all.contains(&format!("self.{name}.add"))
+    };
+    let counters = Counters::default();
+    let names = counters.all().map(|(name, _, _)| name);
+    let never: BTreeSet<&str> = names.filter(|name| !is_counted(name)).collect();
+    assert!(never.is_empty(), "{never:?}");
+}

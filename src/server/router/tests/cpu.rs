@@ -1,0 +1,68 @@
+//! The CPU time that a request takes at another node is charged to the user who made it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::counting::message;
+use super::session;
+use super::slow_readers::read;
+use super::two_nodes::Pair;
+use crate::base::id::{RoomName, StreamKey};
+use crate::messaging::conversations::requests;
+use crate::messaging::presence::Query;
+use crate::messaging::subsystem::SessionHandle as _;
+use crate::protocol::client::conversation::RoomSelection;
+use crate::protocol::client::{Page, Qos, Recipient};
+use crate::server::router::{Router, Session};
+
+/// Makes a request about a room of the second node, where any work takes longer than a user's burst.
+/// Asserts that this puts the requesting user in debt, and nobody else.
+fn assert_is_charged(request: impl Fn(&Router, &Arc<Session>, RoomName)) {
+    let mut pair = Pair::new(1 << 20);
+    pair.latency = 1;
+    pair.run_until_settled();
+    let node = Arc::clone(&pair.nodes[0]);
+    let mut rooms = (0..100).map(|number| RoomName::new(&format!("r{number}")).unwrap());
+    let room = rooms.find(|room| !node.topology().is_mine(room.as_str()));
+    let [user, bystander] = [0, 1].map(|index| session(&node, &pair.users[index]));
+    pair.run(Duration::from_secs(2));
+    read(&user);
+
+    pair.cpu_of_second = Duration::from_secs(1);
+    request(&node, &user, room.unwrap());
+    assert!(user.charge(0).is_zero());
+    pair.run(Duration::from_millis(500));
+    assert_eq!(read(&user).len(), 1);
+    assert!(!user.charge(0).is_zero());
+    assert!(bystander.charge(0).is_zero());
+}
+
+#[test]
+fn a_stored_message_is_charged() {
+    assert_is_charged(|node, user, room| {
+        let to = Recipient::Stream(StreamKey::Room(room));
+        node.send(user, &message("m", to, Qos::AtLeastOnce));
+    });
+}
+
+#[test]
+fn a_page_of_history_is_charged() {
+    assert_is_charged(|node, user, room| {
+        node.history(user, "h", Some(room), Page::default(), None);
+    });
+}
+
+#[test]
+fn a_room_list_is_charged() {
+    assert_is_charged(|node, user, room| {
+        let call = requests::rooms(user, "q", RoomSelection::Named(vec![room]));
+        node.call_conversations(call, Some(user.cpu()));
+    });
+}
+
+#[test]
+fn a_presence_query_is_charged() {
+    assert_is_charged(|node, user, room| {
+        node.query_presence(Query::users(user, "p", room, None), Some(user.cpu()));
+    });
+}

@@ -1,0 +1,58 @@
+//! Messages to large rooms.
+
+use std::time::Duration;
+
+use super::{found, later, session, starting_with};
+use crate::base::id::{RoomName, StreamKey, UserId};
+use crate::protocol::client::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
+
+const LISTENERS: u64 = 500;
+const TURN_MAX: u64 = 100;
+
+#[test]
+fn a_message_to_a_large_room_is_distributed_in_small_turns() {
+    let (router, clock) = starting_with(1 << 20);
+    found(&router);
+    later(&router, &clock, Duration::from_millis(250));
+    let room = RoomName::new("lobby").unwrap();
+    let join = |number| {
+        let listener = session(&router, &UserId::new(&format!("u{number}")).unwrap());
+        let join = Join {
+            id: "j".into(),
+            rooms: vec![JoinRoom::new(room.clone(), None)],
+            single: true,
+            expires_at: None,
+            token_data: None,
+        };
+        let mut joining = router
+            .begin_join(&listener, join, false)
+            .expect("the session may join");
+        while router.join_next(&mut joining) {}
+        listener
+    };
+    let listeners: Vec<_> = (0..LISTENERS).map(join).collect();
+    let handed = || router.counters().messages_out.get();
+    for (id, qos) in [("m1", Qos::AtLeastOnce), ("m2", Qos::AtMostOnce)] {
+        let before = handed();
+        let send = SendRequest {
+            id: id.into(),
+            to: Recipient::Stream(StreamKey::Room(room.clone())),
+            body: "1".into(),
+            qos,
+            notify: false,
+            echo: true,
+            meta: SendMeta::default(),
+        };
+        router.send(&listeners[0], &send);
+        let mut last = before;
+        loop {
+            let new = handed() - last;
+            assert!(new <= TURN_MAX, "{new} listeners in one turn");
+            last += new;
+            if !router.fan_out_next() {
+                break;
+            }
+        }
+        assert_eq!(last - before, LISTENERS);
+    }
+}

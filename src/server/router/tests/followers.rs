@@ -1,0 +1,141 @@
+//! The infos of clients, and what followers get when many clients join at once.
+
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use super::counting::link;
+use super::{ask_as, doubtful_with, found, later, session, starting_with};
+use crate::base::id::{RoomName, SessionId, StreamKey, UserId};
+use crate::base::util::lock::locked;
+use crate::chat::Resume;
+use crate::messaging::auth::login::Principal;
+use crate::messaging::subsystem::SessionHandle as _;
+use crate::protocol::client::presence::ProfileFields;
+use crate::protocol::client::{Event, Join, JoinRoom, Outgoing};
+use crate::protocol::link::{ClientReport, Extent, MemberReport, PresenceState, Request};
+use crate::server::router::{Recovery, Router, SessionConfig};
+
+fn user(name: &str) -> UserId {
+    UserId::new(name).unwrap()
+}
+
+/// Lets `n2` report that 5,000 clients have come, of which the first may be a follower.
+fn crowd_comes(router: &Router, room: &RoomName, has_follower: bool) {
+    let members = (0..5000).map(|number| {
+        let profile = ProfileFields {
+            follows: has_follower && number == 0,
+            ..ProfileFields::default()
+        };
+        MemberReport {
+            user: user(&format!("u{number}")),
+            standing: PresenceState::Came,
+            client: ClientReport {
+                session: SessionId(number),
+                standing: PresenceState::Came,
+                profile: Some(profile.into()),
+                infos_follow: false,
+            },
+        }
+    });
+    let members: Vec<_> = members.collect();
+    let (room, extent) = (room.clone(), Extent::Changes);
+    ask_as(
+        router,
+        "n2",
+        Request::Members {
+            room,
+            extent,
+            members,
+        },
+    );
+}
+
+#[test]
+fn announcements_leave_space_in_a_link_and_the_gap_is_reported_when_it_is_free() {
+    let (router, clock) = doubtful_with(64 * 1024);
+    let link = link(&router);
+    link.lock().connected();
+    let mut rooms = (0..100).map(|n| RoomName::new(&format!("r{n}")).unwrap());
+    let room = rooms
+        .find(|name| router.topology().is_mine(name.as_str()))
+        .unwrap();
+    crowd_comes(&router, &room, true);
+    for number in 0..50 {
+        let request = Request::Unregister(StreamKey::Room(room.clone()), SessionId(number));
+        assert!(link.push(request, None, router.deadline()).is_ok());
+    }
+    let sent = || {
+        let requests = link.take_batch(usize::MAX, usize::MAX).into_iter();
+        let changes = requests.filter_map(|(_, request)| match request {
+            Request::Clients(changes) => Some(changes.is_gap()),
+            _ => None,
+        });
+        changes.collect::<Vec<_>>()
+    };
+    let announce_gaps = || {
+        *locked(&clock.1) += Duration::from_secs(1);
+        router.tick();
+    };
+
+    announce_gaps();
+    let skipped = router.counters().announcements_skipped.get();
+    assert_eq!(
+        sent(),
+        vec![false; 5000 - usize::try_from(skipped).unwrap()]
+    );
+    announce_gaps();
+    assert_eq!(sent(), [true]);
+}
+
+#[test]
+fn a_follower_is_told_of_the_gap_if_a_room_has_too_many_changes_in_a_tick() {
+    let (router, clock) = starting_with(1 << 20);
+    found(&router);
+    later(&router, &clock, Duration::from_millis(250));
+    let follower = router.open(SessionConfig {
+        principal: Principal::without_token(user("alice")),
+        onward: "".into(),
+        is_raw: false,
+        sees_clients: true,
+        needs_subscriptions: false,
+        resume: Resume::Unread,
+        may_move: false,
+        room_positions: Vec::new(),
+        recovery: Recovery::AllOrNothing,
+    });
+    let room = RoomName::new("lobby").unwrap();
+    let mut join = JoinRoom::new(room.clone(), None);
+    join.presence.asks = true;
+    let join = Join::list("j".into(), vec![join]);
+    router.join_next(&mut router.begin_join(&follower, join, false).unwrap());
+    router.tick();
+    crowd_comes(&router, &room, false);
+    assert_eq!(router.counters().announcements_skipped.get(), 5000 - 4096);
+    let read_gaps = || {
+        let (outbox, mut gaps) = (follower.outbox(), 0);
+        while let Poll::Ready(taken) = outbox.poll_take(&Context::from_waker(Waker::noop())) {
+            outbox.written(taken.bytes);
+            for outgoing in taken.into_outgoing() {
+                if let Outgoing::Event(event) = outgoing {
+                    gaps +=
+                        usize::from(matches!(&*event, Event::Clients(clients) if clients.is_gap()));
+                }
+            }
+        }
+        gaps
+    };
+    assert_eq!(read_gaps(), 0);
+    router.tick();
+    assert_eq!(read_gaps(), 1);
+}
+
+#[test]
+fn a_new_token_without_an_info_keeps_the_info_of_the_session() {
+    let (router, _) = starting_with(1 << 20);
+    let alice = session(&router, &user("alice"));
+    alice.set_info("1".into());
+    alice
+        .renew(Principal::without_token(user("alice")))
+        .unwrap();
+    assert_eq!(alice.info().as_deref(), Some("1"));
+}

@@ -1,0 +1,82 @@
+//! The ticks of a node on which nothing happens.
+
+use std::time::Duration;
+
+use super::counting::message;
+use super::two_nodes::Pair;
+use crate::base::id::StreamKey;
+use crate::protocol::client::{Qos, Recipient};
+use crate::server::router::pace::RESTING_TICK_MS;
+use crate::server::router::{Router, TICK};
+
+const SECOND: Duration = Duration::from_secs(1);
+const TICKS_PER_SECOND: u128 = SECOND.as_millis() / TICK.as_millis();
+const RESTING_TICKS_PER_SECOND: u128 = 1000 / RESTING_TICK_MS as u128;
+
+fn ticks_of_shards(router: &Router) -> Vec<u128> {
+    router.shards.each().map(|shard| shard.ticks).collect()
+}
+
+/// Returns the number of ticks that each shard of the first node gets in the next second, in ascending order.
+fn ticks_in_a_second(pair: &mut Pair) -> Vec<u128> {
+    let before = ticks_of_shards(&pair.nodes[0]);
+    pair.run(SECOND);
+    let all = ticks_of_shards(&pair.nodes[0]).into_iter().zip(before);
+    let mut counts: Vec<_> = all.map(|(after, before)| after - before).collect();
+    counts.sort_unstable();
+    counts
+}
+
+fn all_rest(pair: &mut Pair) -> bool {
+    let counts = ticks_in_a_second(pair);
+    (counts.iter()).all(|count| *count == RESTING_TICKS_PER_SECOND)
+}
+
+fn resting() -> Pair {
+    let mut pair = Pair::new(1 << 20);
+    pair.run_until_settled();
+    pair.run(5 * SECOND);
+    assert!(all_rest(&mut pair));
+    pair
+}
+
+fn send(pair: &mut Pair) {
+    let to = Recipient::Stream(StreamKey::Inbox(pair.users.pop_front().unwrap()));
+    pair.nodes[0].send(&pair.sender, &message("m1", to, Qos::AtLeastOnce));
+}
+
+#[test]
+fn neither_metrics_nor_the_disk_wake_the_shards() {
+    let mut pair = resting();
+    let node = &pair.nodes[0];
+    assert_eq!(
+        (
+            node.stats().stream_counts().held,
+            node.stats().session_count()
+        ),
+        (0, 1)
+    );
+    node.changes_written();
+    assert!(all_rest(&mut pair));
+}
+
+#[test]
+fn a_message_wakes_its_shard_for_a_while() {
+    let mut pair = resting();
+    send(&mut pair);
+    let counts = ticks_in_a_second(&mut pair);
+    assert_eq!(counts.last(), Some(&TICKS_PER_SECOND));
+    assert_eq!(counts[counts.len() / 2], RESTING_TICKS_PER_SECOND);
+    assert_eq!(pair.nodes[0].counters().accepted.get(), 1);
+    pair.run(3 * SECOND);
+    assert!(all_rest(&mut pair));
+}
+
+#[test]
+fn a_shard_that_waits_for_a_replica_gets_every_tick() {
+    let mut pair = resting();
+    pair.is_silent = true;
+    send(&mut pair);
+    pair.run(2 * SECOND);
+    assert_eq!(ticks_in_a_second(&mut pair).last(), Some(&TICKS_PER_SECOND));
+}

@@ -1,0 +1,1158 @@
+//! The sessions of members on a node that owns neither their user nor their room.
+
+mod partitions;
+
+use std::mem::ManuallyDrop;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use serde_json::{Value, json};
+use tokio::sync::oneshot;
+
+use super::counting::{message, user_elsewhere};
+use super::slow_readers::read;
+use super::two_nodes::Pair;
+use super::{INTERRUPTION, ask_self, session, written};
+use crate::base::config::Config;
+use crate::base::id::{RoomName, StreamKey, UserId};
+use crate::chat::{Grant, IndexChange, Position, Resume, Rights, Version};
+use crate::cluster::ring::view::MemberState;
+use crate::messaging::auth::access::{Access, Basis, Lease, Leased, Rules};
+use crate::messaging::auth::login::Principal;
+use crate::messaging::conversations::Call;
+use crate::messaging::conversations::requests::book_rooms;
+use crate::messaging::delivery::member_sessions::{Hint, HintSource};
+use crate::messaging::subsystem::{Caller, SessionHandle as _, Subscriptions};
+use crate::protocol::client::conversation::RoomsQuery;
+use crate::protocol::client::{
+    Event, Input, Join, JoinRoom, Outgoing, Page, Qos, Recipient, SendKind, json,
+};
+use crate::protocol::link::{Announcement, Question, Request};
+use crate::replication::MemberUpdate;
+use crate::server::router::continuation::Continuation;
+use crate::server::router::replies::ReplyTo;
+use crate::server::router::{MemberStatus, Recovery, Router, Session, SessionConfig};
+use crate::server::session::{self, ClientSession, SessionContext};
+
+const SECOND: Duration = Duration::from_secs(1);
+const MOMENT: Duration = Duration::from_millis(10);
+/// Time in which the first node reads an index and checks its rooms. Its replica has to confirm each answer.
+const CONFIRMED: Duration = Duration::from_millis(150);
+
+/// The first node owns the room and the user. Sessions are opened on the second one.
+struct Chat {
+    pair: Pair,
+    room: RoomName,
+    user: UserId,
+    sent: u32,
+}
+
+fn nobody() -> Continuation {
+    Continuation::NOBODY
+}
+
+impl Chat {
+    fn new() -> Self {
+        Self::with(|_| {})
+    }
+
+    fn with(change: impl Fn(&mut Config)) -> Self {
+        Self::of(Pair::with(1 << 20, change))
+    }
+
+    fn of(mut pair: Pair) -> Self {
+        pair.latency = 2;
+        pair.run(3 * SECOND);
+        pair.run_until_settled();
+        let user = pair.users[0].clone();
+        let room = RoomName::new(pair.users[1].as_str()).unwrap();
+        Self {
+            pair,
+            room,
+            user,
+            sent: 0,
+        }
+    }
+
+    fn key(&self) -> StreamKey {
+        StreamKey::Room(self.room.clone())
+    }
+
+    /// Writes the room, and returns the change for the index.
+    fn write(&self, update: &MemberUpdate) -> IndexChange {
+        let mut changes = Vec::new();
+        let written = self.pair.nodes[0].with_shard(&self.key(), |shard, ctx| {
+            (shard.streams).change_members(ctx, &self.room, update, |applied| {
+                changes = applied;
+                nobody()
+            })
+        });
+        written.unwrap();
+        changes.remove(0)
+    }
+
+    /// Adds the user, and returns when the announcement is done. Messages are sent all the time.
+    fn add(&mut self, hides_history: bool) {
+        let change = self.write(&MemberUpdate {
+            add: vec![self.user.clone()],
+            grant: Grant {
+                data: None,
+                rights: None,
+                hides_history: Some(hides_history),
+            },
+            ..MemberUpdate::default()
+        });
+        self.talk(10);
+        self.index_and_announce(&change);
+    }
+
+    /// Writes the user's index, and returns when the announcement is done.
+    fn index_and_announce(&mut self, change: &IndexChange) {
+        let (inbox, owner) = (StreamKey::from(&self.user), &self.pair.nodes[0]);
+        let indexed = owner.with_shard(&inbox, |shard, ctx| {
+            (shard.streams).write_index(
+                ctx,
+                ctx.partition(&inbox),
+                std::slice::from_ref(change),
+                nobody,
+            )
+        });
+        indexed.unwrap();
+        let is_done = Arc::new(AtomicBool::new(false));
+        let flag = Arc::clone(&is_done);
+        let done = ReplyTo::Caller(Caller::new(move |_| flag.store(true, Ordering::Relaxed)));
+        let announcement = Announcement {
+            user: self.user.clone(),
+            room: self.room.clone(),
+            rights: Some(Rights::ReadWrite),
+            version: change.version,
+        };
+        owner.with_shard(&inbox, |shard, ctx| {
+            shard.subscribers.announce(ctx, &announcement, done.into());
+        });
+        while !is_done.load(Ordering::Relaxed) {
+            self.talk(1);
+        }
+    }
+
+    /// Removes the user from the room. No announcement follows.
+    fn remove(&self) {
+        self.write(&MemberUpdate {
+            remove: vec![self.user.clone()],
+            ..MemberUpdate::default()
+        });
+    }
+
+    /// Sends stored messages with rising ids, one in each step.
+    fn talk(&mut self, count: u32) {
+        for _ in 0..count {
+            self.send(Qos::AtLeastOnce);
+            self.pair.run(MOMENT);
+        }
+    }
+
+    fn send(&mut self, qos: Qos) {
+        self.sent += 1;
+        let id = self.sent.to_string();
+        let send = message(&id, Recipient::Stream(self.key()), qos);
+        self.pair.nodes[0].send(&self.pair.sender, &send);
+    }
+
+    fn connect(&mut self) -> Arc<Session> {
+        let session = session(&self.pair.nodes[1], &self.user);
+        self.pair.run(SECOND);
+        session
+    }
+
+    /// Lets a client make a request, with the checks of its rights.
+    fn request(&mut self, session: &Arc<Session>, mut request: Value) {
+        let node = Arc::clone(&self.pair.nodes[1]);
+        let rights = Arc::new(session::Rights::new(Arc::clone(&node)));
+        let config = Arc::new(node.config.node.clone());
+        let context = SessionContext::new(node, rights, config, None, None);
+        request["id"] = rand::random::<u64>().to_string().into();
+        let text = request.to_string();
+        let request = json::parse(&text, &context.request_limits()).unwrap();
+        // Dropping it would close the session.
+        let mut client = ManuallyDrop::new(ClientSession::new(&context, session, None));
+        client.begin_read();
+        if let Some(mut rest) = client.handle(Input::Request(request)) {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_time()
+                .start_paused(true)
+                .build();
+            runtime.unwrap().block_on(async {
+                while rest.as_mut().now_or_never().is_none() {
+                    self.pair.run(MOMENT);
+                    tokio::time::advance(MOMENT).await;
+                }
+            });
+        }
+        client.end_read();
+    }
+
+    /// Lets a client send to the room, and returns the status or the code of the error.
+    fn say(&mut self, session: &Arc<Session>, qos: u8) -> Value {
+        let to = json!({"room": self.room.as_str()});
+        self.request(
+            session,
+            json!({"type": "send", "to": to, "body": 1, "qos": qos}),
+        );
+        self.pair.run(SECOND);
+        let frames = read(session);
+        let receipt = frames.iter().rfind(|frame| frame["type"] == "receipt");
+        let receipt = receipt.unwrap_or_else(|| panic!("{frames:?}"));
+        let code = receipt.pointer("/error/code");
+        code.unwrap_or(&receipt["status"]).clone()
+    }
+
+    /// Returns a chat with a session of the member, under this `access`.
+    fn with_member(access: Arc<Access>, joins: bool) -> (Self, Arc<Session>) {
+        let mut chat = Self::new();
+        chat.pair.nodes[1].config.access.store(access);
+        chat.add(false);
+        let session = chat.connect();
+        if joins {
+            chat.request(
+                &session,
+                json!({"type": "join", "room": chat.room.as_str()}),
+            );
+        }
+        assert_eq!(chat.say(&session, 1), "accepted");
+        assert_eq!(session.is_in(&chat.room), joins);
+        (chat, session)
+    }
+
+    /// Lets a second pass, and returns the ids of the messages and the `member` events that a session has got.
+    fn heard(&mut self, session: &Session) -> (Vec<u32>, Vec<bool>) {
+        self.pair.run(SECOND);
+        let frames = read(session);
+        let of = |kind: &'static str| frames.iter().filter(move |frame| frame["type"] == kind);
+        let members = of("member").map(|frame| frame["member"] == true);
+        (of("message").map(number).collect(), members.collect())
+    }
+}
+
+/// Returns the access by one rule for all rooms, which has these `keys`.
+fn rule(keys: &str) -> Arc<Access> {
+    Arc::new(Access {
+        rules: Rules::parse(&format!("[[room]]\nname = '*'\n{keys}")).unwrap(),
+        ..Access::default()
+    })
+}
+
+fn number(message: &Value) -> u32 {
+    message["id"].as_str().unwrap().parse().unwrap()
+}
+
+#[test]
+fn a_member_gets_each_message_after_its_welcome_once() {
+    let mut chat = Chat::new();
+    chat.add(false);
+    let before = chat.sent;
+    chat.pair.run(SECOND);
+    let session = session(&chat.pair.nodes[1], &chat.user);
+    while session.outbox().is_held() {
+        chat.talk(1);
+    }
+    let welcomed = chat.sent;
+    chat.talk(20);
+    let (ids, events) = chat.heard(&session);
+    assert!(before < ids[0] && ids[0] <= welcomed + 1, "{ids:?}");
+    assert_eq!(ids, (ids[0]..=chat.sent).collect::<Vec<_>>());
+    assert!(events.is_empty());
+    assert_eq!(chat.pair.nodes[1].counters().member_waits_expired.get(), 0);
+}
+
+#[test]
+fn an_open_session_gets_each_message_after_the_addition_once_also_if_it_joins_and_leaves() {
+    let mut chat = Chat::new();
+    let session = chat.connect();
+    chat.talk(5);
+    chat.add(false);
+    assert!(session.member_status(&chat.room).grant().is_some());
+    let node = Arc::clone(&chat.pair.nodes[1]);
+    let join = Join {
+        id: "j".into(),
+        rooms: vec![JoinRoom::new(chat.room.clone(), None)],
+        single: true,
+        expires_at: None,
+        token_data: None,
+    };
+    let mut joining = node.begin_join(&session, join, false).unwrap();
+    while node.join_next(&mut joining) {}
+    chat.talk(20);
+    node.leave(&session, &chat.room);
+    chat.talk(10);
+    assert_eq!(
+        chat.heard(&session),
+        ((6..=chat.sent).collect(), vec![true])
+    );
+}
+
+#[test]
+fn an_open_session_is_told_of_an_older_membership_that_its_index_gets_late() {
+    let mut chat = Chat::new();
+    let change = chat.write(&MemberUpdate {
+        add: vec![chat.user.clone()],
+        ..MemberUpdate::default()
+    });
+    // Otherwise the room's owner would write the index before the session begins.
+    chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx| {
+        (shard.streams).clear_pending(ctx, std::slice::from_ref(&change));
+    });
+    chat.pair.clock.advance_wall_clock(5000);
+    let session = chat.connect();
+    assert_eq!(session.member_status(&chat.room), MemberStatus::NoMember);
+    chat.index_and_announce(&change);
+    assert_eq!(chat.heard(&session).1, [true]);
+}
+
+#[test]
+fn a_session_that_learns_late_of_a_membership_is_told_if_messages_were_dropped_since() {
+    let cases =
+        [(0, false), (5, false), (60, true)].map(|seconds| [(seconds, false), (seconds, true)]);
+    for ((since_addition, has_gap), is_session_newer) in cases.concat() {
+        let mut chat = Chat::of(Pair::of(1 << 20, |mut node| {
+            node.config.streams.conversations.read_max = 50;
+            node
+        }));
+        let mut session = chat.connect();
+        let add = |chat: &Chat, user: &UserId| {
+            chat.write(&MemberUpdate {
+                add: vec![user.clone()],
+                ..MemberUpdate::default()
+            })
+        };
+        add(&chat, &UserId::new("other").unwrap());
+        chat.talk(60);
+        chat.pair.run(SECOND);
+        let change = add(&chat, &chat.user);
+        // Otherwise the room's owner would write the index, and announce the addition in time.
+        chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx| {
+            (shard.streams).clear_pending(ctx, std::slice::from_ref(&change));
+        });
+        if is_session_newer {
+            chat.pair.clock.advance_wall_clock(5000);
+            session = chat.connect();
+            chat.pair.clock.advance_wall_clock(5000);
+        }
+        chat.talk(since_addition);
+        chat.index_and_announce(&change);
+        chat.pair.run(SECOND);
+        let frames = read(&session);
+        let is_told = frames.iter().any(|frame| frame["code"] == "unknown");
+        assert_eq!(is_told, has_gap, "{frames:?}");
+        assert!(frames.iter().any(|frame| frame["type"] == "message"));
+    }
+}
+
+#[test]
+fn a_session_that_has_waited_for_its_room_is_told_if_messages_were_dropped_meanwhile() {
+    for (meanwhile, has_gap) in [(5, false), (60, true)] {
+        let mut chat = Chat::of(Pair::of(1 << 20, |mut node| {
+            node.config.streams.conversations.read_max = 50;
+            node
+        }));
+        chat.add(false);
+        chat.pair.clock.advance_wall_clock(5000);
+        chat.pair.drops = |request| matches!(request, Request::Ask(Question::Membership { .. }));
+        let session = chat.connect();
+        while session.outbox().is_held() {
+            chat.pair.run(MOMENT);
+        }
+        chat.pair.clock.advance_wall_clock(5000);
+        chat.talk(meanwhile);
+        chat.pair.drops = |_| false;
+        chat.pair.run(15 * SECOND);
+        let frames = read(&session);
+        let is_told = frames.iter().any(|frame| frame["code"] == "unknown");
+        assert_eq!(is_told, has_gap, "{frames:?}");
+        assert!(frames.iter().any(|frame| frame["type"] == "message"));
+    }
+}
+
+#[test]
+fn a_session_is_told_the_position_after_which_it_gets_the_messages_of_a_room() {
+    // A session that is open during the addition also has it in an event.
+    for is_open in [true, false] {
+        let mut chat = Chat::new();
+        let open = is_open.then(|| chat.connect());
+        chat.talk(5);
+        chat.add(false);
+        let session = open.unwrap_or_else(|| session(&chat.pair.nodes[1], &chat.user));
+        chat.talk(30);
+        chat.request(&session, json!({"type": "rooms"}));
+        chat.pair.run(SECOND);
+        let frames = read(&session);
+        let of = |kind: &'static str| frames.iter().filter(move |frame| frame["type"] == kind);
+        let start = &of("rooms").next().unwrap()["rooms"][0]["start"];
+        assert!(start.is_object(), "{frames:?}");
+        let told: Vec<_> = of("member").map(|frame| &frame["start"]).collect();
+        assert_eq!(told, vec![start; usize::from(is_open)]);
+
+        let stream = format!("room:{}", chat.room);
+        let history = json!({"type": "history", "stream": stream, "since": start, "limit": 1000});
+        chat.request(&session, history);
+        chat.pair.run(SECOND);
+        let page = read(&session)
+            .into_iter()
+            .find(|frame| frame["type"] == "history")
+            .unwrap();
+        let stored = page["messages"].as_array().unwrap().iter().map(number);
+        let live: Vec<_> = of("message").map(number).collect();
+        assert_eq!(live.last(), Some(&chat.sent));
+        assert_eq!(stored.collect::<Vec<_>>(), live);
+    }
+}
+
+#[test]
+fn no_message_after_a_removal_reaches_the_user_however_late_its_node_hears_of_it() {
+    // The owner remembers changes for 5 s.
+    for latency in [2, 100, 800] {
+        let mut chat = Chat::new();
+        chat.add(false);
+        let session = chat.connect();
+        chat.pair.latency = latency;
+        chat.talk(3);
+        chat.remove();
+        let last = chat.sent;
+        chat.talk(20);
+        chat.pair.latency = 2;
+        chat.pair.run(20 * SECOND);
+        chat.talk(3);
+        let (ids, events) = chat.heard(&session);
+        assert!(ids.iter().all(|id| *id <= last), "{latency}: {ids:?}");
+        assert_eq!(events, [false], "{latency}");
+        assert!(
+            chat.pair.nodes[1]
+                .lock(&chat.key())
+                .rooms
+                .all()
+                .next()
+                .is_none()
+        );
+    }
+}
+
+#[test]
+fn no_transient_message_overtakes_a_removal() {
+    let mut chat = Chat::new();
+    chat.add(false);
+    let session = chat.connect();
+    chat.send(Qos::AtMostOnce);
+    assert_eq!(chat.heard(&session).0, [chat.sent]);
+    // The delivery of this message is under way when the removal is committed, so that waits for the next one.
+    chat.talk(1);
+    let stored = chat.sent;
+    chat.remove();
+    chat.pair.run(6 * MOMENT);
+    chat.send(Qos::AtMostOnce);
+    assert_eq!(chat.heard(&session), (vec![stored], vec![false]));
+}
+
+#[test]
+fn a_member_who_is_added_again_gets_nothing_from_the_time_between() {
+    let mut chat = Chat::new();
+    chat.add(false);
+    let session = chat.connect();
+    chat.remove();
+    chat.talk(2);
+    let last = chat.sent;
+    chat.add(false);
+    let (ids, events) = chat.heard(&session);
+    assert_eq!(ids, (last + 1..=chat.sent).collect::<Vec<_>>());
+    assert_eq!(events, [false, true]);
+}
+
+#[test]
+fn only_a_real_change_of_rights_is_an_event_and_only_for_that_user() {
+    let (mut chat, session) = Chat::with_member(Arc::default(), false);
+    let other = chat.pair.users[1].clone();
+    for (user, rights, hides_history, events) in [
+        (None, Rights::ReadWrite, false, 0),
+        (None, Rights::Read, false, 1),
+        (None, Rights::Read, false, 0),
+        (None, Rights::Read, true, 0),
+        (None, Rights::ReadWrite, true, 1),
+        // The addition of another user, and then a change of its rights.
+        (Some(&other), Rights::Read, false, 1),
+        (Some(&other), Rights::ReadWrite, false, 0),
+    ] {
+        chat.write(&MemberUpdate {
+            add: vec![user.unwrap_or(&chat.user).clone()],
+            grant: Grant {
+                data: None,
+                rights: Some(rights),
+                hides_history: Some(hides_history),
+            },
+            ..MemberUpdate::default()
+        });
+        chat.talk(1);
+        let expected = (vec![chat.sent], vec![true; events]);
+        assert_eq!(chat.heard(&session), expected, "{user:?} {rights:?}");
+    }
+}
+
+#[test]
+fn pages_leave_out_hidden_messages() {
+    let mut chat = Chat::new();
+    chat.talk(5);
+    chat.add(true);
+    let session = chat.connect();
+    read(&session);
+    for is_latest in [false, true] {
+        let page = Page {
+            is_latest,
+            limit: 100,
+            ..Page::default()
+        };
+        chat.pair.nodes[1].history(&session, "h", Some(chat.room.clone()), page, None);
+        chat.pair.run(SECOND);
+        let frames = read(&session);
+        let reply = frames.iter().find(|frame| frame["type"] == "history");
+        let reply = reply.unwrap_or_else(|| panic!("{frames:?}"));
+        let ids: Vec<_> = reply["messages"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(number)
+            .collect();
+        assert_eq!(ids, (6..=chat.sent).collect::<Vec<_>>());
+    }
+}
+
+#[test]
+fn a_quiet_room_tells_of_new_members_after_the_owner_has_forgotten_the_changes_of_others() {
+    let mut chat = Chat::new();
+    chat.add(false);
+    let session = chat.connect();
+    let view = Arc::clone(&chat.pair.nodes[0].topology().view);
+    let names = chat.pair.users.iter().skip(2).map(UserId::as_str);
+    let mut neighbours =
+        names.filter(|name| view.partition(name) == view.partition(chat.room.as_str()));
+    let neighbour = RoomName::new(neighbours.next().unwrap()).unwrap();
+    let update = MemberUpdate {
+        add: vec![chat.pair.users[2].clone()],
+        ..MemberUpdate::default()
+    };
+    let own = std::mem::replace(&mut chat.room, neighbour);
+    chat.write(&update);
+    chat.room = own;
+    chat.pair.run(6 * SECOND);
+    chat.write(&update);
+    assert_eq!(chat.heard(&session).1, [true]);
+}
+
+#[test]
+fn the_repair_of_indexes_has_a_member_whose_read_is_not_committed_yet() {
+    let mut chat = Chat::new();
+    chat.add(false);
+    chat.pair.run(SECOND);
+    let repaired = chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx| {
+        let conversation = shard.streams.conversation(ctx, &chat.room).unwrap();
+        let end = conversation.position(conversation.committed);
+        (shard.streams)
+            .mark_read(ctx, &chat.room, &chat.user, end, |_| nobody())
+            .unwrap();
+        shard
+            .streams
+            .memberships(ctx.partition(&chat.key()), None)
+            .count()
+    });
+    assert_eq!(repaired, 1);
+}
+
+/// What a session whose protocol knows only subscriptions has got.
+#[derive(Debug, PartialEq, Eq)]
+enum Told {
+    Subscribed,
+    Message(u32),
+    Ended,
+}
+
+impl Chat {
+    /// Opens such a session, which has no conversation by its `welcome`.
+    fn subscribe_late(&mut self, position: Option<Position>) -> Arc<Session> {
+        let session = self.open_subscriber(position);
+        self.pair.run(SECOND);
+        session
+    }
+
+    fn open_subscriber(&self, position: Option<Position>) -> Arc<Session> {
+        let node = &self.pair.nodes[1];
+        let position = position.map(|at| (self.room.clone(), Resume::After(at)));
+        let session = node.open(SessionConfig {
+            principal: Principal::without_token(self.user.clone()),
+            onward: "".into(),
+            is_raw: false,
+            sees_clients: true,
+            needs_subscriptions: true,
+            resume: Resume::Unread,
+            room_positions: position.into_iter().collect(),
+            may_move: false,
+            recovery: Recovery::AllOrNothing,
+        });
+        assert!(session.first_conversations().is_empty());
+        session
+    }
+
+    /// Lets time pass until a session's status in the room passes a test.
+    fn run_until(&mut self, session: &Session, test: impl Fn(MemberStatus) -> bool) {
+        for _ in 0..100 {
+            if test(session.member_status(&self.room)) {
+                return;
+            }
+            self.pair.run(MOMENT);
+        }
+        panic!("{:?}", session.member_status(&self.room));
+    }
+
+    /// Gives a session a lease for the room, which ends at once if `is_over`.
+    fn lease(&self, session: &Arc<Session>, basis: Basis, is_over: bool) {
+        let node = &self.pair.nodes[1];
+        let rights = session::Rights::new(Arc::clone(node));
+        let lease = Lease::new(basis, is_over.then(|| node.now()));
+        rights.set_lease(session, &Leased::Room(self.room.clone()), lease);
+        rights.check_rights(session);
+    }
+
+    /// Lets a second pass, and returns what such a session has got, and its last position.
+    fn told(&mut self, session: &Session) -> (Vec<Told>, Option<Position>) {
+        self.pair.run(SECOND);
+        let (mut told, mut position) = (Vec::new(), None);
+        while let Poll::Ready(taken) = session
+            .outbox()
+            .poll_take(&Context::from_waker(Waker::noop()))
+        {
+            session.outbox().written(taken.bytes);
+            for outgoing in taken.into_outgoing() {
+                match outgoing {
+                    Outgoing::Stored(stored) => {
+                        told.extend(
+                            stored
+                                .messages()
+                                .map(|message| Told::Message(message.id.parse().unwrap())),
+                        );
+                        position = stored.messages.last().map(|message| message.position);
+                    }
+                    Outgoing::Event(event) => match *event {
+                        Event::Subscribed(_) => told.push(Told::Subscribed),
+                        Event::RoomError { .. } => told.push(Told::Ended),
+                        _ => {}
+                    },
+                    _ => {}
+                }
+            }
+        }
+        (told, position)
+    }
+}
+
+fn subscribed_with(ids: std::ops::RangeInclusive<u32>) -> Vec<Told> {
+    std::iter::once(Told::Subscribed)
+        .chain(ids.map(Told::Message))
+        .collect()
+}
+
+#[test]
+fn each_membership_brings_one_subscription_with_all_messages_after_the_addition() {
+    let mut chat = Chat::new();
+    let session = chat.subscribe_late(None);
+    chat.talk(5);
+    chat.add(false);
+    chat.talk(5);
+    assert_eq!(chat.told(&session).0, subscribed_with(6..=chat.sent));
+    assert_eq!(session.subscriptions(Subscriptions::count).rooms, 0);
+
+    chat.remove();
+    chat.talk(2);
+    let last = chat.sent;
+    chat.add(false);
+    let (told, _) = chat.told(&session);
+    assert_eq!(told[0], Told::Ended);
+    assert_eq!(told[1..], subscribed_with(last + 1..=chat.sent));
+
+    // A change of the terms does not bring back a subscription that the client has ended.
+    chat.pair.nodes[1].leave(&session, &chat.room);
+    chat.add(true);
+    assert_eq!(chat.told(&session).0, []);
+}
+
+#[test]
+fn a_conversation_that_is_found_late_goes_on_from_the_position_of_the_client() {
+    let mut chat = Chat::new();
+    let first = chat.subscribe_late(None);
+    chat.add(false);
+    let (had, (_, position)) = (chat.sent, chat.told(&first));
+    chat.pair.nodes[1].close(&first);
+    chat.talk(3);
+    chat.pair.run(3 * SECOND);
+    let second = chat.subscribe_late(position);
+    chat.talk(2);
+    assert_eq!(chat.told(&second).0, subscribed_with(had + 1..=chat.sent));
+}
+#[test]
+fn a_session_forgets_its_position_in_a_room_that_is_not_in_the_index() {
+    let mut chat = Chat::with(|config| config.limits.sessions_per_user_max = 2);
+    let session = chat.subscribe_late(Some(Position::START));
+    assert_eq!(
+        session.change_subscriptions(|all| all.take_position(&chat.room)),
+        None
+    );
+    chat.add(false);
+    chat.room = RoomName::new("invented").unwrap();
+    let session = chat.subscribe_late(Some(Position::START));
+    assert_eq!(
+        session.change_subscriptions(|all| all.take_position(&chat.room)),
+        None
+    );
+}
+
+#[test]
+fn a_session_is_closed_if_the_join_of_a_conversation_times_out() {
+    let mut chat = Chat::new();
+    chat.add(false);
+    let session = chat.open_subscriber(None);
+    chat.run_until(&session, |status| status.grant().is_some());
+    chat.pair.is_silent = true;
+    chat.pair.run(SECOND);
+    assert_eq!(session.outbox().close_code(), None);
+    chat.pair.run(20 * SECOND);
+    assert_eq!(session.outbox().close_code(), Some(1013));
+}
+
+#[test]
+fn a_check_ends_a_join_that_rests_on_a_membership_which_is_gone() {
+    let (mut chat, confirmed) = Chat::with_member(Arc::default(), true);
+    read(&confirmed);
+    chat.remove();
+    chat.pair.run(SECOND);
+    // A late announcement reaches a session that has never had the membership confirmed.
+    let node = Arc::clone(&chat.pair.nodes[1]);
+    let unconfirmed = chat.connect();
+    let announcement = Announcement {
+        user: chat.user.clone(),
+        room: chat.room.clone(),
+        rights: Some(Rights::Read),
+        version: crate::chat::Version::default(),
+    };
+    ask_self(&node, Request::Announce(Box::new(announcement)));
+    let join = Join::list("j".into(), vec![JoinRoom::new(chat.room.clone(), None)]);
+    let mut joining = node.begin_join(&unconfirmed, join, false).unwrap();
+    chat.lease(&unconfirmed, Basis::Membership, false);
+    while node.join_next(&mut joining) {}
+    assert!(unconfirmed.is_in(&chat.room));
+    chat.talk(30);
+    for session in [confirmed, unconfirmed] {
+        assert!(!session.is_in(&chat.room));
+        let frames = written(&session);
+        assert!(frames.contains("no longer a member"), "{frames}");
+        assert!(!frames.contains(r#""type":"message""#), "{frames}");
+    }
+}
+
+#[test]
+fn a_subscription_whose_own_right_ends_goes_on_as_a_conversation() {
+    let mut chat = Chat::new();
+    let session = chat.subscribe_late(None);
+    chat.add(false);
+    session.change_subscriptions(|all| all.set_room_info(&chat.room, Some("1".into())));
+    chat.lease(&session, Basis::Backend, true);
+    chat.talk(5);
+    assert_eq!(chat.told(&session).0, subscribed_with(1..=chat.sent));
+    assert_eq!(session.subscriptions(|all| all.room_info(&chat.room)), None);
+    chat.remove();
+    chat.talk(2);
+    assert_eq!(chat.told(&session).0, [Told::Ended]);
+}
+
+#[test]
+fn a_conversation_that_the_client_joins_counts_as_a_room_and_has_a_right_of_its_own() {
+    let mut chat = Chat::new();
+    let session = chat.subscribe_late(None);
+    chat.add(false);
+    let enter =
+        |max| session.change_subscriptions(|all| all.enter(std::slice::from_ref(&chat.room), max));
+    assert!(!enter(0) && session.has_joined_as_member(&chat.room));
+    assert!(enter(1) && session.has_own_right(&chat.room));
+    assert_eq!(session.subscriptions(Subscriptions::count).rooms, 1);
+}
+
+#[test]
+fn a_rule_with_nobody_ends_a_conversation() {
+    let mut chat = Chat::new();
+    let session = chat.subscribe_late(None);
+    chat.add(false);
+    chat.told(&session);
+    chat.pair.nodes[1]
+        .config
+        .access
+        .store(rule("join = 'nobody'"));
+    chat.lease(&session, Basis::SubscriptionToken, true);
+    chat.talk(2);
+    assert_eq!(chat.told(&session).0, [Told::Ended]);
+}
+
+#[test]
+fn no_event_names_another_user_if_a_rule_gives_presence_to_nobody() {
+    for (presence, events) in [("members", &[true, false][..]), ("nobody", &[false])] {
+        let mut chat = Chat::new();
+        let rules = rule(&format!("presence = '{presence}'"));
+        chat.pair.nodes[1].config.access.store(rules);
+        chat.add(false);
+        let session = chat.connect();
+        chat.write(&MemberUpdate {
+            add: vec![chat.pair.users[2].clone()],
+            ..MemberUpdate::default()
+        });
+        chat.remove();
+        assert_eq!(chat.heard(&session).1, events, "{presence}");
+    }
+}
+
+#[test]
+fn rules_that_close_a_room_while_a_session_finds_it_hold_for_that_session() {
+    let mut chat = Chat::new();
+    let session = chat.connect();
+    let change = chat.write(&MemberUpdate {
+        add: vec![chat.user.clone()],
+        ..MemberUpdate::default()
+    });
+    let (node, reviewed) = (Arc::clone(&chat.pair.nodes[1]), Arc::clone(&session));
+    INTERRUPTION.set(Some(Box::new(move || {
+        node.config.access.store(rule("join = 'nobody'"));
+        node.review_memberships(&reviewed);
+    })));
+    let hint = Hint {
+        not_before: Version::default(),
+        source: HintSource::Change(Some(Rights::ReadWrite), change.version),
+    };
+    chat.pair.nodes[1].with_shard(&chat.key(), |shard, ctx| {
+        shard
+            .rooms
+            .take_hint(ctx, (&session, &chat.room), hint, None);
+    });
+    chat.talk(30);
+    assert_eq!(chat.heard(&session), (vec![], vec![true]));
+}
+
+#[test]
+fn the_owner_refuses_a_send_whose_right_has_ended_before_the_node_of_the_session_knows() {
+    let open = Arc::new(Access {
+        is_open: true,
+        ..Access::default()
+    });
+    // The access, whether the session joins, and whether a removed user and a reader may still send.
+    let cases = [
+        (Arc::default(), false, [false, false]),
+        (rule("send = 'members'"), true, [false, false]),
+        (
+            rule("join = 'anyone'\nsend = 'members'"),
+            true,
+            [true, false],
+        ),
+        (rule("send = 'anyone'"), false, [true, true]),
+        (open, false, [true, false]),
+    ];
+    for (case, (access, joins, may_send)) in cases.into_iter().enumerate() {
+        for (is_reader, may_send) in [false, true].into_iter().zip(may_send) {
+            for (qos, status) in [(0, "sent"), (1, "accepted")] {
+                let (mut chat, session) = Chat::with_member(Arc::clone(&access), joins);
+                if is_reader {
+                    chat.write(&MemberUpdate {
+                        add: vec![chat.user.clone()],
+                        grant: Grant {
+                            data: None,
+                            rights: Some(Rights::Read),
+                            hides_history: None,
+                        },
+                        ..MemberUpdate::default()
+                    });
+                } else {
+                    chat.remove();
+                }
+                let expected = if may_send { status } else { "not_allowed" };
+                assert_eq!(chat.say(&session, qos), expected, "{case} {is_reader}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_subscription_that_rests_on_a_membership_does_not_open_a_restricted_room_for_sends() {
+    let mut chat = Chat::new();
+    let owner = Arc::clone(&chat.pair.nodes[0]);
+    let mut names = (0..1000).map(|number| RoomName::new(&format!("$private{number}")).unwrap());
+    let is_owned = |room: &RoomName| owner.topology().is_mine(room.as_str());
+    chat.room = names.find(is_owned).unwrap();
+    let access = rule("join = 'anyone'\nsend = 'anyone'");
+    chat.pair.nodes[1].config.access.store(access);
+    chat.add(false);
+    let session = chat.connect();
+    chat.request(
+        &session,
+        json!({"type": "join", "room": chat.room.as_str()}),
+    );
+    assert_eq!(chat.say(&session, 1), "accepted");
+    assert!(session.has_joined_as_member(&chat.room));
+    chat.remove();
+    assert_eq!(chat.say(&session, 1), "not_allowed");
+}
+
+#[test]
+fn a_subscription_gives_no_right_while_the_membership_that_it_rests_on_ends() {
+    let (mut chat, session) = Chat::with_member(rule("send = 'members'"), true);
+    chat.remove();
+    while session.member_status(&chat.room) != MemberStatus::Changing {
+        assert_ne!(session.member_status(&chat.room), MemberStatus::NoMember);
+        chat.pair.run(MOMENT);
+    }
+    assert_eq!(chat.say(&session, 1), "unreachable");
+    assert_eq!(chat.say(&session, 1), "not_allowed");
+}
+
+#[test]
+fn a_late_delivery_brings_a_removed_member_no_text_from_after_its_removal() {
+    let mut chat = Chat::new();
+    chat.add(false);
+    let session = chat.connect();
+    // The owner repeats a refused delivery, with its messages as they are by then.
+    chat.pair.refuses = |request| matches!(request, Request::Deliver(_));
+    chat.talk(2);
+    chat.remove();
+    let mut edit = message("edit", Recipient::Stream(chat.key()), Qos::AtLeastOnce);
+    let target = chat.sent.to_string().as_str().into();
+    edit.meta.kind = SendKind::Edit { target };
+    chat.pair.nodes[0].send(&chat.pair.sender, &edit);
+    chat.pair.run(20 * MOMENT);
+    chat.pair.refuses = |_| false;
+    assert_eq!(chat.heard(&session), (vec![chat.sent - 1], vec![false]));
+}
+
+#[test]
+fn a_node_refuses_sessions_of_members_while_it_has_too_many_listeners() {
+    let mut chat = Chat::with(|config| {
+        config.room.member_listeners_max = 2;
+        config.limits.sessions_per_user_max = 10;
+    });
+    chat.add(false);
+    let node = Arc::clone(&chat.pair.nodes[1]);
+    let sessions = [(); 3].map(|()| chat.connect());
+    let codes = sessions
+        .each_ref()
+        .map(|session| session.outbox().close_code());
+    assert_eq!(codes, [None, None, Some(1013)]);
+    assert!(!written(&sessions[2]).contains("welcome"));
+    assert!(!sessions[2].has_connected_event());
+    assert_eq!(node.counters().sessions_over_limit.get(), 1);
+    node.close(&sessions[0]);
+    node.close(&sessions[2]);
+    assert_eq!(chat.connect().outbox().close_code(), None);
+    chat.request(
+        &sessions[1],
+        json!({"type": "join", "room": chat.room.as_str()}),
+    );
+    assert_eq!(
+        (
+            node.stats().member_listener_count(),
+            node.stats().node_report(0).subscriptions
+        ),
+        (2, 1)
+    );
+    chat.remove();
+    chat.pair.run(SECOND);
+    assert_eq!(
+        (
+            node.stats().member_listener_count(),
+            node.stats().node_report(0).subscriptions
+        ),
+        (0, 0)
+    );
+}
+
+#[test]
+fn a_node_that_is_cut_off_does_not_leave_with_the_only_copy_of_a_removal() {
+    for has_removal in [false, true] {
+        let chat = Chat::new();
+        if has_removal {
+            chat.remove();
+        }
+        let node = &chat.pair.nodes[0];
+        let view = Arc::clone(&node.topology().view);
+        let mut members = view.members.clone();
+        (members[0].draining, members[1].state) = (true, MemberState::Down);
+        node.apply_view(Arc::new(view.with_members(members)));
+        assert_eq!(node.is_needed(), has_removal);
+        assert_eq!(
+            node.stats().count_streams_with_data(),
+            usize::from(has_removal)
+        );
+    }
+}
+
+#[test]
+fn a_list_names_the_rooms_of_an_owner_that_does_not_answer_and_has_the_others() {
+    let mut chat = Chat::new();
+    let node = Arc::clone(&chat.pair.nodes[0]);
+    let far = RoomName::new(user_elsewhere(&node).as_str()).unwrap();
+    let update = MemberUpdate {
+        add: vec![chat.user.clone()],
+        ..MemberUpdate::default()
+    };
+    chat.pair.nodes[1].with_shard(&StreamKey::Room(far.clone()), |shard, ctx| {
+        (shard
+            .streams
+            .change_members(ctx, &far, &update, |_| nobody()))
+        .unwrap();
+    });
+    chat.add(false);
+    for (is_silent, rooms, unavailable) in [(false, 2, vec![]), (true, 1, vec![far.clone()])] {
+        chat.pair.run(SECOND);
+        if is_silent {
+            // The other node still works as a replica. Otherwise this one could not confirm its own answers.
+            chat.pair.drops = |request| matches!(request, Request::Steps(_));
+        }
+        let (done, mut listed) = oneshot::channel();
+        let caller = Caller::new(|listed| _ = done.send(listed));
+        node.call_conversations(
+            Call::ListRooms(
+                chat.user.clone(),
+                RoomsQuery::default().into(),
+                None,
+                caller,
+            ),
+            None,
+        );
+        chat.pair.run(4 * SECOND);
+        // A failover would have ended by now.
+        assert_eq!(listed.is_empty(), is_silent);
+        chat.pair.run(2 * SECOND);
+        let page = listed.try_recv().unwrap().unwrap();
+        assert_eq!((page.rooms.len(), page.unavailable), (rooms, unavailable));
+        assert_eq!(page.unread, u64::from(chat.sent));
+    }
+    assert_eq!(node.counters().rooms_unavailable.get(), 1);
+}
+
+impl Chat {
+    /// Returns a chat whose user is a member of so many rooms, and may have 100 sessions.
+    fn with_rooms(count: usize, change: impl Fn(&mut Router)) -> Self {
+        let mut pair = Pair::of(1 << 24, |mut node| {
+            node.config.node.limits.sessions_per_user_max = 100;
+            change(&mut node);
+            node
+        });
+        pair.latency = 2;
+        pair.run(3 * SECOND);
+        pair.run_until_settled();
+        let (user, names) = (pair.users[0].clone(), pair.users.clone());
+        let mut rooms = names
+            .iter()
+            .map(|name| RoomName::new(name.as_str()).unwrap());
+        let mut chat = Self {
+            pair,
+            room: rooms.next().unwrap(),
+            user,
+            sent: 0,
+        };
+        for room in rooms.take(count) {
+            chat.room = room;
+            chat.index(&chat.user);
+        }
+        chat.pair.run(3 * SECOND);
+        chat
+    }
+
+    /// Adds a user to the room and writes its index, without an announcement.
+    fn index(&self, user: &UserId) {
+        let changes = [self.write(&MemberUpdate {
+            add: vec![user.clone()],
+            ..MemberUpdate::default()
+        })];
+        let (inbox, owner) = (StreamKey::from(user), &self.pair.nodes[0]);
+        let indexed = owner.with_shard(&inbox, |shard, ctx| {
+            (shard.streams).write_index(ctx, ctx.partition(&inbox), &changes, nobody)
+        });
+        indexed.unwrap();
+    }
+}
+
+#[test]
+fn the_sessions_of_a_member_enter_their_rooms_at_the_rate_of_its_work_and_before_their_welcome() {
+    const ROOMS: usize = 1200;
+    let mut chat = Chat::with_rooms(ROOMS, |_| {});
+    let node = Arc::clone(&chat.pair.nodes[0]);
+    let other = chat.pair.users[1].clone();
+    chat.index(&other);
+    chat.pair.run(SECOND);
+    let sessions: Vec<_> = (0..100).map(|_| session(&node, &chat.user)).collect();
+    assert_eq!(node.stats().member_listener_count(), 0);
+    let of_other = session(&node, &other);
+    chat.pair.run(CONFIRMED);
+    assert!(!of_other.outbox().is_held());
+    // The long index has three pages.
+    chat.pair.run(CONFIRMED / 2);
+
+    let is_refused = |session: &&Arc<Session>| session.outbox().close_code() == Some(1013);
+    let refused = sessions.iter().filter(is_refused).count();
+    assert!((5..12).contains(&refused), "{refused}");
+    assert_eq!(node.counters().sessions_over_limit.get(), refused as u64);
+
+    for seconds in 1..=2 {
+        chat.pair.run(SECOND);
+        // 20,000 rooms at once, and 10,000 a second.
+        let entered = node
+            .stats()
+            .member_listener_count()
+            .abs_diff(20_000 + seconds * 10_000);
+        assert!(
+            entered <= 2 * ROOMS,
+            "{}",
+            node.stats().member_listener_count()
+        );
+        for session in sessions.iter().filter(|session| !is_refused(session)) {
+            let attached = session.subscriptions(Subscriptions::member_room_count);
+            assert!(attached == ROOMS || (attached == 0 && session.outbox().is_held()));
+        }
+    }
+    // A list of all rooms waits behind the sessions that are still to come.
+    assert!(book_rooms(&*sessions[0], &RoomsQuery::default().into()) > 5 * SECOND);
+    assert_eq!(node.counters().member_waits_expired.get(), 0);
+}
+
+#[test]
+fn one_member_has_only_a_share_of_the_listeners_of_a_node() {
+    for (percent, admitted) in [(25, 2), (5, 1)] {
+        let mut chat = Chat::with_rooms(10, |node| {
+            node.config.node.room.member_listeners_max = 100;
+            node.config.streams.shares.user_of_node = percent;
+        });
+        let (node, other) = (Arc::clone(&chat.pair.nodes[0]), chat.pair.users[1].clone());
+        chat.index(&other);
+        chat.pair.run(SECOND);
+        let is_open = |session: &Arc<Session>| session.outbox().close_code().is_none();
+        let mut open = |user: &UserId| {
+            let session = session(&node, user);
+            chat.pair.run(CONFIRMED);
+            session
+        };
+        let sessions = [(); 12].map(|()| open(&chat.user));
+        assert_eq!(
+            sessions.iter().filter(|session| is_open(session)).count(),
+            admitted
+        );
+        assert!(is_open(&open(&other)));
+
+        for room in sessions[0].all_rooms().iter().take(4) {
+            node.vacate(&sessions[0], room);
+        }
+        assert_eq!(node.stats().member_listener_count(), admitted * 10 + 1 - 4);
+        node.close(&sessions[0]);
+        assert!(is_open(&open(&chat.user)));
+        assert_eq!(node.stats().member_listener_count(), admitted * 10 + 1);
+    }
+}

@@ -1,0 +1,240 @@
+//! Memberships and user lists during and after a network partition.
+
+use super::*;
+use crate::chat::SendCondition;
+use crate::cluster::map::fixture;
+use crate::server::router::tests::counting::link;
+use crate::server::router::tests::{map_of, publish, view_of};
+
+/// Breaks the connection between the nodes, and opens a new one.
+fn reconnect(pair: &mut Pair) {
+    pair.is_silent = false;
+    pair.drops = |_| false;
+    for node in &pair.nodes {
+        node.link_disconnected(&link(node));
+        node.link_connected(&link(node));
+        node.peer_opened(link(node).node());
+    }
+}
+
+/// Cuts off the first node, and gives its partitions to the second one without telling it.
+fn replace_owner(pair: &mut Pair) {
+    (pair.is_silent, pair.is_first_stale) = (true, true);
+    let mut map = map_of(&pair.nodes[1]);
+    fixture::elect(&mut map, &view_of("n2", &["n2"])).unwrap();
+    publish(map, &[&pair.nodes[1]]);
+    pair.run(3 * SECOND);
+}
+
+fn adding(user: &UserId, rights: Rights) -> MemberUpdate {
+    MemberUpdate {
+        add: vec![user.clone()],
+        grant: Grant {
+            data: None,
+            rights: Some(rights),
+            hides_history: None,
+        },
+        ..MemberUpdate::default()
+    }
+}
+
+/// Opens a session on the first node, and joins the room without a membership.
+fn subscriber(chat: &mut Chat, user: usize) -> Arc<Session> {
+    let node = Arc::clone(&chat.pair.nodes[0]);
+    let session = session(&node, &chat.pair.users[user]);
+    chat.pair.run(SECOND);
+    let join = Join::list("j".into(), vec![JoinRoom::new(chat.room.clone(), None)]);
+    node.join_next(&mut node.begin_join(&session, join, false).unwrap());
+    chat.pair.run(SECOND);
+    session
+}
+
+/// Takes a session's frames, and returns the values at a JSON pointer.
+fn values(session: &Session, pointer: &str) -> Vec<Value> {
+    let frames = read(session);
+    frames
+        .iter()
+        .filter_map(|frame| frame.pointer(pointer).cloned())
+        .collect()
+}
+
+#[test]
+fn a_replaced_owner_passes_no_transient_message_to_or_from_a_removed_member() {
+    let mut chat = Chat::new();
+    chat.add(false);
+    let member = session(&chat.pair.nodes[0], &chat.user);
+    let other = subscriber(&mut chat, 2);
+    chat.send(Qos::AtMostOnce);
+    for session in [&member, &other] {
+        assert_eq!(chat.heard(session).0, [chat.sent]);
+    }
+
+    replace_owner(&mut chat.pair);
+    let removal = MemberUpdate {
+        remove: vec![chat.user.clone()],
+        ..MemberUpdate::default()
+    };
+    chat.pair.nodes[1].with_shard(&chat.key(), |shard, ctx| {
+        shard
+            .streams
+            .change_members(ctx, &chat.room, &removal, |_| nobody())
+            .unwrap();
+    });
+    chat.send(Qos::AtMostOnce);
+    chat.pair.run(10 * SECOND);
+    assert_eq!(chat.heard(&member).0, [0; 0]);
+
+    let mut send = message("0", Recipient::Stream(chat.key()), Qos::AtMostOnce);
+    send.meta.condition = SendCondition::Writer;
+    chat.pair.nodes[0].send(&member, &send);
+    assert_eq!(chat.heard(&other).0, [chat.sent]);
+    assert_eq!(values(&member, "/error/code"), ["unreachable"]);
+}
+
+#[test]
+fn transient_messages_in_a_plain_room_do_not_wait_for_replicas() {
+    let mut chat = Chat::new();
+    let session = subscriber(&mut chat, 2);
+    replace_owner(&mut chat.pair);
+    chat.send(Qos::AtMostOnce);
+    assert_eq!(values(&session, "/body").len(), 1);
+}
+
+#[test]
+fn transient_messages_keep_their_order_across_confirmations() {
+    let (mut chat, session) = Chat::with_member(Arc::default(), false);
+    let first = chat.sent + 1;
+    for _ in 0..20 {
+        chat.send(Qos::AtMostOnce);
+        chat.pair.run(MOMENT);
+    }
+    assert_eq!(
+        chat.heard(&session).0,
+        (first..=chat.sent).collect::<Vec<_>>()
+    );
+}
+
+#[test]
+fn a_session_that_has_missed_its_addition_can_retry() {
+    let mut chat = Chat::new();
+    let session = chat.connect();
+    assert_eq!(chat.say(&session, 1), "not_allowed");
+    chat.pair.drops = |request| matches!(request, Request::Deliver(_) | Request::Announce(_));
+    let change = chat.write(&adding(&chat.user, Rights::ReadWrite));
+    chat.pair.run(SECOND);
+    assert_eq!(session.member_status(&chat.room), MemberStatus::NoMember);
+    assert_eq!(chat.say(&session, 1), "unreachable");
+
+    chat.pair.is_silent = true;
+    assert_eq!(chat.say(&session, 0), "unreachable");
+    let room = chat.room.as_str();
+    let requests = [
+        json!({"type": "join", "room": room}),
+        json!({"type": "history", "stream": format!("room:{room}")}),
+        json!({"type": "presence", "room": room}),
+    ];
+    for request in requests {
+        chat.request(&session, request.clone());
+        let codes = values(&session, "/error/code");
+        assert_eq!(codes, ["unreachable"], "{request}");
+    }
+
+    reconnect(&mut chat.pair);
+    chat.pair.run(5 * SECOND);
+    chat.index_and_announce(&change);
+    assert_eq!(chat.say(&session, 1), "accepted");
+}
+
+#[test]
+fn a_reader_that_has_missed_its_promotion_can_retry() {
+    let (mut chat, session) = Chat::with_member(Arc::default(), false);
+    chat.write(&adding(&chat.user, Rights::Read));
+    chat.pair.run(SECOND);
+    assert_eq!(chat.say(&session, 1), "not_allowed");
+    chat.pair.drops = |request| matches!(request, Request::Deliver(_) | Request::Announce(_));
+    chat.write(&adding(&chat.user, Rights::ReadWrite));
+    chat.pair.run(SECOND);
+    assert_eq!(chat.say(&session, 1), "unreachable");
+}
+
+#[test]
+fn a_rejection_needs_the_replicas_unless_no_membership_could_lift_it() {
+    for (access, code) in [
+        (Arc::default(), "unreachable"),
+        (rule("send = 'nobody'"), "not_allowed"),
+    ] {
+        let mut chat = Chat::new();
+        chat.pair.nodes[1].config.access.store(access);
+        let session = chat.connect();
+        chat.pair.drops = |request| matches!(request, Request::Replica(..));
+        assert_eq!(chat.say(&session, 1), code);
+    }
+}
+
+#[test]
+fn a_member_is_told_when_its_node_has_missed_member_events() {
+    for recover in [reconnect, replace_owner] {
+        let (mut chat, session) = Chat::with_member(Arc::default(), false);
+        chat.pair.drops = |request| matches!(request, Request::Deliver(_));
+        chat.write(&adding(&chat.pair.users[2], Rights::ReadWrite));
+        chat.pair.run(8 * SECOND);
+        recover(&mut chat.pair);
+        chat.pair.run(3 * SECOND);
+        let frames = read(&session);
+        let errors: Vec<_> = frames
+            .iter()
+            .filter(|frame| frame["type"] == "error")
+            .collect();
+        assert_eq!(errors.len(), 1, "{frames:?}");
+        assert!(errors[0]["code"] == "unknown" && errors[0]["room"].is_null());
+    }
+}
+
+#[test]
+fn a_failover_reports_no_missed_events_if_there_were_none() {
+    let (mut chat, session) = Chat::with_member(Arc::default(), false);
+    // This write changes nothing, so it has no event.
+    chat.write(&adding(&chat.user, Rights::ReadWrite));
+    chat.pair.run(8 * SECOND);
+    replace_owner(&mut chat.pair);
+    chat.pair.run(3 * SECOND);
+    assert_eq!(values(&session, "/code"), [""; 0]);
+}
+
+#[test]
+fn subscribers_and_watchers_get_the_joins_and_leaves_that_their_node_has_missed() {
+    for kind in ["join", "presence"] {
+        let mut chat = Chat::new();
+        chat.pair.nodes[1]
+            .config
+            .access
+            .store(rule("join = 'anyone'"));
+        let (leaver, _stayer) = (subscriber(&mut chat, 2), subscriber(&mut chat, 3));
+        let session = chat.connect();
+        let room = chat.room.as_str();
+        chat.request(
+            &session,
+            json!({"type": kind, "room": room, "subscribe": true}),
+        );
+        chat.pair.run(8 * SECOND);
+        assert_eq!(values(&session, "/error"), [""; 0]);
+
+        // The count stays the same.
+        chat.pair.drops = |request| matches!(request, Request::Presence { .. });
+        chat.pair.nodes[0].leave(&leaver, &chat.room);
+        let joiner = subscriber(&mut chat, 4);
+        reconnect(&mut chat.pair);
+        chat.pair.run(8 * SECOND);
+        let frames = read(&session);
+        for (event, user) in [("left", leaver.user()), ("joined", joiner.user())] {
+            let named = frames.iter().filter_map(|frame| {
+                if frame["type"] == event {
+                    frame["user"].as_str()
+                } else {
+                    frame[event][0].as_str()
+                }
+            });
+            assert_eq!(named.collect::<Vec<_>>(), [user.as_str()], "{frames:?}");
+        }
+    }
+}

@@ -1,0 +1,227 @@
+//! Tests of the router without sockets, and the nodes, clocks and sessions that they share.
+
+mod batches;
+mod cleanup;
+mod counting;
+mod cpu;
+mod fan_out;
+mod followers;
+mod idle;
+mod lost_nodes;
+mod members;
+mod moves;
+mod new_owner;
+mod orders;
+mod recovery;
+mod removal;
+mod rooms;
+mod slow_readers;
+mod stale_map;
+mod stale_owner;
+mod standstill;
+mod two_nodes;
+mod waiting;
+
+use std::cell::Cell;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+use tokio::sync::oneshot;
+
+use super::{Recovery, Router, RouterConfig, Session, SessionConfig};
+use crate::base::config::Config;
+use crate::base::error::Outcome;
+use crate::base::id::{Generation, NodeId, UserId};
+use crate::base::util::lock::locked;
+use crate::chat::Resume;
+use crate::cluster::map::{PartitionMap, fixture};
+use crate::cluster::ring::view::View;
+use crate::messaging::auth::login::Principal;
+use crate::messaging::subsystem::SessionHandle as _;
+use crate::messaging::subsystem::testing::{partition_config, view_of};
+use crate::protocol::client::json;
+use crate::protocol::link::{Answer, PeerId, Request};
+use crate::server::runtime::clock::{Clock, SystemClock};
+
+pub(crate) fn view(names: &[&str]) -> Arc<View> {
+    view_of("n1", names)
+}
+
+/// A clock that the test advances. Its wall clock stands still, unless [`Self::advance_wall_clock`] moves it.
+#[derive(Debug)]
+pub(crate) struct ManualClock(Instant, Mutex<Duration>, Mutex<u64>);
+
+thread_local! {
+    /// Runs when this thread reads a wall clock next, as the router does when it has taken a shard's lock. It stands for
+    /// another thread that gets its turn just then.
+    static INTERRUPTION: Cell<Option<Box<dyn FnOnce()>>> = const { Cell::new(None) };
+    /// The CPU time of this thread, and how much each reading adds to it.
+    static CPU_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    pub(crate) static CPU_PER_READING: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+}
+
+impl ManualClock {
+    fn new() -> Self {
+        Self(
+            SystemClock.now(),
+            Mutex::default(),
+            Mutex::new(1_732_350_000_000),
+        )
+    }
+
+    fn advance_wall_clock(&self, by_ms: u64) {
+        *locked(&self.2) += by_ms;
+    }
+}
+
+impl Clock for ManualClock {
+    fn now(&self) -> Instant {
+        self.0 + *locked(&self.1)
+    }
+
+    fn unix_ms(&self) -> u64 {
+        if let Some(interruption) = INTERRUPTION.take() {
+            interruption();
+        }
+        *locked(&self.2)
+    }
+
+    fn thread_cpu_time(&self) -> Duration {
+        CPU_TIME.replace(CPU_TIME.get() + CPU_PER_READING.get())
+    }
+}
+
+/// Returns a node that knows another one, which has not sent anything yet.
+pub(crate) fn doubtful() -> (Router, Arc<ManualClock>) {
+    doubtful_with(1 << 20)
+}
+
+/// Like [`doubtful`], with a limit in bytes for the queue to the other node.
+fn doubtful_with(queue_bytes_max: usize) -> (Router, Arc<ManualClock>) {
+    let (router, clock) = starting_with(queue_bytes_max);
+    router.apply_view(view(&["n1", "n2"]));
+    found(&router);
+    (router, clock)
+}
+
+/// Returns a node that knows no other one.
+fn starting_with(queue_bytes_max: usize) -> (Router, Arc<ManualClock>) {
+    let clock = Arc::new(ManualClock::new());
+    let router = node(&view(&["n1"]), queue_bytes_max, &clock);
+    (router, clock)
+}
+
+/// Returns a node with this view.
+fn node(view: &Arc<View>, queue_bytes_max: usize, clock: &Arc<ManualClock>) -> Router {
+    let mut settings = Config::new(view.me.clone());
+    settings.limits.peer_window = 10;
+    settings.limits.peer_queue_bytes_max = queue_bytes_max;
+    settings.limits.sessions_per_user_max = 1;
+    let mut config = RouterConfig::new(&settings, Arc::default());
+    config.streams = partition_config();
+    Router::new(
+        Arc::clone(view),
+        config,
+        1,
+        Arc::<ManualClock>::clone(clock),
+    )
+}
+
+/// Gives a node a new map, which all members of its view have joined. A node that is alone serves from then on.
+pub(crate) fn found(router: &Router) {
+    router.cluster.found();
+    let view = Arc::clone(&router.topology().view);
+    publish(fixture::elected(&view), &[router]);
+    agree(&[router]);
+}
+
+/// Gives a map to these nodes.
+fn publish(map: PartitionMap, nodes: &[&Router]) {
+    let map = Arc::new(map);
+    for node in nodes {
+        node.apply_standing(fixture::standing(&map, node.me()));
+    }
+}
+
+/// Returns the map that a node has.
+fn map_of(router: &Router) -> PartitionMap {
+    PartitionMap::clone(&router.topology().standing.map)
+}
+
+/// Applies the proposals of nodes that have the same map, and gives them the result.
+fn agree(nodes: &[&Router]) {
+    for record in nodes
+        .iter()
+        .filter_map(|node| node.cluster.take_proposals())
+    {
+        let mut map = map_of(nodes[0]);
+        map.apply(&record);
+        publish(map, nodes);
+    }
+}
+
+/// Advances the time in steps, with ticks.
+fn later(router: &Router, clock: &ManualClock, by: Duration) {
+    let steps = by.as_millis().div_ceil(250).max(1);
+    for _ in 0..steps {
+        *locked(&clock.1) += by / u32::try_from(steps).unwrap();
+        // One tick handles only some of the partitions.
+        (0..5).for_each(|_| router.tick());
+        agree(&[router]);
+    }
+}
+
+/// Returns a user whom this node owns.
+fn user_of(router: &Router) -> UserId {
+    let users = (0..100).map(|n| UserId::new(&format!("u{n}")).unwrap());
+    let mut mine = users.filter(|user| router.topology().is_mine(user.as_str()));
+    mine.next().unwrap()
+}
+
+pub(crate) fn session(router: &Router, user: &UserId) -> Arc<Session> {
+    router.open(SessionConfig {
+        principal: Principal::without_token(user.clone()),
+        onward: "user=u".into(),
+        is_raw: false,
+        sees_clients: false,
+        needs_subscriptions: false,
+        resume: Resume::Unread,
+        may_move: true,
+        room_positions: Vec::new(),
+        recovery: Recovery::Partial,
+    })
+}
+
+/// Takes everything that was written to a session.
+fn written(session: &Session) -> String {
+    let taken = (session.outbox()).poll_take(&Context::from_waker(Waker::noop()));
+    let Poll::Ready(taken) = taken else {
+        return String::new();
+    };
+    let texts = taken
+        .into_outgoing()
+        .map(|outgoing| String::from_utf8_lossy(&json::encode(&outgoing)).into_owned());
+    texts.collect()
+}
+
+/// Returns whether a session is about to be told to move, or was told.
+pub(crate) fn is_leaving(router: &Router, session: &Session) -> bool {
+    router.lock(session.inbox()).inboxes.is_moving(session)
+}
+
+/// Lets a node handle a request of another one, and returns the response that it gives at once.
+fn ask_as(router: &Router, peer: &str, request: Request) -> Option<(Outcome, Answer)> {
+    let (node, replies) = (NodeId::new(peer).unwrap(), Arc::default());
+    let generation = Generation(1);
+    router.peer_requests(&PeerId { node, generation }, [(1, request)], &replies);
+    replies
+        .take()
+        .pop()
+        .map(|reply| (reply.outcome, reply.answer))
+}
+
+/// Begins a request that a node makes of itself.
+fn ask_self(router: &Router, request: Request) -> oneshot::Receiver<(Outcome, Answer)> {
+    router.request_and_wait(router.me(), request, router.deadline())
+}

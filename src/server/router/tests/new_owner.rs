@@ -1,0 +1,413 @@
+//! Answers of a new owner, before it knows all sessions and has the streams. Also the requests of a node to
+//! the owner of a room.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::counting::{link, user_elsewhere};
+use super::two_nodes::Pair;
+use super::{ask_as, ask_self, doubtful, doubtful_with, later, session, user_of, view, written};
+use crate::base::error::Outcome;
+use crate::base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
+use crate::base::util::lock::locked;
+use crate::chat::{EpochId, Position, Resume, StreamHistory};
+use crate::messaging::presence::Query;
+use crate::protocol::api::sessions::SessionOrder;
+use crate::protocol::client::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
+use crate::protocol::link::{Answer, Question, Registration, Reply, Request};
+use crate::server::router::Router;
+
+fn other() -> NodeId {
+    NodeId::new("n2").unwrap()
+}
+
+/// Asks a node, as the owner of a user, whether that is online.
+fn ask_online(router: &Router, user: &UserId) -> (Outcome, Answer) {
+    let question = Question::Online(vec![user.clone()]);
+    let mut answer = ask_self(router, Request::Ask(question));
+    answer.try_recv().unwrap()
+}
+
+/// Registers a session of the other node.
+fn registered(
+    router: &Router,
+    user: &UserId,
+    session: u64,
+    new: bool,
+    resume: Option<Resume>,
+) -> (Outcome, Answer) {
+    let key = StreamKey::from(user);
+    let registration = Registration {
+        key: key.clone(),
+        session: SessionId(session),
+        nonce: 1,
+        since_ms: 7,
+        resume,
+        new,
+        is_admitted: false,
+        leaving_ms: 0,
+    };
+    ask_as(router, "n2", Request::Register(registration)).unwrap()
+}
+
+fn at(offset: u64) -> Position {
+    let epoch = EpochId::ZERO;
+    Position { epoch, offset }
+}
+
+#[test]
+fn a_new_owner_reports_no_user_as_offline_before_it_knows_all_sessions() {
+    let (router, _) = doubtful();
+    let user = user_of(&router);
+    let reply_to = session(&router, &user);
+    reply_to.outbox().open(None);
+    router.query_presence(Query::online(&reply_to, "p", vec![user.clone()]), None);
+    let answer = written(&reply_to);
+    assert!(answer.contains(r#""code":"unreachable""#), "{answer}");
+    let sessions = ask_self(&router, Request::Ask(Question::Sessions(user.clone()))).try_recv();
+    assert_eq!(sessions, Ok((Outcome::NotOwner, Answer::None)));
+    let online = ask_online(&router, &user);
+    assert_eq!(online, (Outcome::NotOwner, Answer::None));
+}
+
+#[test]
+fn an_owner_reports_no_user_as_offline_once_it_has_proposed_a_hand_over() {
+    let mut pair = Pair::new(1 << 20);
+    pair.run_until_settled();
+    let (old_owner, user) = (Arc::clone(&pair.nodes[0]), pair.users[0].clone());
+    pair.is_first_stale = true;
+    for node in &pair.nodes {
+        let view = Arc::clone(&node.topology().view);
+        let mut members = view.members.clone();
+        members[0].draining = true;
+        node.apply_view(Arc::new(view.with_members(members)));
+    }
+    let offline = (Outcome::Done, Answer::Online(vec![false]));
+    assert_eq!(ask_online(&old_owner, &user), offline);
+    pair.run(Duration::from_secs(2));
+    let online = ask_online(&old_owner, &user);
+    assert_eq!(online, (Outcome::NotOwner, Answer::None));
+}
+
+#[test]
+fn a_new_owner_knows_a_session_that_was_admitted_while_its_inbox_was_unavailable() {
+    for is_admitted in [false, true] {
+        let (router, _) = doubtful();
+        let key = StreamKey::from(&user_of(&router));
+        let registration = Registration {
+            key: key.clone(),
+            session: SessionId(1),
+            nonce: 1,
+            since_ms: 7,
+            resume: Some(Resume::Unread),
+            new: true,
+            is_admitted,
+            leaving_ms: 0,
+        };
+        ask_as(&router, "n2", Request::Register(registration));
+        assert_eq!(router.stats().guest_count(), usize::from(is_admitted));
+    }
+}
+
+#[test]
+fn a_new_owner_limits_sessions_once_it_knows_all_of_them() {
+    let (router, clock) = doubtful();
+    let user = user_of(&router);
+    let sessions = [session(&router, &user), session(&router, &user)];
+    assert!(sessions.iter().all(|session| session.outbox().is_held()));
+    router.tick();
+    assert!(sessions.iter().all(|session| session.outbox().is_held()));
+    // The previous owner has accepted this session on the other node.
+    let (outcome, _) = registered(&router, &user, 1 << 40, false, None);
+    assert_eq!(outcome, Outcome::Done);
+    // The other node does not answer, so this node stops waiting for it.
+    later(&router, &clock, Duration::from_secs(10));
+    for session in &sessions {
+        let refused = written(session);
+        assert!(refused.contains("as many sessions"), "{refused}");
+    }
+    assert_eq!(router.stats().guest_count(), 1);
+}
+
+#[test]
+fn a_new_owner_knows_all_sessions_once_the_other_nodes_have_registered_theirs_after_its_election() {
+    let (router, _) = doubtful();
+    let (user, own) = (user_of(&router), router.topology().routing());
+    let (mut earlier, mut of_another_map) = (own, own);
+    earlier.owners.index -= 1;
+    of_another_map.owners.map.name += 1;
+    for (routing, expected) in [
+        (earlier, (Outcome::NotOwner, Answer::None)),
+        (of_another_map, (Outcome::NotOwner, Answer::None)),
+        (own, (Outcome::Done, Answer::Online(vec![false]))),
+    ] {
+        let batch = [(0, Request::Registered(routing))];
+        router.peer_requests(&link(&router).member, batch, &Arc::default());
+        router.tick();
+        assert_eq!(ask_online(&router, &user), expected, "{routing:?}");
+    }
+}
+
+#[test]
+fn a_session_that_a_node_registers_while_it_counts_as_down_is_forgotten() {
+    let (router, _) = doubtful();
+    let (user, peer) = (user_of(&router), link(&router).member.clone());
+    router.apply_view(view(&["n1"]));
+    let registration = Registration {
+        key: StreamKey::from(&user),
+        session: SessionId(1),
+        nonce: 1,
+        since_ms: 7,
+        resume: None,
+        new: false,
+        is_admitted: false,
+        leaving_ms: 0,
+    };
+    router.peer_requests(
+        &peer,
+        [(1, Request::Register(registration))],
+        &Arc::default(),
+    );
+    assert_eq!(router.stats().guest_count(), 1);
+    (0..40).for_each(|_| router.tick());
+    assert_eq!(router.stats().guest_count(), 0);
+}
+
+#[test]
+fn a_node_reports_that_it_has_registered_its_readers_only_behind_their_registrations() {
+    let (router, _) = doubtful();
+    let _guest = session(&router, &user_elsewhere(&router));
+    let link = link(&router);
+    router.link_connected(&link);
+    let sent = link.take_batch(usize::MAX, usize::MAX).into_iter();
+    let sent = sent.filter_map(|(_, request)| match request {
+        Request::Register(_) => Some(None),
+        Request::Registered(routing) => Some(Some(routing)),
+        _ => None,
+    });
+    assert_eq!(
+        sent.collect::<Vec<_>>(),
+        [None, Some(router.topology().routing())]
+    );
+}
+
+#[test]
+fn a_qos_0_message_waits_until_all_readers_are_known() {
+    let (mut router, clock) = doubtful();
+    // A message then waits less long for the readers than the owner does.
+    router.config.node.limits.request_timeout = Duration::from_secs(2);
+    let user = user_of(&router);
+    let sender = session(&router, &UserId::new("sender").unwrap());
+    sender.outbox().open(None);
+    let send = |id: &str| {
+        let send = SendRequest {
+            id: id.into(),
+            to: Recipient::Stream(StreamKey::from(&user)),
+            body: "1".into(),
+            qos: Qos::AtMostOnce,
+            notify: false,
+            echo: true,
+            meta: SendMeta::default(),
+        };
+        router.send(&sender, &send);
+    };
+    send("m1");
+    later(&router, &clock, Duration::from_millis(100));
+    assert_eq!(written(&sender), "");
+    let reader = session(&router, &user);
+    reader.outbox().open(None);
+    later(&router, &clock, Duration::from_millis(100));
+    let (receipt, message) = (written(&sender), written(&reader));
+    assert!(receipt.contains(r#""status":"sent""#), "{receipt}");
+    assert!(message.contains(r#""id":"m1""#), "{message}");
+    router.close(&reader);
+    send("m2");
+    assert_eq!(written(&sender), "");
+    // The other node does not answer.
+    later(&router, &clock, Duration::from_secs(10));
+    let receipt = written(&sender);
+    assert!(receipt.contains(r#""code":"unreachable""#), "{receipt}");
+    send("m3");
+    let receipt = written(&sender);
+    assert!(receipt.contains(r#""code":"offline""#), "{receipt}");
+}
+
+#[test]
+fn a_user_is_not_reported_as_gone_before_all_sessions_are_known() {
+    let (router, clock) = doubtful();
+    let user = user_of(&router);
+    let inbox = StreamKey::from(&user);
+    let watcher = session(&router, &UserId::new("watcher").unwrap());
+    watcher.outbox().open(None);
+    router
+        .watch(&watcher, std::slice::from_ref(&inbox), true)
+        .unwrap();
+    registered(&router, &user, 1 << 40, false, None);
+    let changes = |time| {
+        later(&router, &clock, Duration::from_millis(time));
+        written(&watcher)
+    };
+    let online = changes(100);
+    assert!(online.contains(r#""online":true"#), "{online}");
+    // The other node will report its guests again.
+    router.peer_opened(&other());
+    assert_eq!(changes(100), "");
+    assert_eq!(changes(2000), "");
+    let offline = changes(10_000);
+    assert!(offline.contains(r#""online":false"#), "{offline}");
+}
+
+#[test]
+fn a_guest_accepted_by_the_previous_owner_counts_before_its_stream_is_served() {
+    let (router, clock) = doubtful();
+    let user = user_of(&router);
+    let inbox = StreamKey::from(&user);
+    let registered = |session, new| registered(&router, &user, session, new, Some(Resume::Unread));
+    let busy = (Outcome::Busy, Answer::None);
+    let guests = || {
+        let report = router.with_shard(&inbox, |shard, ctx| {
+            (shard.subscribers).user_report(ctx, &shard.streams, &inbox, |_, _| true)
+        });
+        report
+            .sessions
+            .iter()
+            .map(|guest| guest.session.0)
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(registered(1 << 41, true), busy);
+    assert!(guests().is_empty());
+    for _ in 0..2 {
+        assert_eq!(registered(1 << 40, false), busy);
+        assert_eq!(guests(), [1 << 40]);
+    }
+    later(&router, &clock, Duration::from_secs(10));
+    let online = ask_online(&router, &user);
+    assert_eq!(online, (Outcome::Done, Answer::Online(vec![true])));
+    let one_more = session(&router, &user);
+    let refused = written(&one_more);
+    assert!(refused.contains("as many sessions"), "{refused}");
+}
+
+#[test]
+fn a_failed_fetch_is_repeated_at_the_next_tick_not_after_another_fetch() {
+    let (router, clock) = doubtful();
+    let topology = router.topology();
+    let link = topology.links().next().unwrap();
+    link.lock().connected();
+    let rooms = (0..100).map(|n| RoomName::new(&format!("r{n}")).unwrap());
+    let mut theirs = rooms.filter(|room| !topology.is_mine(room.as_str()));
+    let room = theirs.next().unwrap();
+    let user = user_of(&router);
+    for id in ["j1", "j2"] {
+        let member = session(&router, &user);
+        let since = Some(Resume::After(at(1)));
+        let join = Join {
+            id: id.into(),
+            rooms: vec![JoinRoom::new(room.clone(), since)],
+            single: true,
+            expires_at: None,
+            token_data: None,
+        };
+        let mut joining = router
+            .begin_join(&member, join, false)
+            .expect("the session may join");
+        while router.join_next(&mut joining) {}
+    }
+    // Answers the requests to the other node, except fetches of history. Returns those.
+    let asked = || {
+        let mut fetches = Vec::new();
+        for (seq, request) in link.take_batch(100, 1 << 20) {
+            let answer = match request {
+                Request::Register(_) => Answer::Registered {
+                    position: at(5),
+                    recovered: None,
+                    checks_members: false,
+                },
+                Request::Members { .. } => Answer::None,
+                Request::Ask(Question::History { .. }) => {
+                    fetches.push(seq);
+                    continue;
+                }
+                _ => continue,
+            };
+            let outcome = Outcome::Done;
+            router.link_reply(
+                link,
+                Reply {
+                    cpu_us: 0,
+                    seq,
+                    outcome,
+                    answer,
+                },
+            );
+        }
+        fetches
+    };
+    assert!(asked().is_empty());
+    let fetches = asked();
+    assert_eq!(fetches.len(), 2);
+    router.link_reply(
+        link,
+        Reply {
+            cpu_us: 0,
+            seq: fetches[0],
+            outcome: Outcome::Busy,
+            answer: Answer::None,
+        },
+    );
+    let page = StreamHistory {
+        position: at(1),
+        recovered: true,
+        messages: Vec::new(),
+        upto: at(5),
+        top: 5,
+    };
+    router.link_reply(
+        link,
+        Reply {
+            cpu_us: 0,
+            seq: fetches[1],
+            outcome: Outcome::Done,
+            answer: Answer::History(Box::new(page)),
+        },
+    );
+    assert!(
+        asked().is_empty(),
+        "the failed fetch waits for the next tick"
+    );
+    *locked(&clock.1) += Duration::from_millis(100);
+    router.tick();
+    assert_eq!(asked().len(), 1);
+}
+
+#[test]
+fn missed_requests_are_kept_until_a_returned_node_has_answered_all_of_them() {
+    let (router, _) = doubtful_with(100);
+    router.apply_view(view(&["n1"]));
+    // Only the first request fits into the queue.
+    for user in ["a", "b", "c"] {
+        let user = UserId::new(user).unwrap();
+        router
+            .cluster
+            .remember_order(&SessionOrder::disconnect(user));
+    }
+    router.apply_view(view(&["n1", "n2"]));
+    let topology = router.topology();
+    let link = topology.link(&other()).unwrap();
+    router.link_connected(link);
+    for (seq, request) in link.take_batch(100, 1 << 20) {
+        if matches!(request, Request::Order(_)) && seq > 0 {
+            let (outcome, answer) = (Outcome::Done, Answer::Closed(0));
+            router.link_reply(
+                link,
+                Reply {
+                    cpu_us: 0,
+                    seq,
+                    outcome,
+                    answer,
+                },
+            );
+        }
+    }
+    assert_eq!(router.cluster.missed_by(&link.member).len(), 3);
+}

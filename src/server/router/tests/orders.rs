@@ -1,0 +1,91 @@
+//! Calls of backends that meet a node that does not answer, or a full queue.
+
+use std::sync::Arc;
+
+use futures_util::FutureExt as _;
+
+use super::{ask_self, doubtful, session};
+use crate::base::error::Outcome;
+use crate::base::id::{RoomName, StreamKey, UserId};
+use crate::protocol::api::sessions::{CustomClose, Selection, SessionAction, SessionOrder};
+use crate::protocol::client::{Qos, Recipient, SendMeta, SendRequest};
+use crate::protocol::link::{Answer, Request};
+use crate::server::service::BackendService;
+use crate::server::session::{Orders, Rights};
+
+fn bob() -> UserId {
+    UserId::new("bob").unwrap()
+}
+
+fn close(code: u16) -> SessionOrder {
+    let close = CustomClose {
+        code,
+        other_code: code,
+        reason: "banned".into(),
+    };
+    SessionOrder {
+        sessions: Selection::of(Some(bob())),
+        action: SessionAction::Close(Some(close)),
+    }
+}
+
+#[test]
+fn orders_for_anonymous_clients_wait_in_a_bounded_queue_and_hold_up_no_others() {
+    let router = Arc::new(doubtful().0);
+    let _orders = Orders::start(&router, Arc::new(Rights::new(Arc::clone(&router))), None);
+    let give = |order| ask_self(&router, Request::Order(Box::new(order)));
+    let for_anonymous = SessionOrder {
+        sessions: Selection::of(None),
+        ..close(4501)
+    };
+    let mut answers = (0..1000).map(|_| give(for_anonymous.clone()).try_recv());
+    assert_eq!(
+        answers.find_map(Result::ok),
+        Some((Outcome::Busy, Answer::None))
+    );
+    let answer = give(close(4501)).try_recv();
+    assert_eq!(answer, Ok((Outcome::Done, Answer::Closed(0))));
+}
+
+#[tokio::test]
+async fn paced_messages_leave_capacity_for_others() {
+    let service = BackendService::new(Arc::new(doubtful().0));
+    let (from, body) = (bob(), format!("\"{}\"", "x".repeat(1 << 20)));
+    let message = |number: usize| SendRequest {
+        id: "id".into(),
+        to: Recipient::Stream(StreamKey::Room(
+            RoomName::new(&format!("r{number}")).unwrap(),
+        )),
+        body: body.as_str().into(),
+        qos: Qos::AtLeastOnce,
+        notify: false,
+        echo: true,
+        meta: SendMeta::default(),
+    };
+    // No message gets a receipt, because the other node is silent.
+    let messages: Vec<_> = (0..100).map(message).collect();
+    let mut paced: Vec<_> = messages
+        .iter()
+        .map(|request| Box::pin(service.send_paced(&from, request, None)))
+        .collect();
+    for send in &mut paced {
+        assert!(tokio::task::unconstrained(send).now_or_never().is_none());
+    }
+    let receipt = service.send(&from, &message(100), None).try_recv();
+    assert!(receipt.is_err(), "{receipt:?}");
+}
+
+#[test]
+fn an_unsubscribe_outdates_only_the_joins_that_name_its_room() {
+    let (router, _) = doubtful();
+    let session = session(&router, &bob());
+    let rooms = ["a", "b"].map(|name| RoomName::new(name).unwrap());
+    let may_enter = |rooms| session.unless_unsubscribed(rooms, || ()).is_some();
+    session.set_awaited(rooms.clone());
+    session.note_unsubscribe(Some(&RoomName::new("other").unwrap()));
+    assert!(may_enter(&rooms[..]));
+    session.note_unsubscribe(Some(&rooms[0]));
+    assert!(!may_enter(&rooms[..]) && may_enter(&rooms[1..]));
+    session.note_unsubscribe(None);
+    assert!(!may_enter(&rooms[1..]));
+}

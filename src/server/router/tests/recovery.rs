@@ -1,0 +1,191 @@
+//! What a session gets that recovers all that it has missed, or nothing.
+
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use super::{ManualClock, found, later, session, starting_with};
+use crate::base::error::ErrorCode;
+use crate::base::id::{RoomName, StreamKey, UserId};
+use crate::chat::{EpochId, Position, Resume};
+use crate::messaging::auth::login::Principal;
+use crate::messaging::subsystem::SessionHandle as _;
+use crate::protocol::client::{
+    Event, Join, JoinRoom, Outgoing, Qos, Recipient, Reply, SendMeta, SendRequest,
+};
+use crate::server::router::{Batches, PACED_BYTES, Recovery, Router, Session, SessionConfig};
+
+fn started() -> (Router, Arc<ManualClock>) {
+    let (router, clock) = starting_with(1 << 20);
+    found(&router);
+    later(&router, &clock, Duration::from_millis(250));
+    (router, clock)
+}
+
+fn user(name: &str) -> UserId {
+    UserId::new(name).unwrap()
+}
+
+fn open(router: &Router, name: &str, resume: Resume) -> Arc<Session> {
+    router.open(SessionConfig {
+        principal: Principal::without_token(user(name)),
+        onward: "".into(),
+        is_raw: false,
+        sees_clients: true,
+        needs_subscriptions: false,
+        resume,
+        may_move: false,
+        room_positions: Vec::new(),
+        recovery: Recovery::AllOrNothing,
+    })
+}
+
+fn read(session: &Session) -> Vec<Outgoing> {
+    match (session.outbox()).poll_take(&Context::from_waker(Waker::noop())) {
+        Poll::Ready(taken) => taken.into_outgoing().collect(),
+        Poll::Pending => Vec::new(),
+    }
+}
+
+/// Returns the ids and positions of the stored messages that wait for a session.
+fn messages(session: &Session) -> Vec<(String, Position)> {
+    let mut all = Vec::new();
+    for outgoing in read(session) {
+        if let Outgoing::Stored(stored) = outgoing {
+            let messages = stored.messages.iter();
+            all.extend(messages.map(|stored| (stored.message.id().to_owned(), stored.position)));
+        }
+    }
+    all
+}
+
+#[test]
+fn after_an_unknown_position_only_the_unread_messages_of_the_inbox_come() {
+    let (router, clock) = started();
+    let (bob, first) = (
+        session(&router, &user("bob")),
+        open(&router, "alice", Resume::Unread),
+    );
+    let mut batches = Batches::default();
+    for id in ["read", "unread"] {
+        let send = SendRequest {
+            id: id.into(),
+            to: Recipient::from(&user("alice")),
+            body: "1".into(),
+            qos: Qos::AtLeastOnce,
+            notify: false,
+            echo: true,
+            meta: SendMeta::default(),
+        };
+        router.enqueue(&bob, &send, &mut batches);
+    }
+    router.flush(&bob, &mut batches);
+    later(&router, &clock, Duration::from_millis(250));
+    router.ack(&first, messages(&first)[0].1);
+    router.close(&first);
+    let epoch = EpochId::numbered(78);
+    let second = open(
+        &router,
+        "alice",
+        Resume::After(Position { epoch, offset: 1 }),
+    );
+    later(&router, &clock, Duration::from_millis(250));
+    let ids: Vec<_> = messages(&second).into_iter().map(|(id, _)| id).collect();
+    assert_eq!(ids, ["unread"]);
+}
+
+#[test]
+fn only_such_a_session_is_told_its_position_in_quiet_streams() {
+    let (router, clock) = started();
+    let lobby = RoomName::new("lobby").unwrap();
+    let sessions = [
+        open(&router, "alice", Resume::Unread),
+        session(&router, &user("bob")),
+    ];
+    for session in &sessions {
+        let join = Join::list("j".into(), vec![JoinRoom::new(lobby.clone(), None)]);
+        router.join_next(&mut router.begin_join(session, join, false).unwrap());
+    }
+    // A position is valid for an hour here, so a period has 225 s.
+    for _ in 0..3 {
+        *crate::base::util::lock::locked(&clock.1) += Duration::from_secs(225);
+        router.tick();
+    }
+    let [mut told, others] = sessions.map(|session| {
+        let streams = read(&session)
+            .into_iter()
+            .filter_map(|outgoing| match outgoing {
+                Outgoing::Event(event) => match &*event {
+                    Event::Position { stream, .. } => Some(stream.clone()),
+                    _ => None,
+                },
+                _ => None,
+            });
+        streams.collect::<Vec<_>>()
+    });
+    told.sort();
+    told.dedup();
+    assert_eq!(
+        told,
+        [StreamKey::Inbox(user("alice")), StreamKey::Room(lobby)]
+    );
+    assert_eq!(others, []);
+}
+
+/// Returns a join that recovers the rooms `a` and `b`.
+fn recovering_join() -> Join<'static> {
+    let rooms =
+        ["a", "b"].map(|name| JoinRoom::new(RoomName::new(name).unwrap(), Some(Resume::Unknown)));
+    Join::list("j".into(), rooms.into())
+}
+
+/// Returns the error of each room in the answers to joins that wait for a session.
+fn join_errors(session: &Session) -> Vec<Option<ErrorCode>> {
+    let mut errors = Vec::new();
+    let batches = std::iter::repeat_with(|| read(session)).take_while(|batch| !batch.is_empty());
+    for outgoing in batches.flatten() {
+        if let Outgoing::Reply(reply) = outgoing
+            && let Reply::JoinedAll { rooms, .. } = *reply
+        {
+            errors.extend(
+                rooms
+                    .iter()
+                    .map(|joined| joined.outcome.as_ref().err().map(|joined| joined.code)),
+            );
+        }
+    }
+    errors
+}
+
+#[test]
+fn only_the_rooms_of_a_token_are_joined_while_the_outbox_is_full() {
+    for (is_claimed, expected) in [(true, &[None, None][..]), (false, &[])] {
+        let (router, clock) = started();
+        let alice = open(&router, "alice", Resume::Unread);
+        let (id, body) = ("r".into(), "1".repeat(PACED_BYTES).into());
+        alice.push_paced(Reply::Result { id, body }.into());
+        let mut joining = router
+            .begin_join(&alice, recovering_join(), is_claimed)
+            .unwrap();
+        while router.join_next(&mut joining) {}
+        later(&router, &clock, Duration::from_millis(250));
+        assert_eq!(join_errors(&alice), expected);
+    }
+}
+
+#[test]
+fn a_room_of_a_token_that_is_lost_before_the_answer_has_a_temporary_error() {
+    for (is_claimed, first) in [(true, Some(ErrorCode::Unreachable)), (false, None)] {
+        let (router, clock) = started();
+        let alice = open(&router, "alice", Resume::Unread);
+        let mut joining = router
+            .begin_join(&alice, recovering_join(), is_claimed)
+            .unwrap();
+        router.join_next(&mut joining);
+        later(&router, &clock, Duration::from_millis(250));
+        assert!(router.leave(&alice, &RoomName::new("a").unwrap()));
+        router.join_next(&mut joining);
+        later(&router, &clock, Duration::from_millis(250));
+        assert_eq!(join_errors(&alice), [first, None]);
+    }
+}

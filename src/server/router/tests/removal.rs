@@ -1,0 +1,140 @@
+//! The removal of stored messages.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use tokio::sync::oneshot;
+
+use super::{ask_as, ask_self, found, session, starting_with};
+use crate::base::error::Outcome;
+use crate::base::id::{StreamKey, UserId};
+use crate::chat::{SentMark, Version};
+use crate::messaging::subsystem::{Caller, Response};
+use crate::protocol::api::user::Removal;
+use crate::protocol::client::{Qos, Recipient, SendMeta, SendRequest};
+use crate::protocol::link::{Answer, Remove, Request};
+use crate::server::router::Router;
+use crate::server::router::removal::RemovalPart;
+use crate::server::router::replies::ReplyTo;
+use crate::server::runtime::clock::NodeClock;
+use crate::server::runtime::clock::{Clock, SystemClock};
+use crate::server::service::BackendService;
+
+/// A clock that advances by a millisecond with each call.
+#[derive(Debug)]
+struct Looked(Instant, AtomicU64);
+
+impl Clock for Looked {
+    fn now(&self) -> Instant {
+        self.0 + Duration::from_millis(self.1.fetch_add(1, Ordering::Relaxed))
+    }
+
+    fn unix_ms(&self) -> u64 {
+        1_732_350_000_000
+    }
+}
+
+const INBOXES: u64 = 100;
+
+/// Returns a node with a message of one sender in each of [`INBOXES`] inboxes, after the first step of their removal; the
+/// mark of that removal; and the number of messages that the step has removed.
+fn after_the_first_step() -> (Router, SentMark, u64) {
+    let (mut router, _) = starting_with(1 << 20);
+    found(&router);
+    let spammer = UserId::new("spammer").unwrap();
+    let sender = session(&router, &spammer);
+    for number in 0..INBOXES {
+        let to = StreamKey::Inbox(UserId::new(&format!("u{number}")).unwrap());
+        let send = SendRequest {
+            id: number.to_string().into(),
+            to: Recipient::Stream(to),
+            body: "1".into(),
+            qos: Qos::AtLeastOnce,
+            notify: false,
+            echo: true,
+            meta: SendMeta::default(),
+        };
+        router.send(&sender, &send);
+    }
+    router.removals.clock =
+        NodeClock::start(Arc::new(Looked(SystemClock.now(), AtomicU64::new(0))));
+    let version = Version::at_ms(router.unix_ms() + 1);
+    let mark = SentMark {
+        sender: spammer,
+        version,
+        left_ms: router.sent_marks_ms(),
+    };
+    let search = Remove::Search {
+        mark: mark.clone(),
+        from: 0,
+        spares_newer: false,
+    };
+    let first = ask_self(
+        &router,
+        Request::Remove {
+            remove: search,
+            not_after_ms: u64::MAX,
+        },
+    )
+    .try_recv();
+    let Ok((Outcome::Done, Answer::Removed { messages, next, .. })) = first else {
+        panic!("the first step has failed");
+    };
+    assert!(messages < INBOXES && next > 0);
+    (router, mark, messages)
+}
+
+#[tokio::test]
+async fn the_messages_of_one_sender_are_removed_in_small_steps() {
+    let (router, mark, removed) = after_the_first_step();
+    let removal = Removal::SentBy(mark.sender);
+    let service = BackendService::new(Arc::new(router));
+    assert_eq!(service.remove(&removal, None).await, Ok(INBOXES - removed));
+    assert_eq!(service.remove(&removal, None).await, Ok(0));
+}
+
+#[test]
+fn a_node_finishes_a_search_that_nobody_continues() {
+    let (router, ..) = after_the_first_step();
+    router.tick();
+    assert_ne!(router.stats().stream_counts().held, 0);
+    // Each look moves this clock on.
+    let later = router.removals.clock.now() + Duration::from_secs(6);
+    while router.removals.clock.now() < later {}
+    router.tick();
+    assert_eq!(router.stats().stream_counts().held, 0);
+}
+
+#[test]
+fn a_node_finishes_an_open_search_when_another_one_passes_its_mark_on() {
+    let (router, mark, _) = after_the_first_step();
+    ask_as(&router, "n2", Request::SentMarks(vec![mark]));
+    assert_eq!(router.stats().stream_counts().held, 0);
+}
+
+#[test]
+fn a_removal_with_an_unfinished_part_fails() {
+    let (reply_to, mut answer) = oneshot::channel();
+    let first = RemovalPart::first(ReplyTo::Caller(Caller::new(
+        |Response { outcome, answer }| {
+            reply_to.send((outcome, answer)).unwrap();
+        },
+    )));
+    first.another(3, Version(2)).settle(Outcome::Done);
+    drop(first.another(5, Version(1)));
+    first.settle(Outcome::Done);
+    let (messages, next, version) = (8, 0, Version(2));
+    let answer = answer.try_recv();
+    assert_eq!(
+        answer,
+        Ok((
+            Outcome::Unknown,
+            Answer::Removed {
+                messages,
+                next,
+                version
+            }
+        ))
+    );
+}

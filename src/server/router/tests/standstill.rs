@@ -1,0 +1,178 @@
+//! What a node does with the calls of backends after it has stood still.
+
+use std::pin::pin;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use tokio::sync::oneshot;
+
+use super::two_nodes::Pair;
+use super::{ManualClock, starting_with};
+use crate::base::error::ErrorCode;
+use crate::base::id::{RoomName, StreamKey, UserId};
+use crate::base::util::lock::locked;
+use crate::messaging::conversations::Call;
+use crate::messaging::subsystem::Caller;
+use crate::protocol::api::user::Removal;
+use crate::protocol::client::{Qos, Receipt, Recipient, SendMeta, SendRequest};
+use crate::server::router::standstill::BEAT;
+use crate::server::router::{DELAY_MAX, Router};
+use crate::server::service::BackendService;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Lets time pass in which the node does not run.
+fn stand_still(clock: &ManualClock, time: Duration) {
+    *locked(&clock.1) += time;
+}
+
+fn beat_for(router: &Router, clock: &ManualClock, time: Duration) {
+    for _ in 0..time.as_millis() / BEAT.as_millis() {
+        stand_still(clock, BEAT);
+        router.standstills.beat();
+    }
+}
+
+/// Runs both nodes, of which the first one beats.
+fn run(pair: &mut Pair, time: Duration) {
+    for _ in 0..time.as_millis() / BEAT.as_millis() {
+        pair.nodes[0].standstills.beat();
+        pair.run(BEAT);
+    }
+}
+
+fn running() -> (Arc<Router>, Arc<ManualClock>) {
+    let (router, clock) = starting_with(1 << 20);
+    router.cluster.found();
+    router.standstills.beat();
+    (Arc::new(router), clock)
+}
+
+#[test]
+fn calls_are_stale_from_before_a_standstill_until_its_backlog_is_read() {
+    let (router, clock) = running();
+    let before = router.since_start();
+    stand_still(&clock, DELAY_MAX);
+    assert!(
+        router.standstills.has_just_woken(),
+        "before the overdue beat"
+    );
+    beat_for(&router, &clock, SECOND / 2);
+    let in_backlog = router.since_start();
+    assert!(router.standstills.has_just_woken());
+    beat_for(&router, &clock, SECOND);
+    assert!(!router.standstills.has_just_woken());
+    assert!(router.standstills.is_stale(before) && router.standstills.is_stale(in_backlog));
+    assert_eq!(router.counters().standstills.get(), 1);
+}
+
+#[test]
+fn beats_are_fast_only_in_the_backlog_of_a_standstill() {
+    let (router, clock) = running();
+    assert!(router.standstills.beat() > BEAT);
+    stand_still(&clock, DELAY_MAX);
+    assert_eq!(router.standstills.beat(), BEAT);
+    beat_for(&router, &clock, SECOND);
+    assert!(router.standstills.beat() > BEAT);
+}
+
+#[test]
+fn beats_that_are_only_late_are_no_standstill() {
+    let (router, clock) = running();
+    let before = router.since_start();
+    for _ in 0..10 {
+        stand_still(&clock, DELAY_MAX * 9 / 10);
+        assert!(!router.standstills.is_stale(before));
+        router.standstills.beat();
+    }
+}
+
+#[test]
+fn a_standstill_that_only_the_wall_clock_shows_counts() {
+    let (router, clock) = running();
+    clock.advance_wall_clock(60_000);
+    assert!(router.standstills.has_just_woken());
+}
+
+#[test]
+fn a_call_that_waits_during_a_standstill_takes_no_further_step() {
+    let (router, clock) = running();
+    let service = BackendService::new(Arc::clone(&router));
+    let (answer, answered) = oneshot::channel::<()>();
+    let steps = async { answered.await.map(|()| "the next step") };
+    let mut call = pin!(service.unless_stale(router.since_start(), steps));
+    assert!(call.as_mut().now_or_never().is_none());
+    stand_still(&clock, DELAY_MAX);
+    beat_for(&router, &clock, 5 * SECOND);
+    answer.send(()).unwrap();
+    let ended = call.now_or_never().unwrap();
+    assert_eq!(ended.unwrap_err().code, ErrorCode::Unknown);
+    assert_eq!(router.counters().api_stale_calls.get(), 1);
+}
+
+/// Returns two nodes that serve, and a room of the second one.
+fn pair_with_room() -> (Pair, RoomName) {
+    let mut pair = Pair::new(1 << 20);
+    pair.latency = 2;
+    run(&mut pair, 3 * SECOND);
+    let mut rooms = (0..).map(|number| RoomName::new(&format!("r{number}")).unwrap());
+    let room = rooms.find(|room| pair.nodes[1].topology().is_mine(room.as_str()));
+    (pair, room.unwrap())
+}
+
+#[test]
+fn an_erasure_that_was_called_before_a_standstill_is_not_sent_after_it() {
+    for (pause, is_erased) in [(Duration::ZERO, true), (DELAY_MAX, false)] {
+        let (mut pair, room) = pair_with_room();
+        let (done, result) = mpsc::channel();
+        let caller = Caller::new(move |erased: Result<_, _>| done.send(erased.is_ok()).unwrap());
+        pair.nodes[0].call_conversations(Call::EraseRoom(room, None, caller), None);
+        stand_still(&pair.clock, pause);
+        run(&mut pair, 3 * SECOND);
+        assert_eq!(result.try_recv(), Ok(is_erased));
+    }
+}
+
+#[test]
+fn a_message_that_waits_for_its_owner_is_given_up_after_a_standstill_unless_it_is_the_programs() {
+    // Nodes that have not met yet accept nothing, so the messages wait in their send queue.
+    let mut pair = Pair::new(1 << 20);
+    pair.nodes[0].standstills.beat();
+    let service = BackendService::new(Arc::clone(&pair.nodes[0]));
+    let (from, to) = (UserId::new("shop").unwrap(), pair.users[0].clone());
+    let message = |id: &'static str| SendRequest {
+        id: id.into(),
+        to: Recipient::Stream(StreamKey::Inbox(to.clone())),
+        body: "1".into(),
+        qos: Qos::AtLeastOnce,
+        notify: false,
+        echo: true,
+        meta: SendMeta::default(),
+    };
+    let mut of_backend = service.send(&from, &message("1"), None);
+    let mut of_program = service.send_for_program(&from, &message("2"));
+    assert!(of_backend.try_recv().is_err(), "the message waits");
+    stand_still(&pair.clock, DELAY_MAX);
+    run(&mut pair, 5 * SECOND);
+    let refused = of_backend.try_recv().unwrap().receipt;
+    assert_eq!(refused, ErrorCode::Unreachable.into());
+    let accepted = of_program.try_recv().unwrap().receipt;
+    assert!(matches!(accepted, Receipt::Accepted { .. }), "{accepted:?}");
+}
+
+#[tokio::test]
+async fn an_owner_that_stood_still_does_not_begin_a_removal_that_waited_on_its_link() {
+    let (mut pair, room) = pair_with_room();
+    let service = BackendService::new(Arc::clone(&pair.nodes[0]));
+    let removal = Removal::AllIn(StreamKey::Room(room));
+    let mut call = pin!(service.remove(&removal, None));
+    // The first poll asks for the owner's clock, and the second sends the removal.
+    assert!(call.as_mut().now_or_never().is_none());
+    run(&mut pair, SECOND / 2);
+    assert!(call.as_mut().now_or_never().is_none());
+    pair.clock.advance_wall_clock(2001);
+    run(&mut pair, SECOND / 2);
+    assert_eq!(pair.nodes[1].counters().removals_late.get(), 1);
+    assert!(call.now_or_never().is_none(), "the removal is not done");
+}

@@ -1,0 +1,307 @@
+//! Two nodes with a slow connection: their readiness, and the copies of messages.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
+
+use super::counting::{link, message};
+use super::{ManualClock, agree, node, publish, session, view_of};
+use crate::base::config::Config;
+use crate::base::error::Outcome;
+use crate::base::id::{NodeId, StreamKey, UserId};
+use crate::base::util::lock::locked;
+use crate::chat::SendCondition;
+use crate::cluster::map::fixture;
+use crate::protocol::client::{Qos, Recipient};
+use crate::protocol::link::{Answer, Append, Reply, Request};
+use crate::server::router::TICK;
+use crate::server::router::continuation::Continuation;
+use crate::server::router::{ReplyQueue, Router, Session};
+use crate::server::runtime::clock::Clock as _;
+use crate::server::service::Readiness;
+
+const STEP: Duration = Duration::from_millis(10);
+
+/// A request or reply on its way to a node.
+enum Parcel {
+    Request(u64, Request),
+    Reply(Reply),
+}
+
+pub(super) struct Pair {
+    pub nodes: [Arc<Router>; 2],
+    pub clock: Arc<ManualClock>,
+    /// Replies of each node to the other one.
+    replies: [Arc<ReplyQueue>; 2],
+    /// Parcels in transit: the step of arrival, the index of the receiver, and the content.
+    under_way: VecDeque<(u64, usize, Parcel)>,
+    /// True if the network drops everything.
+    pub is_silent: bool,
+    /// The requests that the network drops in any case.
+    pub drops: fn(&Request) -> bool,
+    /// The requests that their receiver answers with `Busy`.
+    pub refuses: fn(&Request) -> bool,
+    /// True if the first node neither reaches the map nor hears of its changes.
+    pub is_first_stale: bool,
+    /// Latency in each direction, in steps.
+    pub latency: u64,
+    /// The CPU time that each measurement takes while the second node handles a parcel.
+    pub cpu_of_second: Duration,
+    steps: u64,
+    pub sender: Arc<Session>,
+    /// Users of the first node who have no message yet.
+    pub users: VecDeque<UserId>,
+}
+
+impl Pair {
+    /// Starts two nodes that have just connected.
+    pub fn new(queue_bytes_max: usize) -> Self {
+        Self::with(queue_bytes_max, |_| {})
+    }
+
+    /// Like [`Self::new`], with a change of the settings.
+    pub fn with(queue_bytes_max: usize, change: impl Fn(&mut Config)) -> Self {
+        Self::of(queue_bytes_max, |mut node| {
+            change(&mut node.config.node);
+            node
+        })
+    }
+
+    /// Like [`Self::new`], with a change of each node before it starts.
+    pub fn of(queue_bytes_max: usize, change: impl Fn(Router) -> Router) -> Self {
+        let clock = Arc::new(ManualClock::new());
+        let nodes = ["n1", "n2"].map(|me| {
+            let view = view_of(me, &["n1", "n2"]);
+            let node = change(node(&view, queue_bytes_max, &clock));
+            node.apply_view(view);
+            Arc::new(node)
+        });
+        let map = fixture::elected(&nodes[0].topology().view);
+        publish(map, &[&nodes[0], &nodes[1]]);
+        for node in &nodes {
+            node.link_connected(&link(node));
+            node.peer_opened(link(node).node());
+        }
+        let users = (0..4000).map(|n| UserId::new(&format!("u{n}")).unwrap());
+        let is_first = |user: &UserId| nodes[0].topology().is_mine(user.as_str());
+        let users = users.filter(is_first).collect();
+        Self {
+            sender: session(&nodes[0], &UserId::new("sender").unwrap()),
+            nodes,
+            clock,
+            replies: [(); 2].map(|()| Arc::default()),
+            under_way: VecDeque::new(),
+            is_silent: false,
+            drops: |_| false,
+            refuses: |_| false,
+            is_first_stale: false,
+            latency: 15,
+            cpu_of_second: Duration::ZERO,
+            steps: 0,
+            users,
+        }
+    }
+
+    /// Advances the time. Both nodes tick and exchange parcels, and the map takes their proposals.
+    pub fn run(&mut self, time: Duration) {
+        for _ in 0..time.as_millis() / STEP.as_millis() {
+            self.steps += 1;
+            *locked(&self.clock.1) += STEP;
+            let nodes = self.nodes.each_ref().map(Arc::as_ref);
+            agree(&nodes[usize::from(self.is_first_stale)..]);
+            for place in 0..2 {
+                if self.steps.is_multiple_of(5) {
+                    self.nodes[place].tick();
+                }
+                let requests = link(&self.nodes[place]).take_batch(10_000, 1 << 20);
+                let requests = requests
+                    .into_iter()
+                    .map(|(seq, request)| Parcel::Request(seq, request));
+                let replies = self.replies[place].take();
+                let parcels = requests.chain(replies.into_iter().map(Parcel::Reply));
+                let arrives = self.steps + self.latency;
+                self.under_way
+                    .extend(parcels.map(|parcel| (arrives, 1 - place, parcel)));
+            }
+            while let Some((arrives, ..)) = self.under_way.front()
+                && *arrives <= self.steps
+                && let Some((_, place, parcel)) = self.under_way.pop_front()
+            {
+                if self.is_silent {
+                    continue;
+                }
+                let node = &self.nodes[place];
+                let peer = link(node);
+                super::CPU_PER_READING.set([Duration::ZERO, self.cpu_of_second][place]);
+                match parcel {
+                    Parcel::Request(_, request) if (self.drops)(&request) => {}
+                    Parcel::Request(seq, request) if (self.refuses)(&request) => {
+                        self.replies[place]
+                            .push(Reply::new(seq, Outcome::Busy, Answer::None), None);
+                    }
+                    Parcel::Request(seq, request) => {
+                        let batch = [(seq, request)];
+                        node.peer_requests(&peer.member, batch, &self.replies[place]);
+                    }
+                    Parcel::Reply(reply) => node.link_reply(&peer, reply),
+                }
+                super::CPU_PER_READING.take();
+            }
+        }
+    }
+
+    pub fn run_until_settled(&mut self) {
+        while self.nodes.iter().any(|node| node.under_replicated() > 0) {
+            assert!(self.steps < 3000, "the nodes do not settle in 30 s");
+            self.run(Duration::from_millis(50));
+        }
+    }
+
+    /// Sends a message to a user who had none before.
+    fn send(&mut self) {
+        let to = Recipient::Stream(StreamKey::Inbox(self.users.pop_front().unwrap()));
+        let id = format!("m{}", self.users.len());
+        let send = message(&id, to, Qos::AtLeastOnce);
+        self.nodes[0].send(&self.sender, &send);
+    }
+}
+
+#[test]
+fn two_nodes_are_ready_once_all_copies_exist_and_stay_ready() {
+    let mut pair = Pair::new(1 << 20);
+    pair.run(Duration::from_millis(200));
+    let readiness = pair.nodes.clone().map(Readiness::new);
+    let why = readiness[0].why_not_ready();
+    assert_eq!(why, Some("streams are being taken over"));
+    pair.run_until_settled();
+    // A node counts its missing copies in every fourth tick.
+    pair.run(4 * TICK);
+    assert_eq!(
+        readiness.each_ref().map(Readiness::why_not_ready),
+        [None; 2]
+    );
+    for _ in 0..100 {
+        pair.send();
+        pair.run(Duration::from_millis(20));
+        assert_eq!(pair.nodes[0].under_replicated(), 0);
+    }
+    pair.run(Duration::from_secs(1));
+    assert_eq!(pair.nodes[0].counters().accepted.get(), 100);
+    let copies = pair
+        .nodes
+        .each_ref()
+        .map(|node| node.stats().stream_counts().held);
+    assert_eq!(copies, [100; 2]);
+}
+
+#[test]
+fn nodes_settle_even_if_answers_take_seconds() {
+    let mut pair = Pair::new(1 << 20);
+    pair.latency = 120;
+    pair.run_until_settled();
+}
+
+#[test]
+fn a_report_of_missing_copies_counts_only_for_its_own_ring() {
+    let mut pair = Pair::new(1 << 20);
+    pair.run_until_settled();
+    pair.run(Duration::from_secs(3));
+    let n2 = NodeId::new("n2").unwrap();
+    assert_eq!(pair.nodes[0].under_replicated_at(&n2), 0);
+    pair.nodes[0].apply_view(view_of("n1", &["n1", "n2", "n3"]));
+    // n2 does not know n3 yet, and reports again that no copy is missing.
+    pair.run(Duration::from_secs(3));
+    assert_eq!(pair.nodes[0].under_replicated_at(&n2), 1);
+}
+
+#[test]
+fn inboxes_with_a_silent_replica_count_as_under_replicated() {
+    let mut pair = Pair::new(1 << 20);
+    pair.run_until_settled();
+    pair.is_silent = true;
+    (0..20).for_each(|_| pair.send());
+    pair.run(Duration::from_secs(3));
+    assert!(pair.nodes[0].under_replicated() > 10);
+}
+
+#[test]
+fn a_full_queue_does_not_keep_messages_from_the_replica() {
+    let mut pair = Pair::new(4096);
+    pair.run_until_settled();
+    let (peer, far) = (
+        link(&pair.nodes[0]),
+        pair.clock.now() + Duration::from_secs(60),
+    );
+    let key = StreamKey::from(pair.sender.user());
+    let notice = || Request::Unregister(key.clone(), pair.sender.id());
+    while peer.push(notice(), None, far).is_ok() {}
+    pair.send();
+    pair.run(Duration::from_secs(1));
+    let counters = pair.nodes[0].counters();
+    let counted = (counters.accepted.get(), counters.holders_passed_over.get());
+    assert_eq!(counted, (1, 0));
+    assert_eq!(pair.nodes[1].stats().stream_counts().held, 1);
+}
+
+#[derive(Default)]
+struct Woken(AtomicBool);
+
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+#[test]
+fn the_sender_of_a_link_is_woken_by_a_request_and_when_the_window_opens() {
+    let pair = Pair::new(1 << 20);
+    let (node, woken) = (&pair.nodes[0], Arc::<Woken>::default());
+    let (link, waker) = (link(node), Waker::from(Arc::clone(&woken)));
+    let next = || link.poll_batch(&Context::from_waker(&waker), usize::MAX, usize::MAX);
+    let was_woken = || woken.0.swap(false, Ordering::Relaxed);
+    let timeout = node.config.node.limits.request_timeout;
+    let send = |wait| {
+        let append = Append {
+            to: StreamKey::from(pair.sender.user()),
+            messages: Vec::new(),
+            previous: None,
+            failed: Vec::new(),
+            condition: SendCondition::Always,
+            trace: None,
+        };
+        let (origin, deadline) = (Continuation::NOBODY, pair.clock.now() + wait);
+        (link.push(Request::Append(append), Some(origin), deadline)).unwrap();
+    };
+    while next().is_ready() {}
+    (0..node.config.node.limits.peer_window).for_each(|_| send(timeout));
+    assert!(was_woken());
+    let Poll::Ready(batch) = next() else {
+        panic!("the window is open")
+    };
+    let fill = || {
+        send(2 * timeout);
+        while next().is_ready() {}
+        was_woken();
+    };
+    fill();
+    let (seq, outcome, answer) = (batch[0].0, Outcome::Done, Answer::None);
+    node.link_reply(
+        &link,
+        Reply {
+            cpu_us: 0,
+            seq,
+            outcome,
+            answer,
+        },
+    );
+    assert!(was_woken(), "after a reply");
+    // Ticks send requests of their own. Those are due before the timeout, so that they do not wake the sender then.
+    *locked(&pair.clock.1) += timeout.saturating_sub(STEP);
+    (0..10).for_each(|_| node.tick());
+    fill();
+    *locked(&pair.clock.1) += STEP;
+    node.tick();
+    assert!(was_woken(), "after a timeout");
+}

@@ -1,0 +1,243 @@
+//! Sessions, rooms and lists while their partitions wait. Here they do because the node has lost its majority.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::sync::oneshot;
+
+use super::counting::message;
+use super::slow_readers::read;
+use super::{ManualClock, found, later, map_of, publish, session, starting_with};
+use crate::base::error::Refusal;
+use crate::base::error::{CloseCode, ErrorCode};
+use crate::base::id::{RoomName, StreamKey, UserId};
+use crate::base::util::lock::locked;
+use crate::chat::{Position, Resume, SendCondition};
+use crate::cluster::map::Standing;
+use crate::messaging::auth::login::Principal;
+use crate::messaging::conversations::Call;
+use crate::messaging::subsystem::Caller;
+use crate::messaging::subsystem::SessionHandle as _;
+use crate::protocol::client::conversation::RoomsQuery;
+use crate::protocol::client::{Join, JoinRoom, Qos, Recipient};
+use crate::server::router::{Recovery, Router, Session, SessionConfig};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+struct Node {
+    router: Router,
+    clock: Arc<ManualClock>,
+}
+
+impl Node {
+    fn new() -> Self {
+        let (router, clock) = starting_with(1 << 20);
+        found(&router);
+        later(&router, &clock, SECOND);
+        Self { router, clock }
+    }
+
+    fn run(&self, time: Duration) {
+        later(&self.router, &self.clock, time);
+    }
+
+    fn lose_majority(&self) {
+        let standing = self.router.topology().standing.clone();
+        self.router.apply_standing(Standing {
+            lease_until: Duration::ZERO,
+            ..standing
+        });
+        self.run(4 * SECOND);
+        assert!(self.router.cluster.is_cut_off());
+    }
+
+    fn regain_majority(&self) {
+        publish(map_of(&self.router), &[&self.router]);
+        self.run(4 * SECOND);
+    }
+
+    fn session(&self, name: &str) -> Arc<Session> {
+        session(&self.router, &user(name))
+    }
+
+    fn join(&self, session: &Arc<Session>, rooms: &[&RoomName], since: Option<Resume>) {
+        let wanted = |room: &&RoomName| JoinRoom::new((*room).clone(), since);
+        let join = Join {
+            id: "j".into(),
+            rooms: rooms.iter().map(wanted).collect(),
+            single: rooms.len() == 1,
+            expires_at: None,
+            token_data: None,
+        };
+        let mut joining = self.router.begin_join(session, join, false).unwrap();
+        while self.router.join_next(&mut joining) {}
+    }
+
+    /// Returns the number of the last registration of a session.
+    fn nonce(&self, session: &Session) -> u64 {
+        let shard = self.router.lock(session.inbox());
+        shard.inboxes.registration(session).unwrap()
+    }
+}
+
+fn user(name: &str) -> UserId {
+    UserId::new(name).unwrap()
+}
+
+fn to_bob() -> Recipient {
+    Recipient::Stream(StreamKey::Inbox(user("bob")))
+}
+
+/// Takes what was written to a session, and returns one field of each frame.
+fn fields(session: &Session, pointer: &str) -> Vec<Value> {
+    let field = |frame: &Value| frame.pointer(pointer).cloned().unwrap_or_default();
+    read(session).iter().map(field).collect()
+}
+
+#[test]
+fn a_node_that_loses_its_majority_closes_its_sessions_once() {
+    let node = Node::new();
+    let before = node.session("alice");
+    node.lose_majority();
+    let after = node.session("bob");
+    assert!(!before.outbox().is_closing());
+    node.run(7 * SECOND);
+    let try_later = CloseCode::TryLater.number();
+    assert_eq!(before.outbox().close_code(), Some(try_later));
+    node.run(20 * SECOND);
+    assert!(!after.outbox().is_held() && !after.outbox().is_closing());
+    assert_eq!(node.router.counters().sessions_cut_off.get(), 1);
+}
+
+#[test]
+fn a_session_whose_inbox_waits_gets_transient_messages_at_once_and_stored_ones_later() {
+    let node = Node::new();
+    let stored = message("stored", to_bob(), Qos::AtLeastOnce);
+    node.router.send(&node.session("alice"), &stored);
+    node.lose_majority();
+    let bob = node.session("bob");
+    assert_eq!(fields(&bob, "/epoch"), [Value::Null]);
+    let transient = message("transient", to_bob(), Qos::AtMostOnce);
+    node.router.send(&node.session("carol"), &transient);
+    let nonce = node.nonce(&bob);
+    node.run(5 * SECOND);
+    assert_eq!(node.nonce(&bob), nonce);
+    assert_eq!(fields(&bob, "/id"), ["transient"]);
+    node.regain_majority();
+    assert_eq!(fields(&bob, "/id"), ["stored"]);
+}
+
+#[test]
+fn a_session_that_has_waited_with_an_unknown_position_has_to_connect_again() {
+    for recovery in [Recovery::Partial, Recovery::AllOrNothing] {
+        let node = Node::new();
+        node.lose_majority();
+        let bob = node.router.open(SessionConfig {
+            principal: Principal::without_token(user("bob")),
+            onward: Box::default(),
+            is_raw: false,
+            sees_clients: false,
+            needs_subscriptions: false,
+            resume: Resume::Unknown,
+            may_move: false,
+            room_positions: Vec::new(),
+            recovery,
+        });
+        assert_eq!(fields(&bob, "/recovered"), [Value::Null]);
+        node.regain_majority();
+        assert_eq!(bob.outbox().close_code(), Some(CloseCode::Restart.number()));
+    }
+}
+
+#[test]
+fn replays_lists_and_sends_of_members_fail_at_once_while_their_partitions_wait() {
+    let node = Node::new();
+    node.lose_majority();
+    let (bob, room) = (node.session("bob"), RoomName::new("lobby").unwrap());
+    assert_eq!(fields(&bob, "/type"), ["welcome"]);
+
+    node.join(&bob, &[&room], Some(Resume::After(Position::START)));
+    let mut send = message("m", Recipient::from(&room), Qos::AtMostOnce);
+    send.meta.condition = SendCondition::Writer;
+    node.router.send(&bob, &send);
+    let (done, mut listed) = oneshot::channel();
+    let caller = Caller::new(|page: Result<_, Refusal>| {
+        _ = done.send(page.err().map(|refusal| refusal.code));
+    });
+    (node.router).call_conversations(
+        Call::ListRooms(user("bob"), RoomsQuery::default().into(), None, caller),
+        None,
+    );
+    node.router.tick();
+    assert_eq!(fields(&bob, "/error/code"), ["unreachable"; 2]);
+    assert_eq!(listed.try_recv(), Ok(Some(ErrorCode::Unreachable)));
+}
+
+#[test]
+fn a_new_subscriber_of_a_room_that_waits_gets_transient_messages_and_later_hears_of_a_gap() {
+    let node = Node::new();
+    node.lose_majority();
+    let (bob, room) = (node.session("bob"), RoomName::new("lobby").unwrap());
+    assert_eq!(fields(&bob, "/type"), ["welcome"]);
+    node.join(&bob, &[&room], None);
+    node.run(SECOND);
+    assert_eq!(fields(&bob, "/status"), ["joined"]);
+
+    let send = |id, qos| {
+        let message = message(id, Recipient::from(&room), qos);
+        node.router.send(&node.session("carol"), &message);
+        node.run(SECOND);
+    };
+    send("transient", Qos::AtMostOnce);
+    assert_eq!(fields(&bob, "/id"), ["transient"]);
+    node.regain_majority();
+    assert_eq!(fields(&bob, "/code"), ["unknown"]);
+    send("stored", Qos::AtLeastOnce);
+    assert_eq!(fields(&bob, "/id"), ["stored"]);
+}
+
+#[test]
+fn a_room_that_waits_stays_joined_if_the_rest_of_its_list_takes_until_the_deadline() {
+    let node = Node::new();
+    node.lose_majority();
+    let bob = node.session("bob");
+    let rooms = ["a", "b"].map(|name| RoomName::new(name).unwrap());
+    node.join(&bob, &rooms.each_ref(), None);
+    node.router.tick();
+    *locked(&node.clock.1) += node.router.config.node.limits.request_timeout;
+    node.run(SECOND);
+    assert_eq!(fields(&bob, "/rooms/1/epoch").pop(), Some("0".into()));
+    let reports = node.router.stats().room_reports();
+    assert!(rooms.iter().all(|room| reports[room].members == [bob.id()]));
+}
+
+#[test]
+fn each_room_of_a_list_tells_of_its_gap_if_it_is_back_right_after_the_receipt() {
+    let node = Node::new();
+    node.lose_majority();
+    let bob = node.session("bob");
+    let rooms = ["a", "b"].map(|name| RoomName::new(name).unwrap());
+    node.join(&bob, &rooms.each_ref(), None);
+    let is_answered = |_: &u8| {
+        node.router.tick();
+        fields(&bob, "/status").contains(&"joined".into())
+    };
+    assert!((0..100).find(is_answered).is_some());
+    node.regain_majority();
+    assert_eq!(fields(&bob, "/code"), ["unknown"; 2]);
+}
+
+/// Otherwise it would take the first reports of its peers for news, and announce clients that have been in their rooms all along.
+#[test]
+fn a_starting_node_does_not_know_its_readers_before_it_has_looked_for_its_cluster() {
+    let (router, clock) = starting_with(1 << 20);
+    let inbox = StreamKey::from(&UserId::new("ann").unwrap());
+    router.with_shard(&inbox, |shard, ctx| shard.streams.update(ctx, true));
+    let knows_readers = || router.with_shard(&inbox, |_, ctx| ctx.may_serve(&inbox));
+    later(&router, &clock, SECOND);
+    assert!(!knows_readers());
+    router.cluster.found();
+    router.tick();
+    assert!(knows_readers());
+}

@@ -1,0 +1,197 @@
+//! An immutable snapshot of the members, the ring, the partition map and the links.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, OnceLock};
+
+use super::peer_link::PeerLink;
+use crate::base::id::NodeId;
+use crate::cluster::map::{Entry, Standing};
+use crate::cluster::ring::PartitionId;
+use crate::cluster::ring::view::{Member, MemberState, View};
+use crate::messaging::subsystem::Links;
+use crate::protocol::link::Routing;
+use crate::replication::{Availability, OwnerTable, Owners, Placement};
+
+/// A view with the link to each of its members.
+#[derive(Debug)]
+pub struct Topology {
+    pub view: Arc<View>,
+    /// Its lease may have been renewed since.
+    pub standing: Standing,
+    /// The members as processes of the replication protocol.
+    pub placement: Placement,
+    pub(super) owners: Arc<Owners>,
+    /// The link to each member of the view, in the same order. `None` for this node and for members that are down.
+    pub(super) links: Vec<Option<Arc<PeerLink>>>,
+    /// Counted when an operator first asks for it.
+    pub(super) availability: OnceLock<Availability>,
+}
+
+impl Topology {
+    /// Creates a topology without links.
+    pub(super) fn alone(view: Arc<View>, standing: Standing, owners: &Arc<Owners>) -> Self {
+        Self {
+            placement: Placement::new(&view, &standing),
+            standing,
+            view,
+            owners: Arc::clone(owners),
+            links: Vec::new(),
+            availability: OnceLock::new(),
+        }
+    }
+
+    /// Routes by the owners from a peer, if they are newer than those in this node's map.
+    pub(super) fn routed_by(mut self, table: Option<Arc<OwnerTable>>) -> Self {
+        let own = OwnerTable::version_of(&self.standing.map);
+        self.placement.newer_owners = table.filter(|table| table.version > own);
+        self
+    }
+
+    /// Returns the owners by which this node routes.
+    pub(super) fn owner_table(&self) -> OwnerTable {
+        let newer = self.placement.newer_owners.as_deref().cloned();
+        newer.unwrap_or_else(|| OwnerTable::new(&self.standing.map))
+    }
+
+    /// Returns how many partitions are unavailable, and how many are being copied.
+    pub(crate) fn availability(&self) -> &Availability {
+        let count = || Availability::new(&self.view, &self.placement, &self.standing.map);
+        self.availability.get_or_init(count)
+    }
+
+    /// Returns true if gossip takes a node for running, whether it has joined the map or not.
+    pub(crate) fn is_running(&self, node: &NodeId) -> bool {
+        let member = self.view.member(node);
+        member.is_some_and(|member| member.state != MemberState::Down)
+    }
+
+    /// Returns the nodes with a missing directory that some partition is waiting for.
+    pub(crate) fn needed_directories(&self) -> impl Iterator<Item = &NodeId> {
+        let map = &self.standing.map;
+        let needed = map.missing.iter().filter(|(_, member)| {
+            let mut entries = map.entries.all.iter();
+            entries
+                .any(|entry| entry.refers_to(member.directory) && !self.has_present_replica(entry))
+        });
+        needed.map(|(node, _)| node)
+    }
+
+    /// Returns the running nodes whose previous data directory the quorum or a partition needs.
+    pub(crate) fn missing_directories(&self) -> BTreeSet<&NodeId> {
+        let running = self
+            .needed_directories()
+            .filter(|node| self.is_running(node));
+        running
+            .chain(&self.standing.obstacles.without_directory)
+            .collect()
+    }
+
+    /// Returns true if a member is running on the directory that the map has for it, as far as this
+    /// node knows.
+    pub(crate) fn is_present(&self, node: &NodeId) -> bool {
+        self.is_running(node) && !self.standing.obstacles.without_directory.contains(node)
+    }
+
+    /// Returns true if an in-sync replica of a partition is on a [present](Self::is_present) node.
+    pub(crate) fn has_present_replica(&self, entry: &Entry) -> bool {
+        entry.in_sync().any(|copy| {
+            let member = self.standing.map.members.get(&copy.node);
+            member.is_some_and(|member| member.holder == copy.holder) && self.is_present(&copy.node)
+        })
+    }
+
+    /// Returns whether each partition has an owner, and all links are connected.
+    pub(super) fn reaches_all_owners(&self) -> bool {
+        self.availability().unavailable == 0 && self.links().all(|link| link.is_connected())
+    }
+
+    /// Returns what decides where this node sends requests.
+    pub(super) fn routing(&self) -> Routing {
+        let own = OwnerTable::version_of(&self.standing.map);
+        let newer = self.placement.newer_owners.as_ref();
+        Routing {
+            owners: newer.map_or(own, |table| table.version),
+            ring: self.view.ring.digest,
+        }
+    }
+
+    /// Returns the owner of a user or room, or `None` if it is this node, as on a node that is not on a ring yet.
+    pub fn owner_elsewhere(&self, name: &str) -> Option<&Member> {
+        let partition = self.view.partition(name);
+        let owner = self.placement.owner(&self.view, &self.owners, partition);
+        owner.filter(|owner| owner.id != self.view.me)
+    }
+
+    /// Returns the owner of a user or room, which may be this node.
+    pub(crate) fn owner(&self, name: &str) -> NodeId {
+        self.owner_of_partition(self.view.partition(name))
+    }
+
+    /// Like [`Self::owner`], for a partition.
+    pub(crate) fn owner_of_partition(&self, partition: PartitionId) -> NodeId {
+        let owner = self.placement.owner(&self.view, &self.owners, partition);
+        owner.map_or(&self.view.me, |member| &member.id).clone()
+    }
+
+    /// Returns the node where a user's clients should connect: the owner, or its successor if it drains. `None`: here.
+    pub fn destination(&self, user: &str) -> Option<&Member> {
+        let partition = self.view.partition(user);
+        let owner = self.placement.owner(&self.view, &self.owners, partition);
+        let owner = owner.filter(|owner| !owner.draining);
+        let destination = owner.or_else(|| self.view.owner(user));
+        destination.filter(|member| member.id != self.view.me)
+    }
+
+    /// Returns whether this node owns a user or room.
+    pub fn is_mine(&self, user: &str) -> bool {
+        self.owner_elsewhere(user).is_none()
+    }
+
+    /// Returns true if each owner in the map is a process that this node sees alive.
+    pub(super) fn sees_all_owners(&self) -> bool {
+        let entries = self.standing.map.entries.all.iter();
+        entries.filter_map(|entry| entry.owner).all(|owner| {
+            let member = self.placement.member(&self.view, owner.process);
+            member.is_some_and(|member| member.state != MemberState::Down)
+        })
+    }
+
+    /// Returns the link to the owner of a partition, or `None` like [`Self::owner_elsewhere`].
+    pub(super) fn link_to_owner(&self, partition: PartitionId) -> Option<&Arc<PeerLink>> {
+        let place = self.placement.place(&self.view, &self.owners, partition)?;
+        self.links.get(place)?.as_ref()
+    }
+
+    /// Returns the link to another member, unless it is down or unknown.
+    pub fn link(&self, node: &NodeId) -> Option<&Arc<PeerLink>> {
+        let members = &self.view.members;
+        let index = members.binary_search_by(|m| m.id.cmp(node)).ok()?;
+        self.links.get(index)?.as_ref()
+    }
+
+    /// Returns the links to all other members that are not down.
+    pub fn links(&self) -> impl Iterator<Item = &Arc<PeerLink>> {
+        self.links.iter().flatten()
+    }
+
+    /// Returns whether a client that is redirected to this node can probably reach it.
+    pub fn is_reachable(&self, node: &NodeId) -> bool {
+        self.link(node).is_some_and(|link| link.is_reachable())
+    }
+
+    /// Returns whether another node stays. Nodes that are down count, because clients may still reach them.
+    pub(super) fn others_stay(&self) -> bool {
+        let mut members = self.view.members.iter();
+        members.any(|member| member.id != self.view.me && !member.draining)
+    }
+}
+
+impl Links for Topology {
+    fn is_connected(&self, node: &NodeId) -> bool {
+        *node == self.view.me || self.link(node).is_some_and(|link| link.is_connected())
+    }
+
+    fn has_room(&self, node: &NodeId) -> bool {
+        *node == self.view.me || self.link(node).is_some_and(|link| link.lock().has_room())
+    }
+}

@@ -1,0 +1,57 @@
+//! Charges work to the user of a session. See [`crate::messaging::limits::user_work`].
+
+use std::time::Duration;
+
+use crate::base::config::Config;
+use crate::base::id::UserId;
+use crate::messaging::limits::rate::Rate;
+use crate::messaging::limits::user_work::{self, AnonymousBudget, UserBudget};
+use crate::server::runtime::clock::NodeClock;
+
+/// The limit for the work that each user may cause on this node. The budgets are in the sessions.
+#[derive(Debug)]
+pub struct UserWork {
+    rate: Rate,
+    anonymous: AnonymousBudget,
+    clock: NodeClock,
+}
+
+impl UserWork {
+    /// Derives the limit from the limits for messages and rooms.
+    pub fn new(config: &Config, clock: NodeClock) -> Self {
+        let (limits, rooms) = (&config.limits, config.room.per_session_max);
+        let rate = user_work::rate(limits.message_rate, limits.message_burst, rooms);
+        Self {
+            rate,
+            anonymous: AnonymousBudget::new(limits.message_rate, limits.message_burst, rooms),
+            clock,
+        }
+    }
+
+    /// Charges an estimate to a user, along with the time that was measured since the last call.
+    /// Returns the user's debt.
+    pub fn charge(&self, user: &UserId, budget: &UserBudget, estimate_us: u32) -> Duration {
+        let (now, measured_us) = (self.clock.since_start(), budget.measured().take_us());
+        let debt = budget.charge(&self.rate, estimate_us, measured_us, now);
+        if user.is_anonymous() {
+            let total_us = estimate_us.saturating_add(measured_us);
+            return debt.max(self.anonymous.charge(budget, total_us, now));
+        }
+        debt
+    }
+
+    /// See [`UserBudget::book`].
+    pub fn book(&self, budget: &UserBudget, cost: u32, wait_max: Duration) -> Option<Duration> {
+        budget.book(&self.rate, cost, wait_max, self.clock.since_start())
+    }
+
+    /// See [`UserBudget::reserve`].
+    pub fn reserve(&self, budget: &UserBudget, estimate: u32) -> u32 {
+        budget.reserve(&self.rate, estimate, self.clock.since_start())
+    }
+
+    /// Takes back what [`Self::reserve`] has charged.
+    pub fn refund(&self, budget: &UserBudget, charged: u32) {
+        budget.refund(&self.rate, charged);
+    }
+}

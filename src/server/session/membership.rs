@@ -1,0 +1,59 @@
+//! Confirms rejections that a membership would lift.
+//!
+//! A session learns of memberships asynchronously, and during a network partition not at all.
+//! Clients give up after `not_allowed`, so the room's owner and its replicas have to confirm it.
+
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use crate::base::error::Outcome;
+use crate::base::id::{RoomName, UserId};
+use crate::chat::{Rights, Version};
+use crate::protocol::link::{Answer, MemberCheck, Question, Request};
+use crate::server::router::{Router, TICK};
+
+/// Maximum wait for a room's owner. The session's later requests wait, too.
+pub(super) const OWNER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What a session knew about a membership when it checked an action.
+#[derive(Debug)]
+pub(super) struct AssumedMembership {
+    pub room: RoomName,
+    /// `None` if the user did not appear to be a member.
+    pub rights: Option<Rights>,
+}
+
+impl AssumedMembership {
+    /// Returns whether the room's owner agrees within [`OWNER_TIMEOUT`].
+    pub async fn is_confirmed(&self, router: &Router, user: &UserId) -> bool {
+        match timeout(OWNER_TIMEOUT, self.ask_owner(router, user)).await {
+            Ok(Some(MemberCheck::Member { grant, .. })) => self.rights == Some(grant.rights),
+            Ok(Some(MemberCheck::Removed)) => self.rights.is_none(),
+            Ok(Some(MemberCheck::Unknown)) => true,
+            Ok(None) | Err(_) => false,
+        }
+    }
+
+    /// Retries while the room changes owners. Returns `None` if the room is unavailable.
+    async fn ask_owner(&self, router: &Router, user: &UserId) -> Option<MemberCheck> {
+        let deadline = router.now() + OWNER_TIMEOUT;
+        loop {
+            let owner = router.topology().owner(self.room.as_str());
+            let request = Request::Ask(Question::Membership {
+                room: self.room.clone(),
+                user: user.clone(),
+                not_before: Version::default(),
+            });
+            match router
+                .request_and_wait(&owner, request, deadline)
+                .await
+                .ok()?
+            {
+                (_, Answer::Membership(check)) => return Some(*check),
+                (Outcome::Busy | Outcome::NotOwner, _) => sleep(TICK).await,
+                _ => return None,
+            }
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! The limits of a session. Requests over the message rate are rejected. The other limits only
+//! pause reading: while the user is over the [CPU budget](crate::messaging::limits::user_work), while too many
+//! requests have no reply, and while the client does not read.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::context::SessionContext;
+use super::state::ClientSession;
+use crate::base::error::{CloseCode, ErrorCode, Refusal};
+use crate::messaging::limits::rate::PAUSE_MAX;
+use crate::messaging::limits::user_work::PAUSE_MIN;
+use crate::messaging::limits::work;
+use crate::messaging::subsystem::SessionHandle as _;
+use crate::protocol::client::{Event, InvalidRequest, Request, SendKind};
+use crate::server::router::Session;
+
+/// While more than this many bytes of replies and stored messages wait to be written to a client, nothing is read from it.
+pub(crate) const BACKPRESSURE_BYTES: usize = 64 * 1024;
+/// A session with this many bytes of sends without a receipt, or 16 requests for pages without an answer, is not read. An
+/// estimate: more than a client needs for full throughput.
+const PENDING_BYTES_MAX: usize = 1024 * 1024;
+/// How long a session's task may run before it yields to other tasks.
+const TURN: Duration = Duration::from_micros(200);
+/// A session is closed after this many malformed messages in a row.
+const MALFORMED_MAX: u8 = 10;
+/// A session with this many failed appends and opening sends that it has not repeated is closed at its next one. The node
+/// remembers them so that texts have no holes, each in up to 200 bytes. It is twice the default of `--max-pending-sends`.
+const FAILED_PARTS_MAX: u32 = 2048;
+
+/// Charges a new session to its user. Returns how long the session must wait for its `welcome`, if the user has caused too
+/// much work. Otherwise a user could escape the limit by connecting again, which replays the inbox and allows another
+/// request.
+pub(crate) fn welcome_delay(context: &SessionContext, session: &Session) -> Option<Duration> {
+    let router = &context.router;
+    let pause = session.charge(work::SESSION_US);
+    if pause < PAUSE_MIN {
+        return None;
+    }
+    router.counters().reads_put_off.add();
+    let token_left = (session.expires_at()).map(|at| at.saturating_sub(router.unix_ms()));
+    Some(pause.min(token_left.map_or(pause, Duration::from_millis)))
+}
+
+impl ClientSession<'_> {
+    /// Returns whether reading is paused, for too much work or too many unanswered requests. [`Self::deadline`] has the end of
+    /// the first pause. The second ends with an answer, which wakes the task through the outbox.
+    pub fn is_paused(&mut self) -> bool {
+        let has_too_many_unanswered = self.has_too_many_unanswered();
+        if has_too_many_unanswered && !self.usage.has_too_many_unanswered {
+            self.router().counters().sends_paused.add();
+        }
+        self.usage.has_too_many_unanswered = has_too_many_unanswered;
+        self.usage.paused_until.take_if(|at| Instant::now() >= *at);
+        has_too_many_unanswered || self.usage.paused_until.is_some()
+    }
+
+    /// Returns whether the next request has to wait: for the limit of work, for answers, or until the client has read. This
+    /// is checked before each request, because one read may bring a thousand requests for pages.
+    pub fn has_to_wait(&self) -> bool {
+        self.usage.paused_until.is_some()
+            || self.has_too_many_unanswered()
+            || self.session.outbox().bytes() > BACKPRESSURE_BYTES
+    }
+
+    /// Returns whether the session has as many sends and requests for pages without an answer as it may have.
+    fn has_too_many_unanswered(&self) -> bool {
+        let (pending, bytes) = self.session.pending();
+        pending >= self.context.config.limits.pending_sends_max || bytes >= PENDING_BYTES_MAX
+    }
+
+    /// Charges a read from the socket, including the decoding of its frames, and counts it in the turn.
+    pub fn charge_read(&mut self, cpu_time: Duration) {
+        self.session.cpu().add(cpu_time);
+        self.usage.turn_used += cpu_time;
+    }
+
+    /// Yields to other tasks if this session has used up its turn, and then checks the budget.
+    pub async fn yield_if_due(&mut self) {
+        if self.ends_turn() {
+            self.yield_turn().await;
+            self.pause_if_over_budget();
+        }
+    }
+
+    /// Returns whether the session has used up its turn. This goes by elapsed time, since that is
+    /// what other tasks wait for.
+    pub(super) fn ends_turn(&mut self) -> bool {
+        let (now, usage) = (self.context.started.elapsed(), &mut self.usage);
+        usage.turn_used += now.saturating_sub(usage.turn_resumed_at);
+        usage.turn_resumed_at = now;
+        usage.turn_used >= TURN
+    }
+
+    /// Tokio runs all ready tasks and polls all sockets before it returns to a task that yields.
+    pub(super) async fn yield_turn(&mut self) {
+        tokio::task::yield_now().await;
+        self.usage.turn_used = Duration::ZERO;
+        self.usage.turn_resumed_at = self.context.started.elapsed();
+    }
+
+    /// Charges the work so far to the user. Returns the user's debt.
+    pub(super) fn charge_user(&mut self) -> Duration {
+        let estimate_us = std::mem::take(&mut self.usage.uncharged_us);
+        self.session.charge(estimate_us)
+    }
+
+    /// Pauses reading while the user is in debt. A session that has waited for [`PAUSE_MAX`] gets
+    /// a turn regardless, so that its pings, token renewals and Close frame are read.
+    pub(super) fn pause_if_over_budget(&mut self) {
+        let debt = self.charge_user();
+        if self.usage.paused_until.is_some() {
+            return;
+        }
+        let due = self.usage.turn_due_at.take();
+        if debt < PAUSE_MIN {
+            return;
+        }
+        let (router, now) = (self.router(), Instant::now());
+        let due = due.unwrap_or(now + PAUSE_MAX);
+        if now < due {
+            let budget = self.session.budget();
+            let wait = budget.queue_for_turn(debt, router.since_start());
+            router.counters().reads_put_off.add();
+            self.usage.paused_until = Some(due.min(now + wait));
+            self.usage.turn_due_at = Some(due);
+        }
+    }
+
+    pub(super) fn add_estimate(&mut self, estimate_us: u32) {
+        self.usage.uncharged_us = self.usage.uncharged_us.saturating_add(estimate_us);
+    }
+
+    /// Counts a request. Returns false if it is rejected; then the client has its reply.
+    pub(super) fn admit(&mut self, request: &Request<'_>) -> bool {
+        self.usage.malformed = 0;
+        if matches!(request, Request::Send(send) if send.meta.kind.is_part_of_text())
+            && self.session.failed_parts() >= FAILED_PARTS_MAX
+        {
+            self.close_over_rate();
+            return false;
+        }
+        if !request.is_free() {
+            self.add_estimate(work::of_message(request.body().map_or(0, str::len)));
+            if !self.take_from_rate() {
+                match request {
+                    Request::Send(send) => self.session.fail_send(send, over_rate()),
+                    _ => self.refuse(request.id(), over_rate()),
+                }
+                return false;
+            }
+        }
+        if matches!(request, Request::Send(send) if self.shed(send)) {
+            return false;
+        }
+        if self.context.config.postgres.archive && may_look_up(request) {
+            self.add_estimate(work::LOOKUP_US);
+        }
+        true
+    }
+
+    /// Counts an invalid request, and replies to it.
+    pub(super) fn reject(&mut self, invalid: InvalidRequest) {
+        let refusal = if self.take_from_rate() {
+            invalid.refusal
+        } else {
+            over_rate()
+        };
+        if refusal.code == ErrorCode::TooLarge {
+            self.router().counters().requests_too_large.add();
+        }
+        self.refuse(invalid.id.as_deref(), refusal);
+        self.usage.malformed = if invalid.is_malformed {
+            self.usage.malformed + 1
+        } else {
+            0
+        };
+        if self.usage.malformed >= MALFORMED_MAX {
+            self.flush();
+            let reason = "ten invalid messages in a row";
+            (self.session.outbox()).finish(CloseCode::NotTheProtocol, reason);
+        }
+    }
+
+    /// Counts a message of `bytes` bytes in the program's own protocol. That protocol has no answer for a refused message,
+    /// so a client over the rate is closed at once. Returns false then.
+    pub(super) fn admit_raw(&mut self, bytes: usize) -> bool {
+        self.add_estimate(work::of_message(bytes));
+        let passes = self.take_from_rate();
+        if !passes {
+            self.close_over_rate();
+        }
+        passes
+    }
+
+    /// Counts a message. Returns false if it exceeds the rate. A client that keeps sending more than twice its rate is
+    /// closed, once it is two bursts over.
+    fn take_from_rate(&mut self) -> bool {
+        let (context, usage) = (self.context, &mut self.usage);
+        if context.message_rate.take(&mut usage.messages, usage.now) {
+            usage.refused = usage.refused.saturating_sub(1);
+            return true;
+        }
+        context.router.counters().rate_limited.add();
+        usage.refused = usage.refused.saturating_add(1);
+        if usage.refused >= context.config.limits.message_burst.saturating_mul(2) {
+            self.close_over_rate();
+        }
+        false
+    }
+
+    fn close_over_rate(&mut self) {
+        self.flush();
+        let reason = "the client keeps sending too many messages";
+        if self.session.outbox().finish(CloseCode::RateLimited, reason) {
+            self.router().counters().sessions_over_rate.add();
+        }
+    }
+
+    fn refuse(&self, id: Option<&str>, refusal: Refusal) {
+        match id {
+            Some(id) => self.session.fail(id, refusal),
+            None => _ = self.session.push(Event::Error(refusal)),
+        }
+    }
+}
+
+/// Returns whether the target of a request may have to be looked up in the archive. Only the owner
+/// knows for sure.
+fn may_look_up(request: &Request<'_>) -> bool {
+    let Request::Send(send) = request else {
+        return false;
+    };
+    matches!(
+        send.meta.kind,
+        SendKind::Edit { .. } | SendKind::Delete { .. } | SendKind::React { .. }
+    )
+}
+
+fn over_rate() -> Refusal {
+    Refusal::new(
+        ErrorCode::RateLimited,
+        "too many messages: try again in a second",
+    )
+}

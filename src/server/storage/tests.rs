@@ -1,0 +1,166 @@
+//! Data directories on a real file system: crashes at every step, damage, restores, and disks that
+//! fail or stall.
+
+mod compaction;
+mod damage;
+mod format;
+mod node;
+
+use std::time::{Duration, Instant};
+
+use tokio::sync::oneshot;
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio_util::sync::CancellationToken;
+
+use self::node::Scratch;
+use super::record::RecordWriter;
+use super::writer::SLOW;
+use super::*;
+use crate::base::error::ErrorCode;
+use crate::base::id::{NodeId, StreamKey, UserId};
+use crate::protocol::client::{Qos, Receipt, Recipient, SendMeta, SendRequest};
+use crate::server::router::BackendReceipt;
+use crate::server::router::RouterConfig;
+use crate::server::router::tests::{found, view};
+use crate::server::runtime::clock::SystemClock;
+use crate::server::service::BackendService;
+
+/// Returns the only node of a cluster.
+fn node(config: &Config) -> Router {
+    let settings = RouterConfig::new(config, Arc::default());
+    Router::new(view(&["n1"]), settings, 1, Arc::new(SystemClock))
+}
+
+fn send(node: &Arc<Router>, id: &str) -> oneshot::Receiver<BackendReceipt> {
+    let user = UserId::new("bob").unwrap();
+    let message = SendRequest {
+        id: id.into(),
+        to: Recipient::Stream(StreamKey::from(&user)),
+        body: "1".into(),
+        qos: Qos::AtLeastOnce,
+        notify: false,
+        echo: true,
+        meta: SendMeta::default(),
+    };
+    BackendService::new(Arc::clone(node)).send(&user, &message, None)
+}
+
+#[tokio::test]
+async fn messages_are_refused_while_the_disk_stalls_and_accepted_afterwards() {
+    let mut config = Config::new(NodeId::new("n1").unwrap());
+    let directory = Scratch::new();
+    (config.data_dir, config.sync) = (Some(directory.0.clone()), DiskSync::Always);
+    let (node, journal_writer) = open(node(&config), &config).unwrap();
+    let journal_writer = journal_writer.unwrap();
+    let journal = Arc::clone(&journal_writer.journal);
+    // The disk stalls while the test holds this lock.
+    let gate = Arc::clone(&journal_writer.disk);
+    let stop = CancellationToken::new();
+    let journal_writer = tokio::spawn(journal_writer.run(stop.clone()));
+    found(&node);
+    let ticking = Arc::clone(&node);
+    let ticks = tokio::spawn(async move {
+        loop {
+            ticking.tick();
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    });
+    let before = send(&node, "before").await.unwrap().receipt;
+    assert!(matches!(before, Receipt::Accepted { .. }), "{before:?}");
+
+    let (stall, go_on) = std::sync::mpsc::channel::<()>();
+    let (has_stalled, stalls) = oneshot::channel();
+    let stalled = std::thread::spawn(move || {
+        let _stalled = locked(&gate);
+        has_stalled.send(()).unwrap();
+        let _ = go_on.recv();
+    });
+    stalls.await.unwrap();
+    let mut written_late = send(&node, "written late");
+    let start = Instant::now();
+    while !journal.refuses() {
+        assert!(
+            start.elapsed() < 3 * SLOW,
+            "the node has not noticed the stall"
+        );
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    let refused = send(&node, "refused").await.unwrap().receipt;
+    let is_refused = matches!(
+        refused,
+        Receipt::Failed {
+            code: ErrorCode::Unreachable,
+            ..
+        }
+    );
+    assert!(is_refused, "{refused:?}");
+    assert_eq!(written_late.try_recv().unwrap_err(), TryRecvError::Empty);
+    drop(stall);
+    stalled.join().unwrap();
+    let written_late = written_late.await.unwrap().receipt;
+    assert!(
+        matches!(written_late, Receipt::Accepted { .. }),
+        "{written_late:?}"
+    );
+    let after = send(&node, "after").await.unwrap().receipt;
+    assert!(matches!(after, Receipt::Accepted { .. }), "{after:?}");
+    stop.cancel();
+    journal_writer.await.unwrap();
+    ticks.abort();
+}
+
+#[tokio::test]
+async fn a_node_that_stops_reports_and_replaces_a_deleted_file() {
+    let mut config = Config::new(NodeId::new("n1").unwrap());
+    let directory = Scratch::new();
+    config.data_dir = Some(directory.0.clone());
+    let (first, journal_writer) = open(node(&config), &config).unwrap();
+    std::fs::remove_file(directory.0.join(&directory.names("journal")[0])).unwrap();
+    let stop = CancellationToken::new();
+    stop.cancel();
+    journal_writer.unwrap().run(stop).await;
+    assert_eq!(first.counters().disk_errors.get(), 1);
+    let (_, journal_writer) = open(node(&config), &config).unwrap();
+    assert_eq!(
+        journal_writer.unwrap().coverage,
+        crate::cluster::map::Coverage::Complete
+    );
+}
+
+#[test]
+fn a_data_directory_of_another_format_is_refused_and_left_as_it_is() {
+    let mut config = Config::new(NodeId::new("n1").unwrap());
+    let directory = Scratch::new();
+    config.data_dir = Some(directory.0.clone());
+    let assert_refused = |expected: &str| {
+        let before = directory.contents();
+        let at_start = open(node(&config), &config).err().unwrap().to_string();
+        let at_check = check(&directory.0, &config).unwrap_err().to_string();
+        for error in [at_start, at_check] {
+            assert!(error.contains(expected), "{error}");
+        }
+        assert_eq!(directory.contents(), before);
+    };
+    for format in [FORMAT - 1, FORMAT + 1] {
+        let other = FileHeader {
+            format,
+            ..FileHeader::default()
+        };
+        let manifest = RecordWriter::create(&directory.0.join("manifest"), 0, &other);
+        manifest.unwrap().sync().unwrap();
+        assert_refused(&format!(
+            "in format {format}, and this version reads only format {FORMAT}"
+        ));
+    }
+}
+
+#[test]
+fn each_directory_that_gets_a_new_entry_is_synced() {
+    let directory = Scratch::new();
+    let (parent, new) = (directory.0.join("a"), directory.0.join("a/b"));
+    assert_eq!(data_dir::parents_of_missing(&new), [&parent, &directory.0]);
+    data_dir::create(&new).unwrap();
+    assert!(data_dir::parents_of_missing(&new).is_empty());
+    let relative = data_dir::parents_of_missing(Path::new("no such directory"));
+    assert_eq!(relative, [Path::new(".")]);
+}
