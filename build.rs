@@ -1,6 +1,7 @@
-//! Compiles `proto/` with protox, which needs no installed `protoc`. Only a node uses the generated code.
-
-#![cfg_attr(not(feature = "server"), allow(dead_code, unused_imports))]
+//! Compiles `proto/` with protox, so that building needs no `protoc`.
+//!
+//! This is the build script of `ringpost-protocol`. That crate reaches it and `proto/` through
+//! symbolic links, which `cargo package` resolves.
 
 use std::error::Error;
 
@@ -24,16 +25,10 @@ const JSON_FIELD: &str = r#"#[serde(skip_serializing_if = "super::json::is_defau
 const JSON_COMPLETE: [&str; 3] = ["PresenceResult", "PresenceStatsResult", "HistoryResult"];
 const JSON_BYTES: &str = r#"#[serde(with = "super::json")]"#;
 
-#[cfg(not(feature = "server"))]
-fn main() {
-    println!("cargo:rerun-if-changed=build.rs");
-}
-
-#[cfg(feature = "server")]
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     tonic_prost_build::configure()
-        .codec_path("crate::protocol::wire::BoundedCodec")
+        .codec_path("crate::wire::BoundedCodec")
         .bytes(".ringpost")
         // Most messages have none, and should not grow by its size.
         .boxed(".ringpost.store.v1.Message.meta")

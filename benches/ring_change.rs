@@ -11,19 +11,19 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use ringpost::chat::Resume;
-use ringpost::cluster::map::{
+use ringpost::config::Config;
+use ringpost::id::{Generation, NodeId, UserId};
+use ringpost_chat::Resume;
+use ringpost_cluster::map::{
     Applicant, Coordinator, EntryChangeKind, EntryChanges, ExclusiveResources, PartitionMap,
     ProposedCopy, Record, Standing, Token,
 };
-use ringpost::cluster::ring::view::{Member, MemberState, View};
-use ringpost::cluster::ring::{Partitions, Seed};
-use ringpost::config::Config;
-use ringpost::id::{Generation, NodeId, UserId};
-use ringpost::messaging::auth::login::Principal;
-use ringpost::protocol::client::{Qos, Recipient, SendMeta, SendRequest};
-use ringpost::server::router::{Recovery, Router, RouterConfig, SessionConfig, TICK};
-use ringpost::server::runtime::clock::Clock;
+use ringpost_cluster::ring::view::{Member, MemberState, View};
+use ringpost_cluster::ring::{Partitions, Seed};
+use ringpost_messaging::auth::login::Principal;
+use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
+use ringpost_server::router::{Recovery, Router, RouterConfig, SessionConfig, TICK};
+use ringpost_server::runtime::clock::Clock;
 
 const NODES: usize = 100;
 const USERS: usize = 10_000_000;

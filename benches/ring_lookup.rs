@@ -9,8 +9,8 @@ use std::hint::black_box;
 
 use criterion::{BenchmarkId, Criterion, criterion_group, criterion_main};
 use hashring::HashRing;
-use ringpost::cluster::ring::{POINTS_PER_WEIGHT, Partitions, Ring, RingNode, Seed};
 use ringpost::id::NodeId;
+use ringpost_cluster::ring::{POINTS_PER_WEIGHT, Partitions, Ring, RingNode, Seed};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 const NODES: [u16; 4] = [3, 10, 100, 1000];

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use criterion::{Criterion, criterion_group, criterion_main};
-use ringpost::cluster::ring::view::{Member, MemberState, View};
-use ringpost::cluster::ring::{Partitions, Seed};
 use ringpost::id::{Generation, NodeId, StreamKey, UserId};
-use ringpost::protocol::client::{Outgoing, RequestLimits, Shared, TransientMessages, json};
-use ringpost::protocol::link::{Contents, Envelope, Request};
-use ringpost::protocol::websocket::frame::{Decoder, FrameLimits};
-use ringpost::protocol::wire::{Requests, Wire as _};
+use ringpost_cluster::ring::view::{Member, MemberState, View};
+use ringpost_cluster::ring::{Partitions, Seed};
+use ringpost_protocol::client::{Outgoing, RequestLimits, Shared, TransientMessages, json};
+use ringpost_protocol::link::{Contents, Envelope, Request};
+use ringpost_protocol::websocket::frame::{Decoder, FrameLimits};
+use ringpost_protocol::wire::{Requests, Wire as _};
 
 const NODES: usize = 100;
 const LIMITS: RequestLimits = RequestLimits {

@@ -20,70 +20,47 @@
 //! - `server`: `Node` and all else that runs a node in a program.
 //! - `cli`, on by default: both of them, and the command `ringpost`.
 //! - `postgres`, on by default: `server`, and the outbox in PostgreSQL.
-//!
-//! The modules that the documentation hides are public only for this package's command, tests and benches.
 
-// The client uses only a part of the few modules that it shares with the node.
-#![cfg_attr(not(feature = "server"), allow(dead_code))]
-
-#[doc(hidden)]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod base;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod chat;
+#[doc(inline)]
+pub use ringpost_base::{error, error::RunError, id};
 #[cfg(feature = "client")]
-pub mod client;
+#[doc(inline)]
+pub use ringpost_client as client;
 #[cfg(feature = "server")]
-#[doc(hidden)]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod cluster;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod messaging;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod protocol;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
-pub mod replication;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub mod server;
-
-#[cfg(feature = "server")]
-pub use async_trait::async_trait;
-#[cfg(feature = "server")]
-pub use base::config;
-pub use base::{error, id};
-#[cfg(feature = "server")]
-pub use config::Config;
-pub use error::RunError;
-#[cfg(feature = "server")]
-pub use handler::{
-    Body, Handle, Handler, Incoming, Message, RawHandler, RawSession, Recipient, Refusal, SendKind,
-    Session, Verdict,
+#[doc(inline)]
+pub use {
+    async_trait::async_trait,
+    ringpost_base::config::{self, Config},
+    ringpost_server::handler::{
+        self, Body, Handle, Handler, Incoming, Message, RawHandler, RawSession, Recipient, Refusal,
+        SendKind, Session, Verdict,
+    },
+    ringpost_server::{Node, Ready, StartError},
 };
+
+/// The gRPC API with which backends send: the generated types of `proto/ringpost/v1/api.proto` and a client.
+///
+/// ```no_run
+/// use ringpost::api::{SendRequest, Target, api_client::ApiClient, target::To};
+///
+/// # async fn run() -> Result<(), Box<dyn std::error::Error>> {
+/// let mut api = ApiClient::connect("http://127.0.0.1:7201").await?;
+/// let message = SendRequest {
+///     from: "shop".into(),
+///     to: Some(Target { to: Some(To::User("bob".into())) }),
+///     id: "order-1".into(),
+///     body: r#"{"text":"it is on its way"}"#.into(),
+///     ..SendRequest::default()
+/// };
+/// let receipt = api.send(message).await?.into_inner();
+/// println!("{:?}", receipt.status());
+/// # Ok(())
+/// # }
+/// ```
 #[cfg(feature = "server")]
-#[doc(hidden)]
-pub use server::admin::openapi_json;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub use server::frontend::client_paths;
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub use server::node::ClientSide;
-#[cfg(feature = "server")]
-pub use server::node::{Node, Ready, StartError};
-#[cfg(feature = "server")]
-#[doc(hidden)]
-pub use server::router::ProgramControls;
-#[cfg(feature = "server")]
-pub use server::{api, handler};
+pub mod api {
+    pub use ringpost_protocol::api::grpc::*;
+}
 
 /// Compiles the Rust code in the document.
 #[cfg(all(doctest, feature = "client", feature = "server"))]

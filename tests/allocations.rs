@@ -7,12 +7,12 @@ use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use ringpost::chat::{Budget, EpochId, Grant, Operation, PartitionLog, Process, Version};
-use ringpost::cluster::map::{Entry, Holder, NamedCopy, Owner};
-use ringpost::cluster::ring::PartitionId;
 use ringpost::id::{NodeId, RoomName, StreamKey, UserId};
-use ringpost::replication::{HolderStatus, Members, Partition, Step};
 use ringpost::{Config, Node};
+use ringpost_chat::{Budget, EpochId, Grant, Operation, PartitionLog, Process, Version};
+use ringpost_cluster::map::{Entry, Holder, NamedCopy, Owner};
+use ringpost_cluster::ring::PartitionId;
+use ringpost_replication::{HolderStatus, Members, Partition, Step};
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 
 #[global_allocator]
@@ -166,7 +166,7 @@ fn owned_by(member: &HolderStatus) -> Arc<Entry> {
         owner: Some(Owner { holder, process }),
         named: vec![NamedCopy {
             node,
-            directory: ringpost::cluster::map::DirectoryId(1),
+            directory: ringpost_cluster::map::DirectoryId(1),
             holder,
             first: 0,
         }],
@@ -188,7 +188,7 @@ fn a_membership_and_its_index_entry_take_at_most_250_bytes_and_about_what_the_bu
         holder: Holder(1),
         process: live[0],
         is_live: true,
-        intent: ringpost::cluster::ring::view::Intent::Stay,
+        intent: ringpost_cluster::ring::view::Intent::Stay,
         has_disk: false,
         had_copies: false,
     }];

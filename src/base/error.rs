@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::fmt;
 use std::time::Duration;
 
-use crate::base::id::{Generation, NodeId};
+use crate::id::{Generation, NodeId};
 
 /// Why a client's request failed. `error.code` has the name in `snake_case`.
 ///
@@ -40,7 +40,6 @@ pub enum ErrorCode {
 
 impl ErrorCode {
     /// The number of codes.
-    #[cfg(feature = "server")]
     pub(crate) const COUNT: usize = Self::Closed as usize + 1;
 
     /// The code on the wire.
@@ -59,7 +58,7 @@ impl ErrorCode {
     }
 
     /// The HTTP status in the API for backends.
-    pub(crate) const fn status(self) -> u16 {
+    pub const fn status(self) -> u16 {
         self.row().1
     }
 

@@ -77,7 +77,7 @@ impl UserId {
     }
 
     /// Returns the id of an anonymous client: the prefix, 36 bits of `account`, and `random`. It has 23 bytes.
-    pub(crate) fn anonymous(account: u64, random: u64) -> Self {
+    pub fn anonymous(account: u64, random: u64) -> Self {
         const DIGITS: &[u8; 64] =
             b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz-_";
         let digits = |number: u64, count: usize| {
@@ -105,12 +105,12 @@ impl UserId {
     }
 
     /// Returns whether no client may claim this id: it is that of an anonymous client, or [`BACKEND_USER`].
-    pub(crate) fn is_reserved(&self) -> bool {
+    pub fn is_reserved(&self) -> bool {
         self.is_anonymous() || self.0 == BACKEND_USER
     }
 
     /// Returns the user whose limits apply; see [`account_of`].
-    pub(crate) fn account(&self) -> Self {
+    pub fn account(&self) -> Self {
         if self.is_anonymous() {
             Self(account_of(&self.0).into())
         } else {
@@ -119,7 +119,7 @@ impl UserId {
     }
 
     /// Checks a user id as [`Self::new`] does, without an allocation.
-    pub(crate) fn check(user: &str) -> Result<(), InvalidId> {
+    pub fn check(user: &str) -> Result<(), InvalidId> {
         check(user, 256, |c| !c.is_control())
     }
 }
@@ -127,7 +127,7 @@ impl UserId {
 /// Returns the name under which a user counts in the limits for each user. That is the id itself,
 /// or for an anonymous client the part of the id that all clients of its address share. Because
 /// the account is part of the id, any node can derive it from the sender of a stored message.
-pub(crate) fn account_of(user: &str) -> &str {
+pub fn account_of(user: &str) -> &str {
     let account = user.get(..ACCOUNT_BYTES);
     account
         .filter(|account| account.starts_with(ANONYMOUS_PREFIX))

@@ -37,7 +37,7 @@ pub fn poll_write_parts(
 
 /// The texts for the advice after a failed TLS handshake: the flag that sets root
 /// certificates (`ca`), and the URL schemes without TLS (`plain`).
-pub(crate) struct Advice {
+pub struct Advice {
     pub ca: &'static str,
     pub plain: &'static str,
 }
@@ -72,7 +72,7 @@ impl RootCertificates {
     }
 
     /// Returns the client's TLS configuration. Reads the system's certificates if no others were given.
-    pub(crate) fn config(&self) -> Result<Arc<ClientConfig>, SystemRootsError> {
+    pub fn config(&self) -> Result<Arc<ClientConfig>, SystemRootsError> {
         match &self.0 {
             Some(config) => Ok(Arc::clone(config)),
             None => SYSTEM.clone(),
@@ -81,20 +81,20 @@ impl RootCertificates {
 }
 
 /// Returns the certificates in a PEM file, at least one. Errors quote nothing of it: it may hold a private key.
-pub(crate) fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, &'static str> {
+pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, &'static str> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     let all = all.ok().filter(|all| !all.is_empty());
     all.ok_or("it has no certificate in PEM format")
 }
 
 /// Returns the first private key in a PEM file. Errors quote nothing of the file.
-pub(crate) fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, &'static str> {
+pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, &'static str> {
     PrivateKeyDer::from_pem_slice(pem).map_err(|_| "it has no private key in PEM format")
 }
 
 /// Why the system's root certificates cannot be used.
 #[derive(Debug, Clone, thiserror::Error)]
-pub(crate) enum SystemRootsError {
+pub enum SystemRootsError {
     /// None was found. Has the text of the first failure.
     #[error("the system's root certificates: {0}")]
     Missing(String),
@@ -116,7 +116,7 @@ static SYSTEM: LazyLock<Result<Arc<ClientConfig>, SystemRootsError>> = LazyLock:
 });
 
 /// Explains a failed handshake, with advice for frequent mistakes.
-pub(crate) fn reason(error: &io::Error, advice: &Advice) -> String {
+pub fn reason(error: &io::Error, advice: &Advice) -> String {
     let Advice { ca, plain } = advice;
     let inner = error.get_ref();
     match inner.and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
@@ -133,7 +133,7 @@ pub(crate) fn reason(error: &io::Error, advice: &Advice) -> String {
 }
 
 /// Explains why a server's certificate is refused. `ca` is the flag for root certificates.
-pub(crate) fn certificate_reason(error: &CertificateError, ca: &str) -> String {
+pub fn certificate_reason(error: &CertificateError, ca: &str) -> String {
     match error {
         // A bad signature usually comes from another CA with the same name.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => format!(
@@ -195,7 +195,7 @@ impl fmt::Debug for RootCertificates {
 }
 
 /// Returns the configuration of an HTTP/1.1 client that trusts these certificates.
-pub(crate) fn trusting(roots: RootCertStore) -> Result<Arc<ClientConfig>, rustls::Error> {
+pub fn trusting(roots: RootCertStore) -> Result<Arc<ClientConfig>, rustls::Error> {
     let config = ClientConfig::builder_with_provider(ring::default_provider().into())
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?;
     let mut config = config.with_root_certificates(roots).with_no_client_auth();

@@ -8,13 +8,13 @@ pub const SUBPROTOCOL_JSON: &str = "ringpost.v1.json";
 
 /// Marks an HTTP response as a node's own final rejection, and contains the equivalent close code.
 /// The status alone proves nothing, because a gateway may send any status.
-pub(crate) const CLOSE_CODE_HEADER: &str = "ringpost-close-code";
+pub const CLOSE_CODE_HEADER: &str = "ringpost-close-code";
 
 /// Returns the `Sec-WebSocket-Accept` for a key (RFC 6455, 4.2.2). fastwebsockets
 /// computes it only as part of an upgrade, so this makes a dummy request.
 ///
 /// The library's future for the upgraded socket is not used: it has a read buffer of 8 KiB, also while it is idle.
-pub(crate) fn accept(key: &str) -> HeaderValue {
+pub fn accept(key: &str) -> HeaderValue {
     let request = Request::builder()
         .header(SEC_WEBSOCKET_VERSION, "13")
         .header(SEC_WEBSOCKET_KEY, key)

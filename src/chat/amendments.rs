@@ -7,6 +7,8 @@
 //! memory.
 
 use indexmap::IndexMap;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::StreamKey;
 
 use super::feed::Lane;
 use super::feed_event::{Consumer, EventKind, FeedEvent, FeedFilter, MessageRecord};
@@ -21,8 +23,6 @@ use super::read::Served;
 use super::sent::SentMarks;
 use super::stream::Entry;
 use super::version::Version;
-use crate::base::error::Outcome;
-use crate::base::id::StreamKey;
 
 /// Maximum number of amendments that a stream keeps for its readers. It bounds the work of a
 /// delivery, which reads all amendments of the stream.
@@ -33,7 +33,7 @@ const DROPPED_AT_ONCE: usize = AMENDMENTS_MAX / 4;
 impl PartitionLog {
     /// Returns the name of the message that an edit, a delete or a reaction is about, if the stream does not
     /// have that message. The caller then has to look for it in the archive.
-    pub(crate) fn absent_target(&self, key: &StreamKey, change: &Message) -> Option<MessageName> {
+    pub fn absent_target(&self, key: &StreamKey, change: &Message) -> Option<MessageName> {
         let (kind, from, id) = change.target()?;
         let is_here =
             || (self.stream(key)).is_some_and(|stream| stream.named(from, id).next().is_some());
@@ -58,7 +58,7 @@ impl PartitionLog {
     ///
     /// # Errors
     /// [`Outcome::Busy`] if the stream may have dropped an amendment since then.
-    pub(crate) fn update_target(
+    pub fn update_target(
         &self,
         stream: &StreamKey,
         target: &mut MessageRecord,
@@ -86,7 +86,7 @@ impl PartitionLog {
     /// # Errors
     /// [`Outcome::NotFound`] if the message is deleted or removed, [`Outcome::TooLarge`], and the
     /// errors of a full node or a full share.
-    pub(crate) fn admit_amendment(
+    pub fn admit_amendment(
         &self,
         stream: &StreamKey,
         (target, change): (&MessageRecord, &Message),
@@ -121,7 +121,7 @@ impl PartitionLog {
     ///
     /// # Errors
     /// [`Outcome::RateLimited`] until the user's earlier amendments have gone.
-    pub(crate) fn admit_among_amendments(
+    pub fn admit_among_amendments(
         &self,
         stream: &StreamKey,
         change: &Message,
@@ -146,7 +146,7 @@ impl PartitionLog {
     ///
     /// # Errors
     /// [`Outcome::TooManyReactions`].
-    pub(crate) fn amend_operations(
+    pub fn amend_operations(
         &self,
         stream: &StreamKey,
         (target, change): (&MessageRecord, &Message),

@@ -11,6 +11,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use ringpost_base::id::{StreamKey, UserId};
+
 use super::feed_event::{MessageRecord, SortKey};
 use super::history::{EpochId, Offset, Position};
 use super::keyed::MessageName;
@@ -20,7 +22,6 @@ use super::read::{Served, later_half};
 use super::sent::SentMarks;
 use super::stream::Entry;
 use super::version::Version;
-use crate::base::id::{StreamKey, UserId};
 
 /// Selects the last messages of a stream before a position, or those around a message.
 #[derive(Debug, Clone)]

@@ -10,6 +10,10 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap, HashSet};
 use std::ops::AddAssign;
 
+use ringpost_base::error::Outcome;
+use ringpost_base::id::StreamKey;
+use ringpost_cluster::ring::PartitionId;
+
 use super::history::{Offset, Position};
 use super::keyed::{Key, Versioned, size_of_entry};
 use super::limits::{Author, ENTRY_BYTES, ID_BYTES, Millis, STREAM_BYTES};
@@ -21,9 +25,6 @@ use super::sent::SentMarks;
 use super::stream::{Entry, Stream};
 use super::tally::{Count, Number, Sender};
 use super::version::Version;
-use crate::base::error::Outcome;
-use crate::base::id::StreamKey;
-use crate::cluster::ring::PartitionId;
 
 /// Size at which a part is full, in bytes. A shard is locked while one part is read or restored.
 pub const SAVED_BYTES: usize = 128 * 1024;
@@ -63,7 +64,7 @@ pub struct SavedStream {
 
 impl SavedStream {
     /// Returns true if the part has the tally of a room.
-    pub(crate) fn has_tally(&self) -> bool {
+    pub fn has_tally(&self) -> bool {
         self.keyed.iter().any(|entry| entry.key == Key::Tally)
     }
 
@@ -178,7 +179,7 @@ enum OtherUnread {
 impl PartitionLog {
     /// Returns about [`SAVED_BYTES`] of the committed data after a bookmark. Also returns the next
     /// bookmark, unless the partition has no more data.
-    pub(crate) fn save(
+    pub fn save(
         &self,
         now: ClockReading,
         committed: Offset,
@@ -297,7 +298,7 @@ impl PartitionLog {
     /// # Errors
     /// [`Outcome::NodeFull`] if promised data leaves no space, and [`Outcome::Busy`] until history
     /// is evicted.
-    pub(crate) fn restore_operations(
+    pub fn restore_operations(
         &self,
         saved: SavedStream,
         unix_ms: u64,

@@ -14,9 +14,10 @@ use std::ops::Add;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
+use ringpost_base::error::Outcome;
+use ringpost_base::util::lock::locked;
+
 use super::limits::{Author, ByAuthor, ID_BYTES, share, shrink};
-use crate::base::error::Outcome;
-use crate::base::util::lock::locked;
 
 /// Percentage of a node's memory that promised data may fill before the messages of users are
 /// refused. The rest is reserved for backends.
@@ -199,7 +200,7 @@ impl Budget {
     }
 
     /// Returns the memory that the messages and ids of one author take.
-    pub(crate) fn usage_of(&self, author: Author) -> Usage {
+    pub fn usage_of(&self, author: Author) -> Usage {
         let account = self.users_with(author).accounts.get(&author).copied();
         account.unwrap_or_default()
     }
@@ -211,13 +212,13 @@ impl Budget {
     /// [`Outcome::OverNodeShare`] and [`Outcome::NodeFull`] if promised data leaves no space.
     /// [`Outcome::Busy`] if messages arrive faster than history is evicted; the sender's node then
     /// repeats the message.
-    pub(crate) fn check_fits(&self, charge: (Author, usize)) -> Result<(), Outcome> {
+    pub fn check_fits(&self, charge: (Author, usize)) -> Result<(), Outcome> {
         self.check_fits_replacing(charge, None)
     }
 
     /// Like [`Self::check_fits`], for a message that turns the `last` message of its conversation
     /// into history. `last` has the author and the size of that message.
-    pub(crate) fn check_fits_replacing(
+    pub fn check_fits_replacing(
         &self,
         (author, bytes): (Author, usize),
         last: Option<(Author, usize)>,
@@ -395,8 +396,9 @@ impl Budget {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_base::id::UserId;
+
     use super::*;
-    use crate::base::id::UserId;
 
     #[test]
     fn the_exchanges_of_users_leave_the_backends_their_reserve() {

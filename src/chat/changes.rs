@@ -10,6 +10,10 @@
 //! *Invariant:* [`Entry::message`] does not include the steps. Code that shows a message must take
 //! it from [`Entry::as_of`].
 
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{StreamKey, UserId};
+use ringpost_base::util::json_text::beginning;
+
 use super::budget::{Budget, Usage};
 use super::history::Offset;
 use super::keyed::{Key, KeyedEntry, MessageName, Value, Versioned, size_of_entry};
@@ -23,9 +27,6 @@ use super::preview::{Excerpt, PREFIX_BYTES, PREVIEW_BYTES, preview};
 use super::revision::{ChangeIndex, ChangeStep, Ending, Folded, ParsedStep, ReactionLog, Revision};
 use super::stream::{Entry, Stream};
 use super::version::Version;
-use crate::base::error::Outcome;
-use crate::base::id::{StreamKey, UserId};
-use crate::base::util::json_text::beginning;
 
 /// The body of a deleted message.
 const NO_BODY: &str = "null";
@@ -69,7 +70,7 @@ impl Message {
     }
 
     /// Returns the message as it is after a delete.
-    pub(crate) fn deleted(&self) -> Self {
+    pub fn deleted(&self) -> Self {
         self.in_state(Some(MessageState::Deleted), NO_BODY)
     }
 
@@ -91,7 +92,7 @@ impl Message {
     }
 
     /// Returns true for a change that adds text to its target.
-    pub(crate) fn is_append(&self) -> bool {
+    pub fn is_append(&self) -> bool {
         (self.change())
             .is_some_and(|change| matches!(change.kind, ChangeKind::Append | ChangeKind::Finish))
     }
@@ -130,7 +131,7 @@ impl Entry {
     }
 
     /// Like [`Self::changed_at`], without reactions.
-    pub(crate) fn text_changed_at(&self, through: Offset) -> Offset {
+    pub fn text_changed_at(&self, through: Offset) -> Offset {
         let last = self.steps_through(through).last();
         last.map_or(self.folded_offset().max(self.offset), |step| step.offset)
     }
@@ -142,7 +143,7 @@ impl Entry {
 
     /// Returns true if an operation after `offset` has created this entry, or has changed it in any
     /// way.
-    pub(crate) fn is_touched_after(&self, offset: Offset) -> bool {
+    pub fn is_touched_after(&self, offset: Offset) -> bool {
         self.last_change().max(self.rewritten_at()) > offset
     }
 
@@ -203,7 +204,7 @@ impl Entry {
     }
 
     /// Returns true if a change up to this offset is not folded yet.
-    pub(crate) fn can_fold(&self, through: Offset) -> bool {
+    pub fn can_fold(&self, through: Offset) -> bool {
         let reacted = self.reaction_steps().first();
         !self.steps_through(through).is_empty()
             || reacted.is_some_and(|step| step.offset <= through)
@@ -211,7 +212,7 @@ impl Entry {
 
     /// Returns true if a fold saves enough memory for its cost. It copies the whole body, so an open
     /// message waits until its steps take an eighth of that. Then an append costs the same at any size.
-    pub(crate) fn is_worth_folding(&self) -> bool {
+    pub fn is_worth_folding(&self) -> bool {
         let step_bytes = self.revision().map_or(0, Revision::all_step_bytes);
         !self.is_open() || step_bytes >= self.message.body_len() / 8
     }
@@ -261,7 +262,7 @@ impl Entry {
 
     /// Returns the author of a change, and the bytes that it adds to the author's account; see
     /// [`Self::author_as_of`].
-    pub(crate) fn charge_of(&self, change: &Message) -> (Author, usize) {
+    pub fn charge_of(&self, change: &Message) -> (Author, usize) {
         let (author, bytes) = change.charge();
         let takes_over =
             !change.is_of_backend() && self.author_as_of(Offset::MAX) == Author::BACKEND;
@@ -311,7 +312,7 @@ impl Entry {
 
     /// Like [`Self::shown`], but a body over [`PREVIEW_BYTES`] is replaced by its preview. Only
     /// a bounded prefix of the body is read.
-    pub(crate) fn preview(&self, through: Offset, reader: &UserId) -> Message {
+    pub fn preview(&self, through: Offset, reader: &UserId) -> Message {
         let steps = self.steps_through(through).len();
         if steps == 0 && self.message.body_len() <= PREVIEW_BYTES {
             return self.shown(through, Some(reader));
@@ -505,12 +506,12 @@ impl Entry {
 
     /// Returns the operation by which the owner deletes the message, because a delete or a mark has
     /// its name.
-    pub(crate) fn delete_operation(&self, stream: &StreamKey, version: Version) -> Operation {
+    pub fn delete_operation(&self, stream: &StreamKey, version: Version) -> Operation {
         self.replace_operation(stream, &self.message.deleted(), version)
     }
 
     /// Returns the operation that closes an open message on the owner's own initiative.
-    pub(crate) fn time_out_operation(&self, stream: &StreamKey, version: Version) -> Operation {
+    pub fn time_out_operation(&self, stream: &StreamKey, version: Version) -> Operation {
         let meta = Meta {
             state: Some(MessageState::TimedOut),
             change: Some(self.target(ChangeKind::Cancel)),
@@ -588,7 +589,7 @@ impl Stream {
     }
 
     /// Returns the messages that are open, or have changes that are not folded.
-    pub(crate) fn changing(&self) -> impl DoubleEndedIterator<Item = &Entry> {
+    pub fn changing(&self) -> impl DoubleEndedIterator<Item = &Entry> {
         let offsets = self.changes.iter().flat_map(|index| &index.active);
         offsets.filter_map(|offset| self.entry(*offset))
     }
@@ -609,12 +610,12 @@ impl Stream {
     }
 
     /// Returns the memory of the changes that are not folded, in bytes.
-    pub(crate) fn step_bytes(&self) -> usize {
+    pub fn step_bytes(&self) -> usize {
         self.changes.as_ref().map_or(0, |index| index.step_bytes)
     }
 
     /// Returns the offset of the last change up to `through`, or 0.
-    pub(crate) fn last_change(&self, through: Offset) -> Offset {
+    pub fn last_change(&self, through: Offset) -> Offset {
         let index = self.changes.as_ref();
         let last = index.and_then(|index| index.targets.range(..=through).next_back());
         last.map_or(0, |(offset, _)| *offset)
@@ -645,7 +646,7 @@ impl Stream {
     ///
     /// # Errors
     /// [`Outcome::NotFound`], [`Outcome::Closed`], [`Outcome::WrongForm`] or [`Outcome::TooLarge`].
-    pub(crate) fn target_of(
+    pub fn target_of(
         &self,
         change: &Message,
         visible_from: Version,
@@ -682,7 +683,7 @@ impl Stream {
 
     /// Returns the older messages with the same sender and id as `target`. A delete of `target`
     /// deletes them, too.
-    pub(crate) fn namesakes<'a>(&'a self, target: &'a Entry) -> impl Iterator<Item = &'a Entry> {
+    pub fn namesakes<'a>(&'a self, target: &'a Entry) -> impl Iterator<Item = &'a Entry> {
         let named = self.named(target.message.from(), target.message.id());
         named.filter(|entry| entry.offset < target.offset && !entry.is_deleted())
     }
@@ -719,18 +720,18 @@ impl Stream {
 
 impl PartitionLog {
     /// Returns the streams that have open messages, or changes that are not folded.
-    pub(crate) fn changing_streams(&self) -> impl Iterator<Item = (&StreamKey, &Stream)> {
+    pub fn changing_streams(&self) -> impl Iterator<Item = (&StreamKey, &Stream)> {
         (self.changing.iter()).filter_map(|key| Some((key, self.stream(key)?)))
     }
 
     /// Returns true if a message is open, or has changes that are not folded.
-    pub(crate) fn is_changing(&self) -> bool {
+    pub fn is_changing(&self) -> bool {
         !self.changing.is_empty()
     }
 
     /// Returns the operations that close the open messages from before the latest loss. Each may
     /// have lost an acknowledged append, so its next append would leave a hole.
-    pub(crate) fn interrupt_operations(&self, clock: Version) -> Vec<Operation> {
+    pub fn interrupt_operations(&self, clock: Version) -> Vec<Operation> {
         let first_intact = self.history().first_after_loss();
         let mut operations = Vec::new();
         for (key, stream) in self.changing_streams() {
@@ -749,7 +750,7 @@ impl PartitionLog {
     ///
     /// # Errors
     /// Those of [`Budget::check_mark_fits`].
-    pub(crate) fn admit_mark(
+    pub fn admit_mark(
         &self,
         stream: &StreamKey,
         target: &Message,

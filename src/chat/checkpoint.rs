@@ -6,12 +6,13 @@
 
 use std::sync::Arc;
 
+use ringpost_cluster::ring::PartitionId;
+
 use super::feed::FeedOffsets;
 use super::journal::{CopyChange, Journal, JournalRecord, RecordLocation, Recorder};
 use super::limits::Millis;
 use super::log::{PartitionLog, floors};
 use super::snapshot::{Chunk, SnapshotMeta};
-use crate::cluster::ring::PartitionId;
 
 /// Size at which a part ends, in bytes. The message that reaches it is still included.
 pub const PART_BYTES: usize = 256 * 1024;
@@ -45,7 +46,7 @@ impl PartBuilder {
 
 impl PartitionLog {
     /// Writes the whole copy to the journal, and all its changes from now on.
-    pub(crate) fn record(&mut self, now: Millis, journal: &Arc<Journal>, partition: PartitionId) {
+    pub fn record(&mut self, now: Millis, journal: &Arc<Journal>, partition: PartitionId) {
         let recorder = Recorder::new(journal, partition);
         (self.as_changes(now, PART_BYTES)).for_each(|change| recorder.add(change));
         self.recorder = Some(recorder);

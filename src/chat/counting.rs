@@ -15,6 +15,8 @@
 
 use std::collections::BTreeMap;
 
+use ringpost_base::id::{StreamKey, UserId};
+
 use super::history::Offset;
 use super::keyed::Key;
 use super::log::PartitionLog;
@@ -24,7 +26,6 @@ use super::number_set::NumberSet;
 use super::operation::Operation;
 use super::stream::{Entry, Stream};
 use super::tally::{Number, Run, Tally};
-use crate::base::id::{StreamKey, UserId};
 
 /// A count looks at a room's last so many open messages, and at its last so many endings. Earlier ones
 /// count by their first position. It bounds the work of each count and each send.
@@ -32,7 +33,7 @@ const CORRECTIONS_MAX: usize = 256;
 
 /// The point at which a message becomes unread: its own offset, or that of its end if it was open.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Arrival<'a> {
+pub struct Arrival<'a> {
     pub offset: Offset,
     pub entry: &'a Entry,
 }
@@ -104,14 +105,14 @@ impl Stream {
     }
 
     /// Returns the arrivals after an offset, the oldest first. Those of deleted messages are among them.
-    pub(crate) fn arrivals(&self, after: Offset) -> impl Iterator<Item = Arrival<'_>> {
+    pub fn arrivals(&self, after: Offset) -> impl Iterator<Item = Arrival<'_>> {
         (self.in_order_of_ending(after))
             .filter(|arrival| !arrival.entry.message.is_silent() && !arrival.entry.is_open())
     }
 }
 
 /// Counts the unread messages of a room's members at one offset.
-pub(crate) struct Counter<'a, F> {
+pub struct Counter<'a, F> {
     /// [`Tally::unread`], or an equal function.
     counted: F,
     last: Number,
@@ -246,7 +247,7 @@ impl PartitionLog {
 
     /// Returns the counter for one member, by the messages and changes up to `through`. `tally` is the
     /// room's tally as it was then or at any later time.
-    pub(crate) fn counter_for_one<'a>(
+    pub fn counter_for_one<'a>(
         &'a self,
         tally: &'a Tally,
         room: &StreamKey,
@@ -260,7 +261,7 @@ impl PartitionLog {
 
     /// Returns the operations that note unread mentions in their memberships, if this operation drops
     /// their messages. They have to precede it.
-    pub(crate) fn keep_mentions_operations(&self, operation: &Operation) -> Vec<Operation> {
+    pub fn keep_mentions_operations(&self, operation: &Operation) -> Vec<Operation> {
         let has_mentions = |stream: &Stream| {
             stream
                 .changes

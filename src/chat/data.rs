@@ -7,11 +7,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use ringpost_base::error::Outcome;
+use ringpost_base::util::json_text::unescaped;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-
-use crate::base::error::Outcome;
-use crate::base::util::json_text::unescaped;
 
 /// Maximum size of a room's data as JSON, in bytes.
 pub const ROOM_DATA_BYTES_MAX: usize = 8 * 1024;
@@ -116,7 +115,7 @@ pub struct PrefsPatch {
 
 impl PrefsPatch {
     /// Returns the body of the change that carries this patch.
-    pub(crate) fn body(&self) -> String {
+    pub fn body(&self) -> String {
         let alerts = serde_json::to_string(&self.alerts).expect("a name has a JSON form");
         format!("[{alerts},{}]", self.data.as_str())
     }

@@ -14,14 +14,15 @@
 
 use std::collections::{BTreeMap, BinaryHeap};
 
+use ringpost_base::id::{StreamKey, UserId};
+use ringpost_cluster::ring::PartitionId;
+
 use super::budget::{Account, Shortage, WORTHWHILE};
 use super::history::{Offset, Position};
 use super::limits::{ENTRY_BYTES, FLOOR_BYTES, Millis, STREAM_BYTES};
 use super::log::PartitionLog;
 use super::operation::Operation;
 use super::stream::{Entry, Stream};
-use crate::base::id::{StreamKey, UserId};
-use crate::cluster::ring::PartitionId;
 
 /// If history was chosen for eviction and is still stored after this time, surveys stop relying on
 /// it and choose younger history in addition. That happens if its owner cannot be reached, or if it
@@ -46,7 +47,7 @@ pub struct Eviction {
 impl Eviction {
     /// Returns the operations that carry out the request on the owner's copy. `history_end` gives
     /// the offset up to which the readers of a stream have its messages.
-    pub(crate) fn operations(
+    pub fn operations(
         &self,
         copy: &PartitionLog,
         history_end: impl Fn(&StreamKey, &Stream) -> Offset,

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use ringpost_base::id::StreamKey;
+
 use super::budget::{Budget, FeedUsage, Usage};
 use super::feed_event::{Consumer, EventKind, FeedEvent};
 use super::history::Offset;
-use crate::base::id::StreamKey;
 
 /// An event with its consumer and its offset.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,6 +2,9 @@
 
 use std::sync::Arc;
 
+use ringpost_base::config::WebhookEvent;
+use ringpost_base::id::{StreamKey, UserId};
+
 use super::history::{Offset, Position};
 use super::keyed::{Key, MessageName};
 use super::limits::{Author, EVENT_BYTES, INLINE_NAME_BYTES, Millis, NAME_BYTES};
@@ -9,8 +12,6 @@ use super::member::Rights;
 use super::message::Message;
 use super::reactions::Reactions;
 use super::version::Version;
-use crate::base::config::WebhookEvent;
-use crate::base::id::{StreamKey, UserId};
 
 /// A receiver of the feed's events. Each takes them at its own pace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

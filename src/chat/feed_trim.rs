@@ -5,14 +5,15 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use ringpost_base::id::StreamKey;
+use ringpost_cluster::ring::PartitionId;
+
 use super::feed_event::{Consumer, EventKind, FeedEvent, Gap, Payer};
 use super::history::{Offset, Position};
 use super::keyed::MessageName;
 use super::log::PartitionLog;
 use super::operation::{Operation, Reported};
 use super::version::Version;
-use crate::base::id::StreamKey;
-use crate::cluster::ring::PartitionId;
 
 /// Maximum number of streams in a partition that have a gap of their own for one consumer. Further
 /// ones share a gap.
@@ -90,7 +91,7 @@ impl Candidate {
 /// Chooses the events to drop from all copies of a node. The next one is always from the [`Payer`]
 /// who has the most bytes left.
 #[derive(Debug, Default)]
-pub(crate) struct FeedSurvey {
+pub struct FeedSurvey {
     candidates: Vec<Candidate>,
     ends: BTreeMap<PartitionId, Position>,
 }
@@ -199,7 +200,7 @@ impl FeedSurvey {
 
 /// Events of one stream that their consumer will never get.
 #[derive(Debug)]
-pub(crate) struct DroppedEvents {
+pub struct DroppedEvents {
     /// Whole events, or [parts](FeedEvent::part) of them.
     pub events: Vec<Arc<FeedEvent>>,
     /// The events that leave the feed. One stays while some of its parts are still to be sent.
@@ -208,7 +209,7 @@ pub(crate) struct DroppedEvents {
 
 impl PartitionLog {
     /// Returns the offsets of the events that a request drops, by stream.
-    pub(crate) fn trimmed_by(&self, trim: &FeedTrim) -> Vec<(StreamKey, Vec<Offset>)> {
+    pub fn trimmed_by(&self, trim: &FeedTrim) -> Vec<(StreamKey, Vec<Offset>)> {
         if !self.history().knows(trim.through) {
             return Vec::new();
         }
@@ -227,7 +228,7 @@ impl PartitionLog {
     /// copy loses the events without having it. The new gap absorbs one that is already waiting.
     /// The caller must apply the operations before the next call. `bytes_max` is the feed's share
     /// of the node.
-    pub(crate) fn give_up_operations(
+    pub fn give_up_operations(
         &self,
         consumer: Consumer,
         stream: &StreamKey,

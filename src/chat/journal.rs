@@ -5,6 +5,9 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
+use ringpost_base::util::lock::locked;
+use ringpost_cluster::ring::PartitionId;
+
 use super::history::{CopyExtent, Offset};
 use super::kept::KeptOperation;
 use super::keyed::Value;
@@ -12,8 +15,6 @@ use super::limits::Millis;
 use super::message::Message;
 use super::operation::Operation;
 use super::snapshot::Chunk;
-use crate::base::util::lock::locked;
-use crate::cluster::ring::PartitionId;
 
 /// Identifies a copy among all that a node has ever had.
 pub type CopyId = u64;

@@ -7,6 +7,8 @@
 
 use std::sync::Arc;
 
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+
 use super::data::Data;
 use super::history::Offset;
 use super::limits::{INLINE_NAME_BYTES, KEYED_BYTES, MEMBER_BYTES, NAME_BYTES};
@@ -14,7 +16,6 @@ use super::member::MembershipRecord;
 use super::message::Message;
 use super::tally::Tally;
 use super::version::Version;
-use crate::base::id::{RoomName, StreamKey, UserId};
 
 /// Names an entry within its stream.
 ///
@@ -61,7 +62,7 @@ impl MessageName {
     }
 
     /// Returns true if this is the name of that message.
-    pub(crate) fn is_of(&self, message: &Message) -> bool {
+    pub fn is_of(&self, message: &Message) -> bool {
         (message.id(), message.from()) == (self.id(), self.sender())
     }
 
@@ -78,7 +79,7 @@ impl MessageName {
 
 impl Key {
     /// Returns true if a mark with this key is about a message of its own stream.
-    pub(crate) fn is_about(&self, message: &Message) -> bool {
+    pub fn is_about(&self, message: &Message) -> bool {
         self.is_about_sender(message.from())
     }
 
@@ -179,7 +180,7 @@ impl KeyedEntry {
 }
 
 /// See [`KeyedEntry::size`].
-pub(crate) fn size_of_entry(stream: &StreamKey, key: &Key, value: &Value) -> usize {
+pub fn size_of_entry(stream: &StreamKey, key: &Key, value: &Value) -> usize {
     let data = match value {
         Value::Tally(tally) => tally.size(),
         Value::Data(data) => data.size(),
@@ -194,7 +195,7 @@ pub(crate) fn size_of_entry(stream: &StreamKey, key: &Key, value: &Value) -> usi
 
 /// Returns the memory of a membership of the user with this name, or of an index entry for the room
 /// with it, in bytes.
-pub(crate) fn size_of_member(name: &str) -> usize {
+pub fn size_of_member(name: &str) -> usize {
     MEMBER_BYTES + usize::from(name.len() > INLINE_NAME_BYTES) * (NAME_BYTES + name.len())
 }
 

@@ -5,14 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use ringpost_base::id::{StreamKey, UserId};
+use ringpost_base::util::paged_map::PagedMap;
+
 use super::history::Offset;
 use super::keyed::{Key, KeyedEntry, MessageName, Value, Versioned, size_of_entry};
 use super::limits::{GROUP_BYTES, UNSETTLED_BYTES};
 use super::message::Message;
 use super::tally::{Count, Number, Sender, Tally};
 use super::version::Version;
-use crate::base::id::{StreamKey, UserId};
-use crate::base::util::paged_map::PagedMap;
 
 /// A state, and the operation that changed it last.
 type Slot = (Versioned, Offset);

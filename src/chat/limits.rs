@@ -4,10 +4,9 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, Hash, RandomState};
 use std::sync::LazyLock;
 
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{ANONYMOUS_PREFIX, StreamKey, account_of};
 use serde::Deserialize;
-
-use crate::base::error::Outcome;
-use crate::base::id::{ANONYMOUS_PREFIX, StreamKey, account_of};
 
 /// Milliseconds of a node's own clock.
 pub type Millis = u64;

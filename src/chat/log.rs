@@ -4,6 +4,9 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
+use ringpost_base::error::Outcome;
+use ringpost_base::id::StreamKey;
+
 use super::budget::{Budget, Usage};
 use super::feed::{Feed, FeedEntry};
 use super::feed_event::Consumer;
@@ -21,8 +24,6 @@ use super::snapshot::{Chunk, ResumePoint, SnapshotMeta, StreamState};
 use super::stream::{Entry, Stream, Streams};
 use super::timeline::Timeline;
 use super::version::Version;
-use crate::base::error::Outcome;
-use crate::base::id::StreamKey;
 
 /// Memory of an id by which a repeat is recognised.
 const ID: Usage = Usage::promised(ID_BYTES);
@@ -109,15 +110,15 @@ pub struct PartitionLog {
     /// The events that wait for the backend.
     pub feed: Feed,
     /// The marks and ids that are no longer in `keyed` and `ids`.
-    pub(crate) forgotten: Forgotten,
+    pub forgotten: Forgotten,
     /// The highest version of all messages and keyed entries so far.
     pub(super) clock: Version,
     pub(super) timeline: Timeline,
     /// How far chunks have filled the gap, if the copy has one. The next transfer goes on from
     /// there.
-    pub(crate) resume_point: Option<ResumePoint>,
+    pub resume_point: Option<ResumePoint>,
     /// The memory of the node, which all its copies share.
-    pub(crate) budget: Arc<Budget>,
+    pub budget: Arc<Budget>,
     /// `None` if the copy is not stored on disk.
     pub(crate) recorder: Option<Recorder>,
 }
@@ -188,12 +189,12 @@ impl PartitionLog {
     }
 
     /// Returns true if the copy has a gap, and still keeps all operations since.
-    pub(crate) fn keeps_all_after_gap(&self) -> bool {
+    pub fn keeps_all_after_gap(&self) -> bool {
         self.kept_from() + 1 == self.extent.tail
     }
 
     /// Returns the approximate size of the operations that the copy keeps, in bytes.
-    pub(crate) fn kept_bytes(&self) -> usize {
+    pub fn kept_bytes(&self) -> usize {
         self.kept.bytes()
     }
 
@@ -257,7 +258,7 @@ impl PartitionLog {
 
     /// Returns true if a new mark of removal with this key would replace the mark of a deleted
     /// message.
-    pub(crate) fn replaces_marks(&self, stream: &StreamKey, removal: &Key) -> bool {
+    pub fn replaces_marks(&self, stream: &StreamKey, removal: &Key) -> bool {
         (self.keyed.deleted(stream)).any(|(name, ..)| removal.is_about_sender(name.sender()))
     }
 
@@ -298,7 +299,7 @@ impl PartitionLog {
 
     /// Checks whether the node has memory for so many bytes of a backend's promised data; see
     /// [`Budget::check_fits`].
-    pub(crate) fn check_fits(&self, bytes: usize) -> Result<(), Outcome> {
+    pub fn check_fits(&self, bytes: usize) -> Result<(), Outcome> {
         self.budget.check_fits((Author::BACKEND, bytes))
     }
 
@@ -376,7 +377,7 @@ impl PartitionLog {
     /// Returns the offset of the message or change that this one repeats. A message is recognised as
     /// long as it is stored or its id is remembered, and a change only by its id. `key` is the key of
     /// the message in this stream.
-    pub(crate) fn original_of(
+    pub fn original_of(
         &self,
         stream: &StreamKey,
         key: &MessageKey,
@@ -410,7 +411,7 @@ impl PartitionLog {
     /// Begins an epoch as its owner, unless the copy is already in that epoch. `lossy` marks the
     /// epoch as beginning after a loss. If the copy has a gap, it counts as whole from now on, and
     /// the data in the gap is lost.
-    pub(crate) fn open(&mut self, epoch: EpochId, lossy: bool) {
+    pub fn open(&mut self, epoch: EpochId, lossy: bool) {
         let mut extent = self.extent.clone();
         if extent.history.position(0).epoch != epoch {
             extent.history.open(epoch, lossy);
@@ -426,7 +427,7 @@ impl PartitionLog {
     }
 
     /// Records that the copy has everything that was in its gap.
-    pub(crate) fn fill(&mut self) {
+    pub fn fill(&mut self) {
         let mut extent = self.extent.clone();
         extent.fill();
         self.set_extent(extent);
@@ -434,7 +435,7 @@ impl PartitionLog {
 
     /// Moves the end of the copy forward to `start` in a history that continues its own. The
     /// operations up to there are its gap.
-    pub(crate) fn skip_to(&mut self, history: &History, start: Offset) {
+    pub fn skip_to(&mut self, history: &History, start: Offset) {
         debug_assert!(self.end() < start && self.history().is_prefix_of(history));
         self.set_extent(CopyExtent {
             history: history.through(start),
@@ -445,7 +446,7 @@ impl PartitionLog {
 
     /// Applies those of another copy's operations that follow the end of this one, whose history
     /// must be a prefix of `history`. The copy is then in the epoch of the next operation.
-    pub(crate) fn continue_with(&mut self, now: Millis, history: &History, all: &[KeptOperation]) {
+    pub fn continue_with(&mut self, now: Millis, history: &History, all: &[KeptOperation]) {
         debug_assert!(self.history().is_prefix_of(history));
         self.enter(history);
         for kept in all {
@@ -458,7 +459,7 @@ impl PartitionLog {
 
     /// Brings this copy to the end of a later one of the same history, by the operations that
     /// `later` keeps. If they do not reach back far enough, this copy gets a gap before them.
-    pub(crate) fn catch_up_with(&mut self, now: Millis, later: &Self) {
+    pub fn catch_up_with(&mut self, now: Millis, later: &Self) {
         if self.end() < later.kept_from() {
             self.skip_to(later.history(), later.kept_from());
         }
@@ -482,7 +483,7 @@ impl PartitionLog {
 
     /// Records that the operations up to this offset are committed, so that the copy need not keep
     /// them.
-    pub(crate) fn commit(&mut self, through: Offset) {
+    pub fn commit(&mut self, through: Offset) {
         self.kept.committed = self.kept.committed.max(through.min(self.end()));
         self.kept.trim(self.extent.has_gap());
     }
@@ -490,7 +491,7 @@ impl PartitionLog {
     /// Applies the next operation of the last epoch, and returns its offset. The copy must have an
     /// epoch.
     #[expect(clippy::too_many_lines, reason = "one arm for each kind of operation")]
-    pub(crate) fn apply(&mut self, now: Millis, operation: &Operation) -> Offset {
+    pub fn apply(&mut self, now: Millis, operation: &Operation) -> Offset {
         self.record_change(|| CopyChange::Apply {
             now,
             operation: operation.clone(),
@@ -919,7 +920,7 @@ impl PartitionLog {
     }
 
     /// Returns the streams that an operation after `offset` has changed, sorted.
-    pub(crate) fn changed_after(&self, offset: Offset) -> Vec<StreamKey> {
+    pub fn changed_after(&self, offset: Offset) -> Vec<StreamKey> {
         let changed = self.streams().filter(|(_, stream)| stream.last > offset);
         // The order must not depend on the hash map: simulations with the same seed have to run
         // alike.
@@ -937,7 +938,7 @@ impl PartitionLog {
 
     /// Returns the state of a stream, which may be empty. `entries` are its messages after `after`
     /// and up to `through`.
-    pub(crate) fn part_of(
+    pub fn part_of(
         &self,
         now: Millis,
         key: &StreamKey,
@@ -999,7 +1000,7 @@ impl PartitionLog {
     /// Adds a chunk of another node's copy. The chunk's `meta` removes the streams that the other
     /// node does not have. It comes with the first chunk, so that new operations have the same
     /// effect on both copies from then on, and again with the last chunk.
-    pub(crate) fn add(&mut self, now: Millis, chunk: Chunk) {
+    pub fn add(&mut self, now: Millis, chunk: Chunk) {
         self.record_change(|| CopyChange::Add {
             now,
             chunk: chunk.clone(),
@@ -1101,9 +1102,32 @@ impl PartitionLog {
 
     /// Marks the messages of a room up to `through` as delivered. Returns true if that is new. This
     /// is no operation, so only the owner knows it.
-    pub(crate) fn mark_delivered(&mut self, room: &StreamKey, through: Offset) -> bool {
+    pub fn mark_delivered(&mut self, room: &StreamKey, through: Offset) -> bool {
         let stream = self.streams.get_mut(room);
         stream.is_some_and(|stream| stream.mark_read(through) > 0)
+    }
+
+    /// Returns a second copy with the same state, which counts in the same budget.
+    #[cfg(any(test, feature = "testing"))]
+    #[must_use]
+    pub fn duplicate(&self) -> Self {
+        // No message is younger than this, so each one keeps its time.
+        let now = Millis::MAX;
+        let mut copy = Self::new(&self.budget);
+        copy.set_extent(self.extent.clone());
+        let states = self.streams().map(|(key, _)| self.state_of(now, key));
+        let chunk = Chunk {
+            streams: states.flatten().collect(),
+            keyed: self.keyed_entries(None).collect(),
+            feed: self.feed_entries(0, None).collect(),
+            ids: Vec::new(),
+            meta: Some(self.snapshot_meta()),
+        };
+        copy.add(now, chunk);
+        for (key, accepted) in &self.ids {
+            copy.remember(*key, accepted.at, accepted.author);
+        }
+        copy
     }
 }
 

@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use ringpost_base::id::{RoomName, UserId};
+
 use super::data::{Data, Prefs};
 use super::history::{Offset, Position};
 use super::limits::DETAILS_BYTES;
@@ -10,7 +12,6 @@ use super::message::Message;
 use super::number_set::NumberSet;
 use super::tally::Number;
 use super::version::Version;
-use crate::base::id::{RoomName, UserId};
 
 /// What a member may do in its room.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

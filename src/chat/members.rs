@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+
 use super::history::Offset;
 use super::keyed::{Key, Value, Versioned};
 use super::limits::StreamLimits;
@@ -17,7 +19,6 @@ use super::operation::Operation;
 use super::stream::Entry;
 use super::tally::{self, Count, Milestone, Number, Recount, Run, Sender, Tally};
 use super::version::Version;
-use crate::base::id::{RoomName, StreamKey, UserId};
 
 impl Milestone {
     /// Returns the milestone for the messages before a stored one. `newest` is at least the version
@@ -53,12 +54,12 @@ impl MembershipRecord {
 
 /// Returns the membership in the state of a [`Key::Member`], unless the room was erased at or after
 /// its version.
-pub(crate) fn membership(state: Option<&Versioned>, erased: Option<Version>) -> Option<Membership> {
+pub fn membership(state: Option<&Versioned>, erased: Option<Version>) -> Option<Membership> {
     record(state, erased).map(|(record, version)| record.shown(version))
 }
 
 /// Like [`membership`], but returns the stored record and its version.
-pub(crate) fn record(
+pub fn record(
     state: Option<&Versioned>,
     erased: Option<Version>,
 ) -> Option<(&MembershipRecord, Version)> {
@@ -104,7 +105,7 @@ impl PartitionLog {
     /// Returns whether the `sender` of a message meets its condition. Uncommitted changes count. If
     /// the copy has neither the membership nor a mark of its removal, it may have lost the
     /// membership, so the message is not refused.
-    pub(crate) fn meets(
+    pub fn meets(
         &self,
         room: &StreamKey,
         sender: impl FnOnce() -> UserId,
@@ -120,7 +121,7 @@ impl PartitionLog {
         }
     }
 
-    pub(crate) fn member_record(
+    pub fn member_record(
         &self,
         room: &StreamKey,
         key: &Key,
@@ -152,7 +153,7 @@ impl PartitionLog {
     }
 
     /// Returns the last message of a stream up to an offset.
-    pub(crate) fn last_message(&self, key: &StreamKey, through: Offset) -> Option<&Entry> {
+    pub fn last_message(&self, key: &StreamKey, through: Offset) -> Option<&Entry> {
         self.stream(key)?.through(through).next_back()
     }
 
@@ -213,7 +214,7 @@ impl PartitionLog {
 
     /// Returns the offset up to which a stream's messages may be dropped for their age or for its
     /// limits. That is all of them, except that a conversation keeps its last committed message.
-    pub(crate) fn droppable(&self, key: &StreamKey, committed: Offset) -> Offset {
+    pub fn droppable(&self, key: &StreamKey, committed: Offset) -> Offset {
         if !self.is_conversation(key) {
             return Offset::MAX;
         }
@@ -253,7 +254,7 @@ impl PartitionLog {
 
     /// Returns the operation that brings the history of a stream back within its limits, if that is
     /// due; see [`Stream::surplus`](super::Stream::surplus).
-    pub(crate) fn trim_operation(
+    pub fn trim_operation(
         &self,
         key: &StreamKey,
         limits: &StreamLimits,
@@ -273,7 +274,7 @@ impl PartitionLog {
     }
 
     /// Returns true if a room of this copy has a tally.
-    pub(crate) fn has_tallies(&self) -> bool {
+    pub fn has_tallies(&self) -> bool {
         self.keyed.has_tallies()
     }
 
@@ -395,7 +396,7 @@ impl PartitionLog {
     /// Returns the operations that give a tally to each room with members. A copy that was not whole when
     /// all others were lost has the memberships that have changed lately, and may lack their tally. Nothing would be
     /// unread in such a room.
-    pub(crate) fn missing_tally_operations(&self, clock: Version) -> Vec<Operation> {
+    pub fn missing_tally_operations(&self, clock: Version) -> Vec<Operation> {
         let rooms = self.keyed.streams().filter(|key| self.is_conversation(key));
         let version = self.next_version(clock);
         rooms
@@ -593,7 +594,7 @@ impl PartitionLog {
     /// Returns the operation that updates a room's tally, if this operation drops, removes or
     /// deletes messages of the room. Call it before `operation` is applied, and apply the result
     /// afterwards.
-    pub(crate) fn recount_operation(&self, operation: &Operation) -> Option<Operation> {
+    pub fn recount_operation(&self, operation: &Operation) -> Option<Operation> {
         let (room, through) = match operation {
             Operation::Drop { stream, through }
             | Operation::Put {

@@ -5,10 +5,10 @@ use std::fmt;
 use std::sync::Arc;
 
 use ring::digest::{Context, SHA256};
+use ringpost_base::id::{StreamKey, UserId};
 
 use super::limits::{Author, ENTRY_BYTES, MENTION_BYTES, STREAM_BYTES};
 use super::meta::{ChangeKind, Mentions, MessageChange, MessageState, Meta, MetaFlags};
-use crate::base::id::{StreamKey, UserId};
 
 /// A stored message, without its offset and version. A clone copies no text.
 #[derive(Clone, PartialEq, Eq)]
@@ -35,7 +35,7 @@ impl Message {
     }
 
     /// Like [`Self::new`], with a [`Meta`], for a sender whose name has passed [`UserId::check`].
-    pub(crate) fn joined(
+    pub fn joined(
         from: &str,
         id: &str,
         meta: Meta<'_>,
@@ -87,17 +87,17 @@ impl Message {
     }
 
     /// Returns the kind of a change.
-    pub(crate) fn kind(&self) -> Option<ChangeKind> {
+    pub fn kind(&self) -> Option<ChangeKind> {
         self.change().map(|change| change.kind)
     }
 
     /// Returns true for a change of a room's data or of a member's settings.
-    pub(crate) fn is_patch(&self) -> bool {
+    pub fn is_patch(&self) -> bool {
         self.kind().is_some_and(ChangeKind::is_patch)
     }
 
     /// Returns true for a change that turns a reaction on or off.
-    pub(crate) fn is_reaction(&self) -> bool {
+    pub fn is_reaction(&self) -> bool {
         self.kind().is_some_and(ChangeKind::is_reaction)
     }
 
@@ -177,7 +177,7 @@ impl Message {
 
     /// Returns the text that the sender, the id, the texts of the [`Meta`] and the body are parts
     /// of.
-    pub(crate) fn text(&self) -> &Arc<str> {
+    pub fn text(&self) -> &Arc<str> {
         &self.text
     }
 
@@ -224,7 +224,7 @@ impl Message {
 
     /// Returns the author, and the bytes that the message adds to the author's account. They
     /// include the overhead of a stream, because a user can create a new inbox with each message.
-    pub(crate) fn charge(&self) -> (Author, usize) {
+    pub fn charge(&self) -> (Author, usize) {
         (
             self.author,
             STREAM_BYTES + ENTRY_BYTES + self.size() + self.mention_bytes(),
@@ -284,8 +284,9 @@ fn digest<const N: usize>(stream: &StreamKey, texts: &[&str]) -> [u8; N] {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_base::id::{RoomName, SessionId};
+
     use super::*;
-    use crate::base::id::{RoomName, SessionId};
 
     #[test]
     fn a_message_returns_the_parts_that_it_was_made_of() {

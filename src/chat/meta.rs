@@ -2,8 +2,8 @@
 
 use super::history::Offset;
 use super::version::Version;
-pub use crate::base::error::MessageState;
-use crate::base::id::{SessionId, UserId};
+pub use ringpost_base::error::MessageState;
+use ringpost_base::id::{SessionId, UserId};
 
 /// Number of characters of a packed number. Each has 7 of its bits, the highest first, so that it
 /// is ASCII.
@@ -186,7 +186,7 @@ impl<'a> MessageChange<'a> {
 
 /// Says which parts of a [`Meta`] a packed text has, with one bit for each.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct MetaFlags(u8);
+pub struct MetaFlags(u8);
 
 impl MetaFlags {
     const SESSION: u8 = 1;
@@ -358,7 +358,7 @@ impl<'a> Meta<'a> {
     ///
     /// # Panics
     /// If a text is longer than [`Self::TEXT_BYTES_MAX`].
-    pub(crate) fn pack(&self, out: &mut String) -> MetaFlags {
+    pub fn pack(&self, out: &mut String) -> MetaFlags {
         let mut parts = if self.is_unsigned {
             MetaFlags::UNSIGNED
         } else {

@@ -43,7 +43,7 @@ impl NumberSet {
 
     /// Returns the numbers that are in either set. They may have more than [`Self::RUNS_MAX`] runs.
     #[must_use]
-    pub(crate) fn union(&self, other: &Self) -> Self {
+    pub fn union(&self, other: &Self) -> Self {
         let mut runs = [self.runs(), other.runs()].concat();
         join(&mut runs);
         Self(runs)

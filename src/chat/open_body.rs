@@ -7,11 +7,11 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
+use ringpost_base::util::json_text::{decoded_len, prefix, range_within};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::part::{Part, parts_of};
-use crate::base::util::json_text::{decoded_len, prefix, range_within};
 
 /// Returns what is between the quotes of a string, or between the brackets of a list.
 fn inside(json: &str) -> &str {
@@ -20,13 +20,13 @@ fn inside(json: &str) -> &str {
 }
 
 /// Returns true if a JSON value can be the body of an open message.
-pub(crate) fn can_grow(body: &str) -> bool {
+pub fn can_grow(body: &str) -> bool {
     Tail::of(body).is_some()
 }
 
 /// What an append adds. The body of an append is its `text` alone, or an object with `parts` and perhaps `text`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Addition<'a> {
+pub struct Addition<'a> {
     /// A JSON list of parts.
     pub parts: Option<&'a str>,
     /// A JSON string.

@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use ringpost_base::id::{StreamKey, UserId};
+
 use super::feed_event::{Consumer, FeedEvent};
 use super::history::Offset;
 use super::keyed::{Key, Versioned, size_of_entry};
@@ -13,7 +15,6 @@ use super::message::{Message, MessageKey};
 use super::reactions::Reactions;
 use super::tally::{Count, Recount};
 use super::version::Version;
-use crate::base::id::{StreamKey, UserId};
 
 /// A change of a partition. Each operation takes the next offset.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -154,7 +155,7 @@ impl Operation {
 
     /// Returns true if this operation is a delete or a removal that may concern a message at
     /// `offset` or later.
-    pub(crate) fn erases_from(&self, offset: Offset) -> bool {
+    pub fn erases_from(&self, offset: Offset) -> bool {
         match self.plain() {
             Self::Change { change, after, .. } => change.deletes() && *after >= offset,
             Self::Put { key, state, .. } => {

@@ -1,5 +1,8 @@
 //! The operations by which an owner carries out a patch of a room's data, or of a member's settings.
 
+use ringpost_base::error::Outcome;
+use ringpost_base::id::StreamKey;
+
 use super::data::{Data, PrefsPatch, ROOM_DATA_BYTES_MAX};
 use super::keyed::{Key, Value, Versioned};
 use super::limits::{DETAILS_BYTES, ID_BYTES, KEYED_BYTES};
@@ -9,12 +12,10 @@ use super::message::Message;
 use super::meta::ChangeKind;
 use super::operation::Operation;
 use super::version::Version;
-use crate::base::error::Outcome;
-use crate::base::id::StreamKey;
 
 impl Versioned {
     /// Returns the data in the state of [`Key::Data`].
-    pub(crate) fn data(state: Option<&Self>) -> Data {
+    pub fn data(state: Option<&Self>) -> Data {
         match state.map(|state| &state.value) {
             Some(Value::Data(data)) => data.clone(),
             _ => Data::default(),
@@ -31,7 +32,7 @@ impl PartitionLog {
     /// # Errors
     /// [`Outcome::NoMember`], or [`Outcome::NotAllowed`] for the settings of a client that is no member;
     /// [`Outcome::DataTooLarge`]; and the errors of a full node or a full share.
-    pub(crate) fn patch_operation(
+    pub fn patch_operation(
         &self,
         room: &StreamKey,
         patch: &Message,

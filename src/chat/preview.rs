@@ -7,9 +7,10 @@
 
 use std::sync::Arc;
 
+use ringpost_base::util::json_text::{beginning, prefix, range_within};
+
 use super::open_body::Addition;
 use super::part::{Part, parts_of};
-use crate::base::util::json_text::{beginning, prefix, range_within};
 
 /// Maximum size of a preview, in bytes of JSON.
 pub(super) const PREVIEW_BYTES: usize = 512;
@@ -147,7 +148,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::chat::open_body::{Assembler, Growth, Splice};
+    use crate::open_body::{Assembler, Growth, Splice};
 
     fn preview_of(body: &str) -> String {
         let excerpt = Excerpt::of(body, false);

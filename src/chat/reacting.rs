@@ -6,6 +6,9 @@
 
 use std::borrow::Cow;
 
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{StreamKey, UserId};
+
 use super::budget::{Budget, Usage};
 use super::history::Offset;
 use super::keyed::Key;
@@ -18,8 +21,6 @@ use super::reactions::{Reaction, Reactions, Stamp};
 use super::revision::{ChangeStep, ReactionLog};
 use super::stream::Entry;
 use super::version::Version;
-use crate::base::error::Outcome;
-use crate::base::id::{StreamKey, UserId};
 
 impl Message {
     /// Returns the name of a reaction, and whether the change turns it on.
@@ -161,7 +162,7 @@ impl Entry {
     }
 
     /// Returns the reactions that are not folded yet, the oldest first.
-    pub(crate) fn reaction_steps(&self) -> &[ChangeStep] {
+    pub fn reaction_steps(&self) -> &[ChangeStep] {
         self.reaction_log().map_or(&[], |log| &log.steps)
     }
 
@@ -211,7 +212,7 @@ impl PartitionLog {
     ///
     /// # Errors
     /// [`Outcome::TooManyReactions`], and those of [`Self::admit_reaction`].
-    pub(crate) fn accepted_reaction(
+    pub fn accepted_reaction(
         &self,
         room: &StreamKey,
         target: &Entry,
@@ -229,11 +230,7 @@ impl PartitionLog {
     /// Returns the operations that take off a user's reactions, if this operation is a mark that removes
     /// what the user has sent. They have to precede it, as the next operations of the copy. As
     /// ordinary changes they reach the readers and the archive like any other.
-    pub(crate) fn unreact_operations(
-        &self,
-        operation: &Operation,
-        clock: Version,
-    ) -> Vec<Operation> {
+    pub fn unreact_operations(&self, operation: &Operation, clock: Version) -> Vec<Operation> {
         let Operation::Put {
             stream,
             key: Key::MessagesFrom(user),

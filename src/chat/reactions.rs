@@ -4,13 +4,13 @@ use std::fmt;
 use std::sync::Arc;
 
 use indexmap::IndexMap;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::UserId;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer as _, Serialize};
 
 use super::limits::{Author, INLINE_NAME_BYTES, NAME_BYTES};
 use super::version::Version;
-use crate::base::error::Outcome;
-use crate::base::id::UserId;
 
 /// Maximum length of the name of a reaction, in bytes.
 pub const REACTION_NAME_BYTES_MAX: usize = 64;

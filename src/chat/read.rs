@@ -1,5 +1,7 @@
 //! Reads the committed messages of a stream.
 
+use ringpost_base::id::UserId;
+
 use super::feed::Lane;
 use super::history::{Offset, Position};
 use super::keyed::MessageName;
@@ -7,7 +9,6 @@ use super::log::PartitionLog;
 use super::message::Message;
 use super::stream::{Entry, Stream};
 use super::version::Version;
-use crate::base::id::UserId;
 
 /// The one for whom messages are read. The default sees all of them, and is nobody in particular.
 #[derive(Debug, Clone, Copy, Default)]
@@ -132,7 +133,7 @@ impl StreamHistory {
 /// would give it that text twice. Therefore it gets appends only for a text that it got after the
 /// offset `exact_after`. The caller must ensure that no page has ended early since that offset.
 /// `None` is for a reader that is not live. It gets neither appends nor single reactions.
-pub(crate) fn next_messages(
+pub fn next_messages(
     served: &Served<'_>,
     cursor: Offset,
     exact_after: Option<Offset>,

@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use ringpost_cluster::ring::PartitionId;
+
 use super::budget::Budget;
 use super::journal::{CopyChange, CopyId, Journal, JournalRecord, RecordLocation, Recorder};
 use super::limits::Millis;
 use super::log::PartitionLog;
-use crate::cluster::ring::PartitionId;
 
 /// A process skips this many record numbers if records were missing at its start. A record that
 /// could not be read now may be readable at the next start, and must then not be taken for one that

@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use ringpost_base::id::{StreamKey, UserId};
+
 use super::feed::FeedEntry;
 use super::feed_event::{Consumer, EventKind, FeedEvent, FeedFilter, MessageRecord};
 use super::history::{Offset, Position};
@@ -16,12 +18,11 @@ use super::revision::ChangeStep;
 use super::sent::SentMarks;
 use super::stream::{Entry, Stream};
 use super::version::Version;
-use crate::base::id::{StreamKey, UserId};
 
 impl PartitionLog {
     /// Returns the next operation together with its event, or `None` if it has none. `clock` is the
     /// node's wall clock.
-    pub(crate) fn reported_operation(
+    pub fn reported_operation(
         &self,
         operation: &Operation,
         filter: FeedFilter,
@@ -133,7 +134,7 @@ impl PartitionLog {
     /// Returns the operations that report the appends and reactions of messages, if this operation drops
     /// them before a consumer has those. They have to precede it. An open message is reported as
     /// cancelled.
-    pub(crate) fn report_unfinished_operations(
+    pub fn report_unfinished_operations(
         &self,
         operation: &Operation,
         filter: FeedFilter,
@@ -235,7 +236,7 @@ impl PartitionLog {
 
     /// Returns the event at an offset as its consumer gets it. `None` if it is gone, or depends on
     /// what is not committed.
-    pub(crate) fn committed_event(
+    pub fn committed_event(
         &self,
         (consumer, stream, offset): (Consumer, &StreamKey, Offset),
         committed: Offset,

@@ -1,9 +1,10 @@
 //! Finds the offset from which a client reads on, and whether it has missed messages.
 
+use ringpost_base::id::StreamKey;
+
 use super::history::{EpochId, Offset, Position};
 use super::log::PartitionLog;
 use super::stream::Entry;
-use crate::base::id::StreamKey;
 
 /// Where a subscribed client reads on.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -68,7 +69,7 @@ impl PartitionLog {
 
     /// Returns the last committed offset that a client with this position has read, or `None` if
     /// the position is unknown.
-    pub(crate) fn read_at(&self, at: Position, committed: Offset) -> Option<Offset> {
+    pub fn read_at(&self, at: Position, committed: Offset) -> Option<Offset> {
         self.history().knows(at).then(|| at.offset.min(committed))
     }
 

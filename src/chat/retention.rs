@@ -2,11 +2,12 @@
 
 use std::collections::VecDeque;
 
+use ringpost_base::id::StreamKey;
+
 use super::history::Offset;
 use super::limits::{FLOOR_BYTES, Millis, StreamLimits};
 use super::log::PartitionLog;
 use super::operation::Operation;
-use crate::base::id::StreamKey;
 
 /// Maximum interval between two searches for expired messages.
 const SWEEP_MAX_MS: Millis = 30_000;

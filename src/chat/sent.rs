@@ -14,13 +14,14 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use ringpost_base::id::{StreamKey, UserId};
+use ringpost_base::util::lock::locked;
+
 use super::keyed::Key;
 use super::limits::{Millis, shrink};
 use super::log::PartitionLog;
 use super::message::Message;
 use super::version::Version;
-use crate::base::id::{StreamKey, UserId};
-use crate::base::util::lock::locked;
 
 /// Interval at which the index is searched for old marks.
 const EXPIRE_MS: Millis = 5000;
@@ -151,7 +152,7 @@ impl SentMarks {
     }
 
     /// Returns true if a mark removes a message with this version.
-    pub(crate) fn covers(&self, message: &Message, version: Version) -> bool {
+    pub fn covers(&self, message: &Message, version: Version) -> bool {
         self.covers_from(message.from(), version)
     }
 
@@ -186,7 +187,7 @@ impl SentMarks {
 
     /// Returns the marks that the streams of a copy need, because they have messages which the
     /// index covers.
-    pub(crate) fn needed_by(&self, copy: &PartitionLog) -> BTreeMap<(StreamKey, Key), Version> {
+    pub fn needed_by(&self, copy: &PartitionLog) -> BTreeMap<(StreamKey, Key), Version> {
         let (all, newest) = (locked(&self.by_sender), self.newest());
         let mut needed = BTreeMap::new();
         if all.is_empty() {

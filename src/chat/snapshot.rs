@@ -1,5 +1,7 @@
 //! The content of a copy as plain data, for another node or for the disk.
 
+use ringpost_base::id::StreamKey;
+
 use super::feed::{FeedEntry, FeedOffsets};
 use super::history::Offset;
 use super::keyed::{Forgotten, KeyedEntry};
@@ -8,7 +10,6 @@ use super::message::{MessageKey, StreamHash};
 use super::stream::Entry;
 use super::timeline::Timeline;
 use super::version::Version;
-use crate::base::id::StreamKey;
 
 /// The state of a [`super::Stream`] with some or all of its messages. Fields with equal names mean
 /// the same.
@@ -36,12 +37,12 @@ pub struct StreamState {
 
 impl StreamState {
     /// Approximate size of an entry without its message, in bytes.
-    pub(crate) const ENTRY_BYTES: usize = 24;
+    pub const ENTRY_BYTES: usize = 24;
     /// Approximate size of one of [`Self::unchanged`] on the wire, in bytes.
-    pub(crate) const UNCHANGED_BYTES: usize = 2;
+    pub const UNCHANGED_BYTES: usize = 2;
 
     /// Returns the approximate size of a state without its entries, in bytes.
-    pub(crate) fn header_bytes(key: &StreamKey) -> usize {
+    pub fn header_bytes(key: &StreamKey) -> usize {
         2 * Self::ENTRY_BYTES + key.as_str().len()
     }
 
@@ -95,7 +96,7 @@ pub struct Chunk {
 
 impl Chunk {
     /// Approximate size of an id with its offset, in bytes.
-    pub(crate) const ID_BYTES: usize = 24;
+    pub const ID_BYTES: usize = 24;
 
     /// Returns the approximate size in memory and on the wire, in bytes.
     pub fn size(&self) -> usize {

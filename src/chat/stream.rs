@@ -7,6 +7,9 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::ops::Range;
 
 use hashbrown::HashTable;
+use ringpost_base::config::Shares;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::StreamKey;
 
 use super::budget::Usage;
 use super::history::Offset;
@@ -19,9 +22,6 @@ use super::message::Message;
 use super::revision::{ChangeIndex, Revision};
 use super::tally::Number;
 use super::version::Version;
-use crate::base::config::Shares;
-use crate::base::error::Outcome;
-use crate::base::id::StreamKey;
 
 /// Number of messages up to which a search for a repeat compares each of them.
 const SHORT_MESSAGES: usize = 16;
@@ -138,14 +138,14 @@ pub struct Stream {
     /// No message after this offset was dropped. It is below the floor if that is a change of an old message.
     pub(super) whole_after: Offset,
     /// Last operation that changed this stream.
-    pub(crate) last: Offset,
+    pub last: Offset,
     /// True if `floor` is a message of this stream, and not the common floor.
     pub(super) has_dropped: bool,
     /// The stream is a conversation, so its last message is promised. The copy keeps this in step
     /// with its keyed entries.
     pub(super) keeps_last: bool,
     /// The offset of the last `unread` for this inbox, or 0.
-    pub(crate) notice: Offset,
+    pub notice: Offset,
     bytes: u32,
     read_messages: u32,
     read_bytes: u32,
@@ -177,7 +177,7 @@ impl Stream {
 
     /// Returns the number of messages from a time on, in milliseconds since the Unix epoch. It is
     /// an estimate if the clocks of the senders' nodes differ.
-    pub(crate) fn count_since(&self, unix_ms: u64) -> usize {
+    pub fn count_since(&self, unix_ms: u64) -> usize {
         self.entries.len() - (self.entries).partition_point(|entry| entry.message.ts_ms < unix_ms)
     }
 
@@ -188,7 +188,7 @@ impl Stream {
 
     /// Returns the messages up to an offset whose version is `visible_from` or later, the oldest
     /// first.
-    pub(crate) fn visible(
+    pub fn visible(
         &self,
         visible_from: Version,
         through: Offset,
@@ -227,7 +227,7 @@ impl Stream {
 
     /// Returns the messages with this sender and id, the last one first. There are several only if a
     /// restore has brought a message whose id was used again.
-    pub(crate) fn named(&self, from: &str, id: &str) -> impl Iterator<Item = &Entry> {
+    pub fn named(&self, from: &str, id: &str) -> impl Iterator<Item = &Entry> {
         let entries = self
             .lookup()
             .indexes(from, id)
@@ -272,7 +272,7 @@ impl Stream {
     }
 
     /// Returns the memory that the stream takes, in bytes, as the budget counts it.
-    pub(crate) fn taken(&self) -> usize {
+    pub fn taken(&self) -> usize {
         let changes = self.changes.as_ref().map_or(0, |index| index.bytes);
         STREAM_BYTES + self.entries.len() * ENTRY_BYTES + self.bytes as usize + changes
     }
@@ -298,7 +298,7 @@ impl Stream {
     }
 
     /// Returns the author and the memory of a conversation's last message, which is never evicted.
-    pub(crate) fn kept(&self) -> Option<(Author, usize)> {
+    pub fn kept(&self) -> Option<(Author, usize)> {
         let last = self.keeps_last.then(|| self.entries.back())??;
         let (author, usage) = last.charge(Offset::MAX);
         Some((author, usage.total()))
@@ -323,7 +323,7 @@ impl Stream {
     /// unless the limits say [`WhenFull::DropOldest`]. In that case the user's own messages are
     /// dropped until the new one fits into the user's share, and then anybody's until it fits into
     /// the stream.
-    pub(crate) fn admit(
+    pub fn admit(
         &self,
         message: &Message,
         is_room: bool,
@@ -381,7 +381,7 @@ impl Stream {
     /// message. An unread message of an inbox may grow only as far as a new message would fit, and
     /// never displaces another one. If the change moves the message from a backend's account to a
     /// user's, the whole message has to fit into that user's share.
-    pub(crate) fn admit_change(
+    pub fn admit_change(
         &self,
         key: &StreamKey,
         target: &Entry,
@@ -538,7 +538,7 @@ impl Stream {
     }
 
     /// Returns the messages that [`Self::mark_read`] would mark.
-    pub(crate) fn read_by(&self, through: Offset) -> impl Iterator<Item = &Entry> {
+    pub fn read_by(&self, through: Offset) -> impl Iterator<Item = &Entry> {
         self.unread_entries()
             .take_while(move |entry| entry.offset <= through)
     }

@@ -130,12 +130,12 @@ impl Tally {
     }
 
     /// Returns those of these messages that still count.
-    pub(crate) fn still_counted(&self, runs: &[Run]) -> Vec<Run> {
+    pub fn still_counted(&self, runs: &[Run]) -> Vec<Run> {
         subtract(runs, &self.uncounted)
     }
 
     /// Returns the tally in which these messages count again.
-    pub(crate) fn with_counted_again(&self, mut runs: Vec<Run>) -> Self {
+    pub fn with_counted_again(&self, mut runs: Vec<Run>) -> Self {
         join(&mut runs);
         Self {
             uncounted: subtract(&self.uncounted, &runs),

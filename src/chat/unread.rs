@@ -17,6 +17,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use indexmap::IndexSet;
+use ringpost_base::id::{StreamKey, UserId};
 
 use super::counting::Arrival;
 use super::data::Alerts;
@@ -32,7 +33,6 @@ use super::operation::{Operation, Reported};
 use super::reactions::Reactions;
 use super::stream::{Entry, Stream};
 use super::version::Version;
-use crate::base::id::{StreamKey, UserId};
 
 /// A room with more members is large.
 const SMALL_ROOM_MEMBERS_MAX: usize = 1000;
@@ -41,7 +41,7 @@ const NOTICES_MAX: usize = SMALL_ROOM_MEMBERS_MAX;
 
 /// The [arrivals](Arrival) of a stream that should have been read by now.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Overdue {
+pub struct Overdue {
     /// The offset before the arrival that this scan has waited for, or 0.
     pub after: Offset,
     /// The last arrival that is overdue, or 0.
@@ -53,7 +53,7 @@ pub(crate) struct Overdue {
 
 /// What an owner needs to make notices.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct NoticeContext {
+pub struct NoticeContext {
     /// The node's wall clock.
     pub clock: Version,
     /// See [`Message::for_push`].
@@ -62,7 +62,7 @@ pub(crate) struct NoticeContext {
 
 impl Message {
     /// Returns true for a change that can make an earlier message worth a notice: an edit with mentions, or new settings.
-    pub(crate) fn may_alert_anew(&self) -> bool {
+    pub fn may_alert_anew(&self) -> bool {
         match self.kind() {
             Some(ChangeKind::Edit) => self.mentions().is_some(),
             kind => kind == Some(ChangeKind::Prefs),
@@ -211,7 +211,7 @@ fn mentioned_users(stream: &Stream) -> (Vec<UserId>, usize) {
 
 /// The result of a scan of a stream for unread messages.
 #[derive(Debug, Default)]
-pub(crate) struct UnreadScan {
+pub struct UnreadScan {
     /// They must be the next operations of the copy.
     pub operations: Vec<Operation>,
     /// Number of members, messages and mentions that were read.
@@ -222,7 +222,7 @@ pub(crate) struct UnreadScan {
 
 impl PartitionLog {
     /// Returns true if the messages of a stream can cause `unread`.
-    pub(crate) fn reports_unread(&self, stream: &StreamKey) -> bool {
+    pub fn reports_unread(&self, stream: &StreamKey) -> bool {
         !stream.is_room() || self.count_live(stream) > 0
     }
 
@@ -271,7 +271,7 @@ impl PartitionLog {
     }
 
     /// Finds the users who have to be notified. A new notice replaces one that still waits.
-    pub(crate) fn scan_unread(
+    pub fn scan_unread(
         &self,
         key: &StreamKey,
         overdue: Overdue,
@@ -354,7 +354,7 @@ impl PartitionLog {
     /// get one for their newest message from another sender. Otherwise a sender whose events are given
     /// up could keep its recipients from hearing of anybody's messages. They must be the next
     /// operations of the copy.
-    pub(crate) fn substitute_notice_operations(
+    pub fn substitute_notice_operations(
         &self,
         (notice, lost): (Offset, &FeedEvent),
         context: NoticeContext,

@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use super::outcome::Failure;
-use ringpost::base::util::json::parse_object;
 use ringpost::id::{ANONYMOUS_PREFIX, UserId};
-use ringpost::messaging::auth::access::{Access, AccessVerdict, Action, Rules, Subject};
-use ringpost::messaging::auth::login::{SessionClaims, user_of};
+use ringpost_base::util::json::parse_object;
+use ringpost_messaging::auth::access::{Access, AccessVerdict, Action, Rules, Subject};
+use ringpost_messaging::auth::login::{SessionClaims, user_of};
 
 use super::args::{AccessAction, AccessArgs};
+use super::outcome::Failure;
 use super::outcome::{CommandResult, refused};
 use super::output::print;
 

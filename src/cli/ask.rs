@@ -4,19 +4,19 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use super::outcome::Failure;
 use bytes::Bytes;
 use hyper::header::HeaderValue;
-use ringpost::base::util::json::parse_value;
 use ringpost::client::{
     Client, Error, Options, Recipient, SendError, SendOptions, Target, Token, encoded, http,
 };
+use ringpost_base::util::json::parse_value;
 use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
 use tokio::time::timeout;
 
 use super::address::explain;
 use super::args::{AdminQuery, HealthArgs, LocateArgs, SendArgs};
+use super::outcome::Failure;
 use super::outcome::{CommandResult, refused};
 use super::output::{complain, print, table};
 

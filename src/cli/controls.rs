@@ -2,7 +2,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use ringpost::ProgramControls;
+use ringpost_server::router::ProgramControls;
 use serde_json::{Map, Value};
 use tracing_subscriber::filter::LevelFilter;
 

@@ -7,14 +7,15 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Duration;
 
-use super::outcome::Failure;
 use clap::ValueEnum;
-use ringpost::base::util::span;
-use ringpost::server::runtime::log_queue::LogQueue;
+use ringpost_base::util::span;
+use ringpost_server::runtime::log_queue::LogQueue;
 use tracing_subscriber::filter::{LevelFilter, ParseError, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{Registry, reload};
+
+use super::outcome::Failure;
 
 /// Longest wait for the log at the end of the process, and before a line on standard output.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);

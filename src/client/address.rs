@@ -7,8 +7,7 @@ use std::str::FromStr;
 use hyper::Uri;
 use hyper::http::uri::Authority;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-
-use crate::base::tls::RootCertificates;
+use ringpost_base::tls::RootCertificates;
 
 /// A node's address: `host:port`, `ws://host:port` or `http://host:port`; with TLS `wss://host` or `https://host`.
 #[derive(Debug, Clone, PartialEq, Eq)]

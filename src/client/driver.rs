@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hyper::header::HeaderMap;
+use ringpost_base::error::CloseCode;
+use ringpost_base::util::lock::locked_ignoring_poison;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, copy, sink, split};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{self, timeout_at};
@@ -19,8 +21,6 @@ use super::http;
 use super::machine::{Attempt, ConnectionId, Input, Machine};
 use super::options::Options;
 use super::websocket::{self, Reader, Received};
-use crate::base::error::CloseCode;
-use crate::base::util::lock::locked_ignoring_poison;
 
 /// Close codes of RFC 6455, 7.4.1. `NO_STATUS` reports a Close frame that had no code; it is never sent.
 const NORMAL_CLOSURE: u16 = 1000;

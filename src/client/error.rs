@@ -4,10 +4,10 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringpost_base::error::close_means_reconnect;
 use serde::Deserialize;
 
 use super::address::Target;
-use crate::base::error::close_means_reconnect;
 
 /// Why a connection failed. A client that ends with such an error does not reconnect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -15,6 +15,9 @@ use hyper::http::request::Builder;
 use hyper::http::response::Parts as Head;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use ringpost_base::tls::{self, Advice, RootCertificates, Socket};
+use ringpost_base::upgrade::{CLOSE_CODE_HEADER, SUBPROTOCOL_JSON, accept};
+use ringpost_base::util::json::parse_value;
 use rustls::pki_types::ServerName;
 use serde_json::Value;
 use tokio::net::TcpStream;
@@ -23,9 +26,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::address::Target;
 use super::error::Error;
-use crate::base::tls::{self, Advice, RootCertificates, Socket};
-use crate::base::upgrade::{CLOSE_CODE_HEADER, SUBPROTOCOL_JSON, accept};
-use crate::base::util::json::parse_value;
 
 /// Maximum size of an answer's body, in bytes. The cluster view of 1,000 members has about 200 KiB.
 const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;

@@ -766,7 +766,7 @@ mod tests {
             r#"{{"type":"rooms","id":"l","unread":0,
             "rooms":[{{"room":"r","rights":"r","unread":0,"read":{at},"top":{at},"last":{message}}}]}}"#
         ));
-        let list: crate::client::Conversations = list.page().unwrap();
+        let list: crate::Conversations = list.page().unwrap();
         assert_eq!(list.rooms[0].last.as_ref(), Some(first));
     }
 
@@ -786,7 +786,7 @@ mod tests {
 
     #[test]
     fn lists_have_data_settings_and_mentions() {
-        use crate::client::{Alerts, Conversations, Members};
+        use crate::{Alerts, Conversations, Members};
         let at = r#"{"epoch":"e","offset":3}"#;
         let list = reply(&format!(
             r#"{{"type":"rooms","id":"l","unread":1,"rooms":[{{"room":"r","rights":"r","unread":2,"mentions":1,

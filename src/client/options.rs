@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
+use ringpost_base::tls::RootCertificates;
+use ringpost_base::util::hidden::Hidden;
 
 use super::error::Error;
 use super::messages::Position;
-use crate::base::tls::RootCertificates;
-use crate::base::util::hidden::Hidden;
 
 /// Identity, addresses and limits of a client. Begin with [`Options::for_user`] or the default, and change the fields.
 #[derive(Debug, Clone)]

@@ -290,11 +290,7 @@ mod tests {
     fn a_patch_of_settings_has_only_what_it_changes() {
         let data = &*RawValue::from_string(r#"{"n":1.50,"pin":null}"#.to_owned()).unwrap();
         for (alerts, data, rest) in [
-            (
-                Some(crate::client::Alerts::None),
-                None,
-                r#""alerts":"none""#,
-            ),
+            (Some(crate::Alerts::None), None, r#""alerts":"none""#),
             (None, Some(data), r#""data":{"n":1.50,"pin":null}"#),
         ] {
             let (id, room, patch) = ("p", "r", PrefsPatch { alerts, data });

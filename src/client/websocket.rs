@@ -10,11 +10,10 @@ use bytes::Bytes;
 use fastwebsockets::{
     Frame, OpCode, Role, WebSocketError, WebSocketRead, WebSocketWrite, after_handshake_split,
 };
+use ringpost_base::error::{CloseCode, close_code_is_valid};
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::watch;
-
-use crate::base::error::{CloseCode, close_code_is_valid};
 
 /// Maximum number of frames in a message.
 const FRAGMENTS_MAX: usize = 4096;

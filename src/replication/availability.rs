@@ -3,11 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ringpost_base::id::NodeId;
+use ringpost_cluster::map::{Entry, PartitionMap};
+use ringpost_cluster::ring::view::View;
+
 use super::placement::Placement;
 use super::step::HolderStatus;
-use crate::base::id::NodeId;
-use crate::cluster::map::{Entry, PartitionMap};
-use crate::cluster::ring::view::View;
 
 /// Numbers of partitions.
 #[derive(Debug, Default)]

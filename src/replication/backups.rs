@@ -3,11 +3,12 @@
 
 use std::collections::VecDeque;
 
+use ringpost_base::config::millis;
+use ringpost_base::error::Outcome;
+use ringpost_chat::{ClockReading, Cursor, Listing, Millis, Offset, Part, PartitionLog};
+use ringpost_cluster::ring::PartitionId;
+
 use super::context::Context;
-use crate::base::config::millis;
-use crate::base::error::Outcome;
-use crate::chat::{ClockReading, Cursor, Listing, Millis, Offset, Part, PartitionLog};
-use crate::cluster::ring::PartitionId;
 
 /// Maximum number of listings in a shard. One more replaces the oldest.
 const LISTINGS_MAX: usize = 4;

@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
-use super::placement::{Owners, Placement};
-use super::step::{HolderStatus, LocalDisk};
-use crate::base::config::{MinCopies, Shares};
-use crate::base::id::StreamKey;
-use crate::chat::{
+use ringpost_base::config::{MinCopies, Shares};
+use ringpost_base::id::StreamKey;
+use ringpost_chat::{
     FeedFilter, LimitRules, Millis, PartitionLog, Process, RetentionPolicy, SentMarks,
     StreamLimits, Version,
 };
-use crate::cluster::map::{Entry, PartitionMap};
-use crate::cluster::ring::PartitionId;
-use crate::cluster::ring::view::{Member, MemberState, View};
+use ringpost_cluster::map::{Entry, PartitionMap};
+use ringpost_cluster::ring::PartitionId;
+use ringpost_cluster::ring::view::{Member, MemberState, View};
+
+use super::placement::{Owners, Placement};
+use super::step::{HolderStatus, LocalDisk};
 
 /// The settings that all partitions of a node share.
 #[derive(Debug, Clone, Copy)]
@@ -34,7 +35,7 @@ pub struct PartitionConfig {
     pub absence_ms: Millis,
     /// `--repair-after`, if it is given.
     pub repair_after_ms: Option<Millis>,
-    /// Memory for all partitions of the node, in bytes. See [`crate::chat::Budget`].
+    /// Memory for all partitions of the node, in bytes. See [`ringpost_chat::Budget`].
     pub node_bytes_max: usize,
     /// Maximum size of a message that comes in one piece, in bytes.
     pub message_bytes_max: usize,
@@ -66,7 +67,7 @@ impl PartitionConfig {
     /// Returns the time for which a node's index keeps a mark about a sender. Only the partition of
     /// the sender's inbox knows when it is forgotten, so in the others it has to outlast the
     /// messages.
-    pub(crate) fn sent_marks_ms(&self, rules: &dyn LimitRules) -> Millis {
+    pub fn sent_marks_ms(&self, rules: &dyn LimitRules) -> Millis {
         let age_ms = self.age_max_ms(rules).max(self.conversations.age_max_ms);
         self.absence_ms.max(age_ms)
     }

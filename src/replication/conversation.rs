@@ -1,11 +1,12 @@
 //! The committed state of a room's members, as its owner shows it.
 
-use super::member_log::{MemberChange, MemberLog};
-use crate::base::id::{StreamKey, UserId};
-use crate::chat::{
+use ringpost_base::id::{StreamKey, UserId};
+use ringpost_chat::{
     Data, Details, Key, Membership, MembershipRecord, Offset, PartitionLog, Position, Served,
     Summary, Version, Versioned, Viewer, membership, record,
 };
+
+use super::member_log::{MemberChange, MemberLog};
 
 /// A room that this node serves. It may have no members.
 ///

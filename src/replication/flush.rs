@@ -1,10 +1,11 @@
 //! Lets a request wait until its operation is on enough disks, whatever `--sync` says. Removals
 //! need that, because a crash must not bring removed data back.
 
+use ringpost_base::error::Outcome;
+use ringpost_chat::{Millis, Offset, Process};
+
 use super::message::{Attempt, ReplicaMessage};
 use super::step::{Output, Step};
-use crate::base::error::Outcome;
-use crate::chat::{Millis, Offset, Process};
 
 /// Time after which the outcome is unknown, because too few disks have answered.
 const FLUSH_MS: Millis = 5000;

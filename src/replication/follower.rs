@@ -1,10 +1,11 @@
 //! A replica as its owner knows it: how far it is, and whether it still answers.
 
+use ringpost_chat::{KeptOperation, Millis, Offset, Process};
+use ringpost_cluster::map::Holder;
+
 use super::message::{Attempt, ReplicaMessage};
 use super::snapshot::OutgoingSnapshot;
 use super::step::{Members, Output, Step};
-use crate::chat::{KeptOperation, Millis, Offset, Process};
-use crate::cluster::map::Holder;
 
 /// A replica is replaced if it owes an answer for longer than this.
 const SILENT_MS: Millis = 1500;

@@ -3,6 +3,15 @@
 
 use std::sync::Arc;
 
+use ringpost_base::error::Outcome;
+use ringpost_base::id::StreamKey;
+use ringpost_chat::{
+    Budget, Journal, JournalRecord, Key, Millis, Offset, Operation, PartitionLog, Position,
+    Process, Resume, Resumed, Value, Version, Versioned,
+};
+use ringpost_cluster::map::{Entry, EntryChangeKind};
+use ringpost_cluster::ring::PartitionId;
+
 use super::member_log::MemberLog;
 use super::message::{Order, ReplicaMessage};
 use super::orders::Orders;
@@ -11,14 +20,6 @@ use super::rebuild::Rebuild;
 use super::replica::Replica;
 use super::step::{Members, Output, Step};
 use super::waiters::Waiter;
-use crate::base::error::Outcome;
-use crate::base::id::StreamKey;
-use crate::chat::{
-    Budget, Journal, JournalRecord, Key, Millis, Offset, Operation, PartitionLog, Position,
-    Process, Resume, Resumed, Value, Version, Versioned,
-};
-use crate::cluster::map::{Entry, EntryChangeKind};
-use crate::cluster::ring::PartitionId;
 
 /// Interval at which a proposal is repeated until the entry has changed.
 const PROPOSE_MS: Millis = 500;
@@ -444,7 +445,7 @@ impl<T> Partition<T> {
             self.stop_owning(step);
         }
         // The map may still name this node as the owner after an order has shown it a newer epoch.
-        let is_me = |owner: &crate::cluster::map::Owner| {
+        let is_me = |owner: &ringpost_cluster::map::Owner| {
             owner.process == self.me && self.orders.is_latest(entry.epoch)
         };
         let Some(me) = entry.owner.filter(is_me).map(|owner| owner.holder) else {

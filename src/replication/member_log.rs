@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::base::id::{StreamKey, UserId};
-use crate::chat::{
+use ringpost_base::id::{StreamKey, UserId};
+use ringpost_chat::{
     Data, Key, Membership, Millis, Offset, Operation, PartitionLog, Prefs, Run, Sender, Value,
     Version, Versioned, membership, record,
 };
@@ -309,9 +309,10 @@ impl MemberLog {
 mod tests {
     use std::sync::Arc;
 
+    use ringpost_base::id::RoomName;
+    use ringpost_chat::EpochId;
+
     use super::*;
-    use crate::base::id::RoomName;
-    use crate::chat::EpochId;
 
     /// Returns the number of changes that readers get for a removal which the owner of an empty
     /// copy makes.

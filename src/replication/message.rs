@@ -1,7 +1,7 @@
 //! The messages that nodes exchange about one partition.
 
-use crate::base::id::StreamKey;
-use crate::chat::{
+use ringpost_base::id::StreamKey;
+use ringpost_chat::{
     Chunk, CopyExtent, EpochId, History, KeptOperation, Offset, Operation, ResumePoint,
 };
 

@@ -1,10 +1,11 @@
 //! Decides which copies an owner's entry should name: rule 2 of `docs/concepts/replication.md`, as a pure
 //! function.
 
+use ringpost_chat::{Offset, Process};
+use ringpost_cluster::map::{Entry, Holder, ProposedCopy};
+
 use super::follower::Follower;
 use super::step::Members;
-use crate::chat::{Offset, Process};
-use crate::cluster::map::{Entry, Holder, ProposedCopy};
 
 /// What an owner knows when it chooses the named copies.
 #[derive(Debug, Clone, Copy)]

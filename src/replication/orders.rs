@@ -1,9 +1,10 @@
 //! Fencing: numbers the orders that a node gives as an owner, and remembers the latest order that
 //! it has obeyed.
 
+use ringpost_chat::EpochId;
+
 use super::message::{Attempt, Order};
 use super::step::Members;
-use crate::chat::EpochId;
 
 /// Fences owners and their orders, for one partition.
 #[derive(Debug, Default)]

@@ -3,6 +3,13 @@
 
 use std::collections::VecDeque;
 
+use ringpost_base::id::StreamKey;
+use ringpost_chat::{
+    EpochId, KeptOperation, Millis, Offset, Operation, PartitionLog, Position, Process,
+};
+use ringpost_cluster::map::{Entry, EntryChangeKind, Holder};
+use ringpost_cluster::ring::view::Intent;
+
 use super::flush::Flushes;
 use super::follower::{Follower, Progress};
 use super::member_log::MemberLog;
@@ -12,12 +19,6 @@ use super::orders::Orders;
 use super::snapshot::OutgoingSnapshot;
 use super::step::{Members, Output, Step};
 use super::waiters::Waiter;
-use crate::base::id::StreamKey;
-use crate::chat::{
-    EpochId, KeptOperation, Millis, Offset, Operation, PartitionLog, Position, Process,
-};
-use crate::cluster::map::{Entry, EntryChangeKind, Holder};
-use crate::cluster::ring::view::Intent;
 
 /// Time before a replica that was silent is tried again.
 const RETRY_MS: Millis = 5000;

@@ -1,10 +1,9 @@
 //! The part of a partition map that routing needs.
 
 use indexmap::IndexSet;
-
-use crate::chat::Process;
-use crate::cluster::map::{PartitionMap, Stamp};
-use crate::cluster::ring::PartitionId;
+use ringpost_chat::Process;
+use ringpost_cluster::map::{PartitionMap, Stamp};
+use ringpost_cluster::ring::PartitionId;
 
 /// The owner of each partition according to some committed map. It only decides where requests go,
 /// and gives no node a role in replication.

@@ -3,14 +3,15 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use ringpost_base::config::MinCopies;
+use ringpost_base::id::ZoneName;
+use ringpost_chat::Process;
+use ringpost_cluster::map::{DirectoryId, Holder, Standing};
+use ringpost_cluster::ring::view::{Intent, Member, MemberState, View};
+use ringpost_cluster::ring::{PartitionId, Partitions};
+
 use super::owner_table::OwnerTable;
 use super::step::HolderStatus;
-use crate::base::config::MinCopies;
-use crate::base::id::ZoneName;
-use crate::chat::Process;
-use crate::cluster::map::{DirectoryId, Holder, Standing};
-use crate::cluster::ring::view::{Intent, Member, MemberState, View};
-use crate::cluster::ring::{PartitionId, Partitions};
 
 /// The owners of all partitions, as this node knows them. Every message reads the table without a
 /// lock.
@@ -60,7 +61,7 @@ pub struct Placement {
     /// The name of the map's generation.
     pub(super) map: u64,
     /// The owners from a peer's map, while that is newer than this node's. Routing follows them.
-    pub(crate) newer_owners: Option<Arc<OwnerTable>>,
+    pub newer_owners: Option<Arc<OwnerTable>>,
     /// This node's holder, once it has joined.
     pub(super) me: Option<Holder>,
     /// The members of the map.
@@ -74,11 +75,11 @@ pub struct Placement {
     /// cannot be replaced.
     draining: Vec<Process>,
     /// Number of the map's members, without those that are leaving.
-    pub(crate) staying: usize,
+    pub staying: usize,
     /// Number of the map's members that are not live.
-    pub(crate) absent: usize,
+    pub absent: usize,
     /// A majority of the voters is live.
-    pub(crate) sees_majority: bool,
+    pub sees_majority: bool,
     pub(super) awaits_leases: bool,
     /// Number of other live members that can store a message: those that do not refuse copies.
     pub(super) others_storing: usize,

@@ -11,12 +11,13 @@
 
 use std::collections::BTreeMap;
 
+use ringpost_chat::{CopyExtent, Millis, Offset, PartitionLog, Position, Process};
+use ringpost_cluster::map::{Entry, EntryChangeKind, Holder};
+
 use super::message::{Attempt, ReplicaMessage, Report};
 use super::orders::Orders;
 use super::replica::Replica;
 use super::step::{HolderStatus, Members, Output, Step};
-use crate::chat::{CopyExtent, Millis, Offset, PartitionLog, Position, Process};
-use crate::cluster::map::{Entry, EntryChangeKind, Holder};
 
 /// Interval at which a member is asked again. A new connection triggers it at once.
 const REPEAT_MS: Millis = 1000;

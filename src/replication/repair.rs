@@ -4,10 +4,11 @@
 //! new operations at once, but waits for `--repair-after` before it fetches the old data.
 //! Elasticsearch calls this *delayed allocation*.
 
+use ringpost_chat::{Millis, PartitionLog};
+use ringpost_cluster::map::{Entry, NamedCopy};
+use ringpost_cluster::ring::view::Intent;
+
 use super::step::{HolderStatus, Members};
-use crate::chat::{Millis, PartitionLog};
-use crate::cluster::map::{Entry, NamedCopy};
-use crate::cluster::ring::view::Intent;
 
 /// The default of `--repair-after` for a node with a data directory: the restart of a process or a
 /// pod.

@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
+use ringpost_chat::{
+    Budget, Journal, KeptOperation, Millis, Offset, Operation, PartitionLog, Process,
+};
+use ringpost_cluster::map::Entry;
+use ringpost_cluster::ring::PartitionId;
+
 use super::message::{
     Attempt, Follow, IfBehind, ReplicaMessage, Report, SnapshotChunk, TransferStart,
 };
 use super::repair::RepairDelay;
 use super::step::{Members, Output, Step};
 use super::transfers::{ChunkPriority, first_chunk_bytes};
-use crate::chat::{
-    Budget, Journal, KeptOperation, Millis, Offset, Operation, PartitionLog, Process,
-};
-use crate::cluster::map::Entry;
-use crate::cluster::ring::PartitionId;
 
 /// Size after which a [`Report`] takes no further operation, in bytes.
 const REPORT_BYTES: usize = 256 * 1024;

@@ -25,6 +25,16 @@ mod writes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use ringpost_base::config::millis;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{StreamKey, UserId};
+use ringpost_chat::{
+    Budget, Consumer, Journal, Millis, Offset, Operation, PartitionLog, Position, Process,
+    Retention, SentMark,
+};
+use ringpost_cluster::map::EntryChange;
+use ringpost_cluster::ring::{PartitionId, Partitions};
+
 use self::targets::{ArchivedTargets, Lookup};
 use self::timers::UnreadTimers;
 use self::upkeep::Upkeep;
@@ -34,15 +44,6 @@ use super::machine::Partition;
 use super::message::ReplicaMessage;
 use super::step::{LocalDisk, Members, Output, Step};
 use super::transfers::{CHUNK_BYTES, ChunkPriority};
-use crate::base::config::millis;
-use crate::base::error::Outcome;
-use crate::base::id::{StreamKey, UserId};
-use crate::chat::{
-    Budget, Consumer, Journal, Millis, Offset, Operation, PartitionLog, Position, Process,
-    Retention, SentMark,
-};
-use crate::cluster::map::EntryChange;
-use crate::cluster::ring::{PartitionId, Partitions};
 
 /// Each partition has its turn in every fifth tick, so every 250 ms.
 const TURNS: usize = 5;
@@ -173,7 +174,7 @@ enum DiskWait {
 #[derive(Debug)]
 pub struct PartitionSet<T> {
     me: Process,
-    /// The value of [`crate::cluster::map::Standing::maps_given_up`] that the replicas belong to.
+    /// The value of [`ringpost_cluster::map::Standing::maps_given_up`] that the replicas belong to.
     maps_given_up: u32,
     partitions: Partitions,
     /// This shard has the partitions `first`, `first + step`, and so on.

@@ -2,13 +2,14 @@
 
 use std::collections::VecDeque;
 
+use ringpost_base::id::StreamKey;
+use ringpost_chat::{
+    Chunk, FeedEntry, Key, KeyedEntry, MessageKey, Millis, Offset, PartitionLog, StreamState,
+};
+
 use super::message::{SnapshotChunk, TransferStart};
 use super::step::Members;
 use super::transfers::first_chunk_bytes;
-use crate::base::id::StreamKey;
-use crate::chat::{
-    Chunk, FeedEntry, Key, KeyedEntry, MessageKey, Millis, Offset, PartitionLog, StreamState,
-};
 
 /// The space that is left in a chunk.
 #[derive(Debug)]

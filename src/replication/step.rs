@@ -1,13 +1,14 @@
 //! The input and output of one call of a partition's state machine.
 
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{NodeId, StreamKey, ZoneName};
+use ringpost_chat::{FeedFilter, Millis, Offset, Position, Process, Version};
+use ringpost_cluster::map::{DirectoryId, Entry, EntryChange, Holder};
+use ringpost_cluster::ring::view::Intent;
+use ringpost_cluster::ring::zones::spread;
+
 use super::message::{Attempt, ReplicaMessage};
 use super::transfers::ChunkPriority;
-use crate::base::error::Outcome;
-use crate::base::id::{NodeId, StreamKey, ZoneName};
-use crate::chat::{FeedFilter, Millis, Offset, Position, Process, Version};
-use crate::cluster::map::{DirectoryId, Entry, EntryChange, Holder};
-use crate::cluster::ring::view::Intent;
-use crate::cluster::ring::zones::spread;
 
 /// Maximum additional time for members that answer slowly, because they or the network have a lot
 /// to do.
@@ -52,7 +53,7 @@ pub struct Members<'a> {
     pub me: Option<Holder>,
     /// All members of the map, this node included.
     pub holders: &'a [HolderStatus],
-    /// The data directories that may return; see [`crate::cluster::map::PartitionMap::missing`].
+    /// The data directories that may return; see [`ringpost_cluster::map::PartitionMap::missing`].
     pub missing: &'a [DirectoryId],
     /// This node has a lease, and sees a majority of the voters. Otherwise it commits and confirms
     /// nothing.
@@ -71,7 +72,7 @@ pub struct Members<'a> {
     /// `--repair-after`, if it is given.
     pub repair_after_ms: Option<Millis>,
     /// Size of one chunk of a copy, in bytes. Only a chunk with a single message, or with
-    /// [`crate::chat::SnapshotMeta`], is larger.
+    /// [`ringpost_chat::SnapshotMeta`], is larger.
     pub chunk_bytes: usize,
     /// Time that each node has taken for its latest answer.
     pub delays: &'a [(Process, Millis)],

@@ -12,9 +12,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use ringpost_chat::{Millis, Process};
+use ringpost_cluster::ring::PartitionId;
+
 use super::message::ReplicaMessage;
-use crate::chat::{Millis, Process};
-use crate::cluster::ring::PartitionId;
 
 /// Size of a chunk, in bytes: 10 ms at 50 Mbit/s.
 pub(super) const CHUNK_BYTES: usize = 64 * 1024;
@@ -226,9 +227,10 @@ impl Transfers {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_chat::{SnapshotMeta, StreamHash};
+
     use super::*;
-    use crate::chat::{SnapshotMeta, StreamHash};
-    use crate::replication::SnapshotChunk;
+    use crate::SnapshotChunk;
 
     const FIRST: ChunkPriority = ChunkPriority {
         copies: 1,

@@ -1,9 +1,10 @@
 //! Requests that wait for an owner's answer: until their operations are committed, and until the
 //! replicas have confirmed the epoch.
 
+use ringpost_base::error::Outcome;
+use ringpost_chat::{Offset, PartitionLog, Position};
+
 use super::step::Output;
-use crate::base::error::Outcome;
-use crate::chat::{Offset, PartitionLog, Position};
 
 /// A sender or reader that waits.
 #[derive(Debug)]

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, UNIX_EPOCH};
 
-use ringpost::chat::{Message, Reactions, SavedMessage, SavedStream, Version};
 use ringpost::id::{StreamKey, UserId};
-use ringpost::protocol::api::backup::{Block, MEDIA_TYPE, RestoreRequest, RestoreStep};
-use ringpost::protocol::wire::Wire as _;
+use ringpost_chat::{Message, Reactions, SavedMessage, SavedStream, Version};
+use ringpost_protocol::api::backup::{Block, MEDIA_TYPE, RestoreRequest, RestoreStep};
+use ringpost_protocol::wire::Wire as _;
 use serde_json::{Value, json};
 
 use crate::support::node::{BINARY, runner_with_late_clock};

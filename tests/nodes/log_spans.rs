@@ -31,7 +31,7 @@ fn json_with(node: &Node, words: &str) -> Value {
 
 #[test]
 fn the_lines_of_a_link_name_the_peer() {
-    for filter in ["", "ringpost::server::peer=info"] {
+    for filter in ["", "ringpost_server::peer=info"] {
         let cluster = text_and_json(filter);
         let text = line_with(&cluster.nodes[0], "link is up");
         assert!(text.contains(" link{node=n1 peer=n2}: "), "{text}");
@@ -47,7 +47,7 @@ fn the_lines_of_a_link_name_the_peer() {
 
 #[test]
 fn the_lines_of_a_partition_name_it() {
-    let cluster = text_and_json("ringpost::messaging::subsystem=debug");
+    let cluster = text_and_json("ringpost_messaging::subsystem=debug");
     let headers = [(
         "traceparent",
         "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
@@ -73,7 +73,7 @@ fn the_lines_of_a_partition_name_it() {
 
 #[test]
 fn the_lines_of_a_session_name_the_user() {
-    let cluster = text_and_json("ringpost::server::frontend=debug");
+    let cluster = text_and_json("ringpost_server::frontend=debug");
     for node in &cluster.nodes {
         let url = format!("{}&redirect=never", node.url("alice"));
         Client::welcomed(&url).0.close();

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{fs, thread};
 
-use ringpost::cluster::map::{Holder, Record, Standing};
 use ringpost::config::DiskSync;
 use ringpost::id::NodeId;
-use ringpost::protocol::wire::Wire;
 use ringpost::{Config, Node};
+use ringpost_cluster::map::{Holder, Record, Standing};
+use ringpost_protocol::wire::Wire;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 

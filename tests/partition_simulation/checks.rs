@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use ringpost::chat::{History, PartitionLog, Process};
-use ringpost::cluster::map::{Entry, PartitionMap};
-use ringpost::cluster::ring::PartitionId;
+use ringpost_chat::{History, PartitionLog, Process};
+use ringpost_cluster::map::{Entry, PartitionMap};
+use ringpost_cluster::ring::PartitionId;
 
 use super::difference::difference;
 use super::ledger::Data;

@@ -1,13 +1,13 @@
 //! The requests of senders, readers and backends, how a node handles them, and what their outcomes must be.
 
-use ringpost::chat::{
+use ringpost::error::Outcome;
+use ringpost::id::UserId;
+use ringpost_chat::{
     Count, Key, Message, MessageKey, Millis, Offset, Operation, Position, Resume, Retention,
     RetentionPolicy, StreamLimits, Value, WhenFull,
 };
-use ringpost::cluster::ring::PartitionId;
-use ringpost::error::Outcome;
-use ringpost::id::UserId;
-use ringpost::replication::Partition;
+use ringpost_cluster::ring::PartitionId;
+use ringpost_replication::Partition;
 
 use super::ledger::{Effect, STREAMS, id_of, register, stream};
 use super::node::{Input, PARTITIONS};
@@ -298,7 +298,7 @@ impl World {
         );
         let version = copy.next_version(node.members(self.cluster.now, partition).clock);
         let operation = Operation::Append {
-            reactions: ringpost::chat::Reactions::default(),
+            reactions: ringpost_chat::Reactions::default(),
             stream,
             key,
             message,

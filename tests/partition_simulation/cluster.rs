@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use ringpost::chat::{Millis, Process};
-use ringpost::cluster::ring::view::View;
 use ringpost::id::NodeId;
+use ringpost_chat::{Millis, Process};
+use ringpost_cluster::ring::view::View;
 
 use super::agreed::Surroundings;
 use super::node::{Node, Rumour, machine_of, view_of};

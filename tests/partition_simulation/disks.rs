@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use ringpost::chat::{Journal, JournalRecord, Millis, Position, Process, Replay};
-use ringpost::cluster::map::DirectoryToken;
-use ringpost::cluster::ring::PartitionId;
-use ringpost::replication::ReplicaMessage;
+use ringpost_chat::{Journal, JournalRecord, Millis, Position, Process, Replay};
+use ringpost_cluster::map::DirectoryToken;
+use ringpost_cluster::ring::PartitionId;
+use ringpost_replication::ReplicaMessage;
 
 use super::node::{Input, Node, PARTITIONS};
 use super::world::{Event, World};

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ringpost::chat::Millis;
-use ringpost::cluster::map::Removal;
-use ringpost::cluster::ring::PartitionId;
 use ringpost::config::MinCopies;
+use ringpost_chat::Millis;
+use ringpost_cluster::map::Removal;
+use ringpost_cluster::ring::PartitionId;
 
 use super::agreed::News;
 use super::disks::{Ending, Storage};

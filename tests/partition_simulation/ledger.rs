@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use ringpost::chat::{
+use ringpost::id::{StreamKey, UserId};
+use ringpost_chat::{
     Entry, EpochId, History, Key, MessageKey, Offset, Operation, PartitionLog, Position, Process,
     Value, Versioned,
 };
-use ringpost::cluster::map::Stamp;
-use ringpost::id::{StreamKey, UserId};
+use ringpost_cluster::map::Stamp;
 
 pub const STREAMS: usize = 2;
 

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
-use ringpost::chat::{Budget, Journal, Millis, Offset, Process, Retention, Version};
-use ringpost::cluster::map::{DirectoryId, Holder, Standing};
-use ringpost::cluster::ring::view::{Intent, LazyRing, Member, MemberState, View};
-use ringpost::cluster::ring::{PartitionId, Partitions, Seed};
 use ringpost::id::{Generation, NodeId};
-use ringpost::replication::{
+use ringpost_chat::{Budget, Journal, Millis, Offset, Process, Retention, Version};
+use ringpost_cluster::map::{DirectoryId, Holder, Standing};
+use ringpost_cluster::ring::view::{Intent, LazyRing, Member, MemberState, View};
+use ringpost_cluster::ring::{PartitionId, Partitions, Seed};
+use ringpost_replication::{
     ChunkPriority, HolderStatus, Members, Partition, ReplicaMessage, Transfers,
 };
 

@@ -1,10 +1,10 @@
 //! Single histories of one partition, step by step. All checks of the random ones apply, too.
 
-use ringpost::chat::{Millis, PartitionLog, Process, Value};
-use ringpost::cluster::map::{Entry, LEASE};
-use ringpost::cluster::ring::PartitionId;
 use ringpost::config::MinCopies;
 use ringpost::error::Outcome;
+use ringpost_chat::{Millis, PartitionLog, Process, Value};
+use ringpost_cluster::map::{Entry, LEASE};
+use ringpost_cluster::ring::PartitionId;
 
 use super::clients::{Answer, Request, Ticket, message};
 use super::disks::{Ending, Storage};

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost::chat::{Millis, Process};
-use ringpost::cluster::map::{EntryChange, EntryChanges, Record};
-use ringpost::cluster::ring::PartitionId;
 use ringpost::config::MinCopies;
 use ringpost::id::Generation;
-use ringpost::replication::{Output, Partition, ReplicaMessage, Step};
+use ringpost_chat::{Millis, Process};
+use ringpost_cluster::map::{EntryChange, EntryChanges, Record};
+use ringpost_cluster::ring::PartitionId;
+use ringpost_replication::{Output, Partition, ReplicaMessage, Step};
 
 use super::agreed::{Agreed, News, applicant};
 use super::clients::{Answer, Asker, Reader, Sender, Ticket};

@@ -17,12 +17,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost::cluster::map::{
+use ringpost::id::{Generation, NodeId};
+use ringpost_cluster::map::{
     Applicant, Coordinator, ExclusiveResources, LEASE, MapChange, MapId, PartitionMap, Record,
     Standing, Token,
 };
-use ringpost::cluster::ring::view::View;
-use ringpost::id::{Generation, NodeId};
+use ringpost_cluster::ring::view::View;
 
 const VOTERS_MAX: usize = 5;
 /// Interval at which a node renews its lease, if the map has not changed.

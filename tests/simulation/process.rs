@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use ringpost::cluster::membership::{Identity, Membership, Output};
-use ringpost::cluster::ring::view::{Member, MemberState, View};
 use ringpost::config::GossipConfig;
 use ringpost::id::{Generation, NodeId};
-use ringpost::protocol::wire::GossipCodec;
+use ringpost_cluster::membership::{Identity, Membership, Output};
+use ringpost_cluster::ring::view::{Member, MemberState, View};
+use ringpost_protocol::wire::GossipCodec;
 
 /// One node from its start to its end.
 pub struct Process {

@@ -10,9 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use ringpost::cluster::membership::{Exchange, Input, Output, Target};
-use ringpost::cluster::ring::view::{MemberState, View};
 use ringpost::id::{Generation, NodeId};
+use ringpost_cluster::membership::{Exchange, Input, Output, Target};
+use ringpost_cluster::ring::view::{MemberState, View};
 
 use super::process::{Birth, Process, peer};
 

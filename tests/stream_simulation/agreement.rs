@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::RngExt as _;
-use ringpost::chat::{EpochId, Offset, PartitionLog};
-use ringpost::cluster::map::{EntryChangeKind, Holder, PartitionMap, ProposedCopy, Record};
-use ringpost::cluster::ring::PartitionId;
-use ringpost::cluster::ring::view::View;
 use ringpost::id::{NodeId, StreamKey};
-use ringpost::server::runtime::clock::Clock as _;
+use ringpost_chat::{EpochId, Offset, PartitionLog};
+use ringpost_cluster::map::{EntryChangeKind, Holder, PartitionMap, ProposedCopy, Record};
+use ringpost_cluster::ring::PartitionId;
+use ringpost_cluster::ring::view::View;
+use ringpost_server::runtime::clock::Clock as _;
 
 use super::agreed::{Agreed, News, Surroundings};
 use super::gossip::{machine_of, node_id};

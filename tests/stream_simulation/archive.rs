@@ -3,13 +3,13 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use ringpost::chat::{
+use ringpost::error::Outcome;
+use ringpost::id::StreamKey;
+use ringpost_chat::{
     ArchivePage, Consumer, Coverage, MessageName, MessageRecord, PageQuery, SentMarks, Served,
     Version,
 };
-use ringpost::error::Outcome;
-use ringpost::id::StreamKey;
-use ringpost::server::router::ArchiveRequest;
+use ringpost_server::router::ArchiveRequest;
 
 use super::world::{Pid, World};
 

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
-use ringpost::chat::{EpochId, Position};
+use ringpost_chat::{EpochId, Position};
 use serde_json::{Map, Value, json};
 
 use super::client::Library;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use ringpost::server::runtime::clock::Clock;
+use ringpost_server::runtime::clock::Clock;
 
 /// Start time of all simulated clusters, in milliseconds since the Unix epoch.
 const START_MS: u64 = 1_790_000_000_000;

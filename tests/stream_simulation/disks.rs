@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use rand::RngExt as _;
-use ringpost::chat::{Journal, JournalRecord};
-use ringpost::cluster::map::DirectoryToken;
-use ringpost::server::router::{JournalHandle, Router};
+use ringpost_chat::{Journal, JournalRecord};
+use ringpost_cluster::map::DirectoryToken;
+use ringpost_server::router::{JournalHandle, Router};
 
 use super::scenario::{DiskFate, MS, SECOND};
 use super::world::{Event, Pid, World};

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use ringpost::chat::{Offset, Position};
 use ringpost::id::StreamKey;
+use ringpost_chat::{Offset, Position};
 
 use super::ledger::Target;
 use super::scenario::SECOND;

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::RngExt as _;
-use ringpost::chat::{
+use ringpost::config::WebhookEvent::{Changed, Member, Message, Reacted, Read, Removed, Unread};
+use ringpost::id::{StreamKey, UserId};
+use ringpost_chat::{
     Alerts, Consumer, EventKind, FeedEvent, FeedFilter, Key, MessageRecord, PartitionLog, Value,
     Version,
 };
-use ringpost::config::WebhookEvent::{Changed, Member, Message, Reacted, Read, Removed, Unread};
-use ringpost::id::{StreamKey, UserId};
-use ringpost::messaging::feed::{Health, QueueConfig, Response};
-use ringpost::replication::FeedConfig;
-use ringpost::server::router::{FeedReader, Router};
+use ringpost_messaging::feed::{Health, QueueConfig, Response};
+use ringpost_replication::FeedConfig;
+use ringpost_server::router::{FeedReader, Router};
 
 use super::conversations::Text;
 use super::excuses::Excuse;
@@ -298,7 +298,7 @@ impl World {
 
     /// Returns the time of the simulation at which an owner has given this version.
     fn time_of(&self, version: Version) -> u64 {
-        use ringpost::server::runtime::clock::Clock as _;
+        use ringpost_server::runtime::clock::Clock as _;
         (self.now + version.0).saturating_sub(self.clock.unix_us() + 1000)
     }
 

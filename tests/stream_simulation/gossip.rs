@@ -6,9 +6,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use rand::RngExt as _;
-use ringpost::cluster::ring::view::{Disk, DiskState, Member, MemberState, Unsteady, View};
-use ringpost::cluster::ring::{PartitionId, Partitions, Seed};
 use ringpost::id::{Generation, NodeId, StreamKey, ZoneName};
+use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, Unsteady, View};
+use ringpost_cluster::ring::{PartitionId, Partitions, Seed};
 
 use super::scenario::{MS, SECOND};
 use super::world::{Event, Pid, World};

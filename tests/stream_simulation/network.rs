@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use rand::RngExt as _;
 use ringpost::error::Outcome;
-use ringpost::protocol::link::{Answer, PeerId, Reply, Request};
-use ringpost::protocol::wire::{Replies, Requests, Wire as _};
-use ringpost::server::router::{PeerLink, ReplyQueue, Router};
+use ringpost_protocol::link::{Answer, PeerId, Reply, Request};
+use ringpost_protocol::wire::{Replies, Requests, Wire as _};
+use ringpost_server::router::{PeerLink, ReplyQueue, Router};
 
 use super::gossip::node_id;
 use super::node::ticket_key;

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::RngExt as _;
-use ringpost::ClientSide;
-use ringpost::chat::{Journal, StreamLimits};
-use ringpost::cluster::map::Standing;
 use ringpost::config::{Config, Shares};
 use ringpost::error::CloseCode;
 use ringpost::id::{Generation, StreamKey};
-use ringpost::messaging::auth::login::TicketKey;
-use ringpost::replication::PartitionConfig;
-use ringpost::server::router::{ArchiveRequest, PeerLink, Router, RouterConfig, TICK};
+use ringpost_chat::{Journal, StreamLimits};
+use ringpost_cluster::map::Standing;
+use ringpost_messaging::auth::login::TicketKey;
+use ringpost_replication::PartitionConfig;
+use ringpost_server::ClientSide;
+use ringpost_server::router::{ArchiveRequest, PeerLink, Router, RouterConfig, TICK};
 use tokio::sync::mpsc;
 
 use super::agreed::applicant;
@@ -102,7 +102,7 @@ const LIMITS: StreamLimits = StreamLimits {
     read_bytes_max: 64 * 1024 * 1024,
     age_max_ms: 3_600_000,
     ids_max: 100_000,
-    when_full: ringpost::chat::WhenFull::Refuse,
+    when_full: ringpost_chat::WhenFull::Refuse,
 };
 
 /// Returns the key of the tickets for a node. Other nodes learn it when they connect.

@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ringpost::chat::{EpochId, Position};
 use ringpost::config::MinCopies;
+use ringpost_chat::{EpochId, Position};
 use serde_json::Value;
 
 use super::conversations::{LiveData, LiveRoom};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use ringpost::chat::{Offset, Position};
+use ringpost_chat::{Offset, Position};
 use serde_json::Value;
 
 use super::excuses::Excuse;

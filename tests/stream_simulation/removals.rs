@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
-use ringpost::chat::{Key, SentMark, Version};
 use ringpost::error::Outcome;
-use ringpost::protocol::link::Request;
-use ringpost::protocol::link::{Answer, Remove};
+use ringpost_chat::{Key, SentMark, Version};
+use ringpost_protocol::link::Request;
+use ringpost_protocol::link::{Answer, Remove};
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 
 use super::conversations::Fact;

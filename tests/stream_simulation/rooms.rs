@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rand::RngExt as _;
-use ringpost::chat::Position;
 use ringpost::client::{self, machine::Machine};
 use ringpost::id::{NodeId, RoomName, UserId};
+use ringpost_chat::Position;
 use serde_json::Value;
 
 use super::client::{Call, Client};

@@ -5,8 +5,8 @@ use std::fmt;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
-use ringpost::cluster::ring::Partitions;
 use ringpost::config::MinCopies;
+use ringpost_cluster::ring::Partitions;
 
 use super::ledger::Target;
 

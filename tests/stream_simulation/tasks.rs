@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use ringpost::server::runtime::clock::Clock as _;
+use ringpost_server::runtime::clock::Clock as _;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::Instant;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use ringpost::chat::PartitionLog;
+use ringpost_chat::PartitionLog;
 
 use super::excuses::Excuse;
 use super::gossip::node_id;

@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
-use ringpost::chat::Offset;
-use ringpost::server::router::PeerLink;
-use ringpost::server::runtime::random;
+use ringpost_chat::Offset;
+use ringpost_server::router::PeerLink;
+use ringpost_server::runtime::random;
 
 use super::agreement::Agreement;
 use super::client::Client;

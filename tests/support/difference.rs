@@ -1,6 +1,6 @@
 //! Compares copies of a partition that should be equal.
 
-use ringpost::chat::{PartitionLog, StreamState};
+use ringpost_chat::{PartitionLog, StreamState};
 
 /// Returns the first difference between two copies. Times are ignored.
 pub fn difference(one: &PartitionLog, other: &PartitionLog) -> Option<String> {

@@ -7,7 +7,8 @@ use hyper::http::uri::Authority;
 
 /// Why an address is refused. The message says what would do.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum AddressError {
+#[doc(hidden)]
+pub enum AddressError {
     #[error("{0}; it must be host:port, such as 10.0.0.1:7101, [::1]:7101 or n1.example:7101")]
     NotHostAndPort(&'static str),
     #[error(
@@ -28,7 +29,7 @@ pub(crate) enum AddressError {
 }
 
 /// Returns the host of a `host:port` that other machines can dial, without the brackets of an IPv6 address.
-pub(crate) fn dialable(text: &str) -> Result<&str, AddressError> {
+pub fn dialable(text: &str) -> Result<&str, AddressError> {
     let reason = match host_and_port(text) {
         Ok((host, Some(_))) => return Ok(host),
         Ok((_, None)) => "the port is missing",
@@ -46,7 +47,7 @@ pub(super) fn is_loopback(host: &str) -> bool {
 }
 
 /// Checks the URL that clients are sent to: `ws` or `wss`, a host, perhaps a port and a path that `/ws` is appended to.
-pub(crate) fn client_url(text: &str) -> Result<(), AddressError> {
+pub fn client_url(text: &str) -> Result<(), AddressError> {
     if text.contains('?') {
         return Err(AddressError::HasQuery);
     }
@@ -74,7 +75,7 @@ pub(super) fn url(text: &str, scheme: &'static str) -> Result<(), AddressError> 
 }
 
 /// Checks a URL from which keys are fetched, and returns its host.
-pub(crate) fn key_url(text: &str) -> Result<&str, AddressError> {
+pub fn key_url(text: &str) -> Result<&str, AddressError> {
     url(text, "http")?;
     let (scheme, authority, _) = split(without_query(text));
     let host = host_and_port(authority).map_or("", |(host, _)| host);
@@ -84,7 +85,7 @@ pub(crate) fn key_url(text: &str) -> Result<&str, AddressError> {
 }
 
 /// Returns a URL without its query, which may have a secret.
-pub(crate) fn without_query(url: &str) -> &str {
+pub fn without_query(url: &str) -> &str {
     url.split_once('?').map_or(url, |(url, _)| url)
 }
 
@@ -96,7 +97,7 @@ fn split(client_url: &str) -> (&str, &str, &str) {
 }
 
 /// Returns the `host:port/path` of a URL for clients, the same for all spellings of one URL.
-pub(crate) fn place_of(client_url: &str) -> String {
+pub fn place_of(client_url: &str) -> String {
     let (scheme, authority, path) = split(client_url);
     let (host, port) = host_and_port(authority).unwrap_or((authority, None));
     let port = port.unwrap_or(if scheme == "wss" { 443 } else { 80 });
@@ -108,22 +109,22 @@ pub(crate) fn place_of(client_url: &str) -> String {
 }
 
 /// The path of a URL for clients, such as `/n1`; empty if it has none.
-pub(crate) fn path_of(client_url: &str) -> &str {
+pub fn path_of(client_url: &str) -> &str {
     split(client_url).2
 }
 
 /// Returns the `host[:port]` of a URL.
-pub(crate) fn authority_of(url: &str) -> &str {
+pub fn authority_of(url: &str) -> &str {
     split(without_query(url)).1
 }
 
 /// Says if the host of a URL is surely this machine.
-pub(crate) fn is_local_url(url: &str) -> bool {
+pub fn is_local_url(url: &str) -> bool {
     host_and_port(authority_of(url)).is_ok_and(|(host, _)| is_loopback(host))
 }
 
 /// Says if a client with this `Host` has used this URL. Never true for URLs with a path: nodes may share their host.
-pub(crate) fn is_reached_by(client_url: &str, host: &str) -> bool {
+pub fn is_reached_by(client_url: &str, host: &str) -> bool {
     let (scheme, ..) = split(client_url);
     place_of(client_url) == place_of(&format!("{scheme}://{host}"))
 }

@@ -14,7 +14,7 @@ use super::{
     Config, ConfigError, InboxConfig, MinCopies, PeerTrust, PostgresConfig, Redirect, UserTrust,
     address,
 };
-use crate::base::util::networks::permits;
+use crate::util::networks::permits;
 
 const MOMENT: Duration = Duration::from_millis(1);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -360,7 +360,7 @@ impl Config {
     }
 
     /// Says if the node calls servers with TLS outside of the cluster.
-    pub(crate) fn calls_https(&self) -> bool {
+    pub fn calls_https(&self) -> bool {
         let backends = [&self.webhook.url, &self.access.url].into_iter().flatten();
         let mut urls = backends.map(String::as_str).chain(self.users.key_urls());
         urls.any(|url| url.starts_with("https://"))
@@ -371,7 +371,7 @@ impl Config {
     }
 
     /// The networks that nodes may be in; empty: all. Without authentication or `--insecure-peers` only this machine.
-    pub(crate) fn peer_networks(&self) -> Vec<IpNet> {
+    pub fn peer_networks(&self) -> Vec<IpNet> {
         let mut networks = self.peers.networks.clone();
         if self.is_open_to_peers() {
             let loopback = ["127.0.0.0/8", "::1/128"].map(|net| net.parse().expect("a network"));
@@ -386,25 +386,25 @@ impl Config {
 
 impl UserTrust {
     /// Users need tokens.
-    pub(crate) fn is_on(&self) -> bool {
+    pub fn is_on(&self) -> bool {
         !self.jwt_keys.is_empty() || !self.jwt_secrets.is_empty()
     }
 
     /// Returns the names of the headers of a request that the backend gets at a login.
-    pub(crate) fn login_header_names(&self) -> impl Iterator<Item = &str> {
+    pub fn login_header_names(&self) -> impl Iterator<Item = &str> {
         let names = self.login_headers.iter().chain(&self.login_client_headers);
         names.map(String::as_str)
     }
 
     /// The backend logs in clients without a token.
-    pub(crate) fn has_logins(&self) -> bool {
+    pub fn has_logins(&self) -> bool {
         self.login_header_names().next().is_some()
     }
 }
 
 impl PeerTrust {
     /// Nodes authenticate each other.
-    pub(crate) fn is_on(&self) -> bool {
+    pub fn is_on(&self) -> bool {
         self.ca.is_some() || self.secret.is_some()
     }
 }

@@ -19,12 +19,12 @@ const SHARED: [&str; 7] = [
 
 impl UserTrust {
     /// Returns the URLs among `--jwt-keys`.
-    pub(crate) fn key_urls(&self) -> impl Iterator<Item = &str> {
+    pub fn key_urls(&self) -> impl Iterator<Item = &str> {
         self.jwt_keys.iter().filter_map(|entry| as_url(entry))
     }
 
     /// Returns the files among `--jwt-keys`.
-    pub(crate) fn key_files(&self) -> impl Iterator<Item = &PathBuf> {
+    pub fn key_files(&self) -> impl Iterator<Item = &PathBuf> {
         self.jwt_keys.iter().filter(|entry| as_url(entry).is_none())
     }
 
@@ -45,7 +45,7 @@ impl UserTrust {
     }
 
     /// Returns a sentence if the tokens of a provider's other applications are accepted.
-    pub(crate) fn audience_warning(&self) -> Option<&'static str> {
+    pub fn audience_warning(&self) -> Option<&'static str> {
         (self.key_urls().count() > 0 && self.audiences.is_empty()).then_some(
             "--jwt-keys has a URL, and there is no --jwt-audience: a token that this provider has issued for any other \
              application logs in here, too",

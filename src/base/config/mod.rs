@@ -14,9 +14,9 @@ use clap::{Arg, ArgAction, Args, Command, FromArgMatches as _, ValueEnum};
 use ipnet::IpNet;
 
 use self::values::{list, min_copies, networks, node_id, number, socket_address, sync, zone};
-use crate::base::id::{NodeId, ZoneName};
+use crate::id::{NodeId, ZoneName};
 
-pub(crate) mod address;
+pub mod address;
 mod check;
 mod key_urls;
 #[doc(hidden)]
@@ -26,12 +26,12 @@ mod values;
 mod warnings;
 
 pub use self::values::{DiskSync, MinCopies, WebhookEvent};
-pub(crate) use self::values::{FileError, millis, read_file};
+pub use self::values::{FileError, millis, read_file};
 #[doc(hidden)]
 pub use self::values::{ValueError, parse_duration, parts};
 
 /// The warning for `--anonymous` without a rule that says `public`.
-pub(crate) const NOTHING_PUBLIC: &str = "no rule gives anything to \"public\", so the clients that --anonymous lets in can only join \
+pub const NOTHING_PUBLIC: &str = "no rule gives anything to \"public\", so the clients that --anonymous lets in can only join \
     rooms with subscription tokens; name such a rule in the file of --access";
 
 // Topics of the help.
@@ -322,7 +322,7 @@ impl Config {
     pub const REPLICAS_MAX: u8 = 5;
 
     /// Returns [`Config::threads`], or else half of the processors.
-    pub(crate) fn network_threads(&self) -> usize {
+    pub fn network_threads(&self) -> usize {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         self.threads.map_or((processors / 2).max(1), usize::from)
     }
@@ -903,7 +903,7 @@ pub struct ConfigError {
 
 impl ConfigError {
     /// Creates the error for a setting, with the refused value.
-    pub(crate) fn new(key: &'static str, value: impl Display, reason: impl Into<String>) -> Self {
+    pub fn new(key: &'static str, value: impl Display, reason: impl Into<String>) -> Self {
         let (value, reason) = (value.to_string(), reason.into());
         Self { key, value, reason }
     }

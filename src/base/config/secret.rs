@@ -10,7 +10,7 @@ impl WebhookConfig {
     const SECRET_BYTES_MAX: u64 = 4096;
 
     /// Reads the key that signs requests to backends.
-    pub(crate) fn secret(&self) -> Result<Vec<u8>, ConfigError> {
+    pub fn secret(&self) -> Result<Vec<u8>, ConfigError> {
         let path = self.secret_file.clone().unwrap_or_default();
         let reason = match read_file(&path, Self::SECRET_BYTES_MAX) {
             _ if self.secret_file.is_none() => {
@@ -45,8 +45,8 @@ mod tests {
     use std::path::PathBuf;
 
     use super::*;
-    use crate::base::config::Config;
-    use crate::base::id::NodeId;
+    use crate::config::Config;
+    use crate::id::NodeId;
 
     /// Reads a secret from a file with these bytes.
     fn secret(name: &str, bytes: &[u8]) -> Result<Vec<u8>, ConfigError> {

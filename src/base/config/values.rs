@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use ipnet::IpNet;
 
-use crate::base::id::{InvalidId, NodeId, ZoneName};
+use crate::id::{InvalidId, NodeId, ZoneName};
 
 /// When changes are written to disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -134,7 +134,8 @@ pub enum ValueError {
 
 /// Why a file that a setting names cannot be used. The message quotes nothing of the file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum FileError {
+pub enum FileError {
+    /// The file exceeds this size in bytes.
     #[error("it has more than {0} bytes")]
     TooLarge(u64),
     /// Has the text of the I/O error, so that two attempts can be compared.
@@ -183,12 +184,12 @@ pub(super) fn duration_text(time: Duration) -> String {
 }
 
 /// The whole milliseconds of a duration.
-pub(crate) fn millis(time: Duration) -> u64 {
+pub fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Reads a file that a setting names. The error quotes nothing of it.
-pub(crate) fn read_file(path: &Path, bytes_max: u64) -> Result<Vec<u8>, FileError> {
+pub fn read_file(path: &Path, bytes_max: u64) -> Result<Vec<u8>, FileError> {
     // The path may name a device that has no end.
     let read = std::fs::File::open(path).and_then(|file| {
         let mut bytes = Vec::new();

@@ -121,7 +121,7 @@ fn is_for_everybody(_: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::id::NodeId;
+    use crate::id::NodeId;
 
     /// Returns the warnings after a change to a safe configuration.
     fn warnings(change: impl FnOnce(&mut Config)) -> Vec<String> {

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use clap::ValueEnum as _;
 
 use super::exposition::Exposition;
-use crate::base::error::ErrorCode;
+use crate::error::ErrorCode;
 
 /// Declares each counter as a field of [`Counters`]. Its metric is `ringpost_NAME_total`, with the comment as help.
 macro_rules! counters {
@@ -267,7 +267,7 @@ counters! {
 
 impl Counters {
     /// Adds all counters.
-    pub(crate) fn expose(&self, to: &mut Exposition) {
+    pub fn expose(&self, to: &mut Exposition) {
         for (name, help, count) in self.all() {
             to.counter(&format!("ringpost_{name}"), help, &count);
         }
@@ -280,18 +280,18 @@ impl Counters {
     }
 
     /// Returns the counter of the requests that have failed with a code.
-    pub(crate) fn refusals(&self, code: ErrorCode) -> &Counter {
+    pub fn refusals(&self, code: ErrorCode) -> &Counter {
         &self.refusals[code as usize]
     }
 
     /// Counts messages that were queued for `sessions` sessions. Their bodies have `bytes` bytes in all.
-    pub(crate) fn handed(&self, sessions: u64, messages: u64, bytes: usize) {
+    pub fn handed(&self, sessions: u64, messages: u64, bytes: usize) {
         self.messages_out.add_many(sessions * messages);
         self.delivered_bytes.add_many(sessions * bytes as u64);
     }
 
     /// Counts messages that were queued for another node. Their bodies have `bytes` bytes in all.
-    pub(crate) fn sent_on(&self, messages: u64, bytes: usize) {
+    pub fn sent_on(&self, messages: u64, bytes: usize) {
         self.forwarded.add_many(messages);
         self.forwarded_bytes.add_many(bytes as u64);
     }

@@ -12,13 +12,13 @@ use prometheus::proto::{self, LabelPair, Metric, MetricFamily, MetricType};
 use super::histogram::{BOUNDS, Histogram};
 
 /// The `Content-Type` of [`Exposition::finish`].
-pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// The name and the value of a label, such as `("qos", "1")`.
 pub(super) type Label = (&'static str, &'static str);
 
 /// The metrics of one scrape.
-pub(crate) struct Exposition {
+pub struct Exposition {
     families: Vec<MetricFamily>,
     /// The label and the value of each series, by metric. The crate's getters for values are private with its feature
     /// `protobuf`, which a program that embeds a node may turn on.
@@ -225,8 +225,8 @@ impl<T: Sample> Sample for Option<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::metrics::counters::Counters;
-    use crate::base::metrics::readings::ProcessReadings;
+    use crate::metrics::counters::Counters;
+    use crate::metrics::readings::ProcessReadings;
 
     fn assert_has(exposition: Exposition, lines: &[&str]) -> String {
         let text = exposition.finish();

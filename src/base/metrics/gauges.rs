@@ -25,7 +25,7 @@ readings! {
 
 /// A sum of parts that change independently.
 #[derive(Debug, Default)]
-pub(crate) struct Gauge(AtomicUsize);
+pub struct Gauge(AtomicUsize);
 
 impl Gauge {
     /// Records that one part has changed from `before` to `after`.
@@ -34,7 +34,6 @@ impl Gauge {
     }
 
     /// Sets a gauge that has only one part.
-    #[cfg(feature = "postgres")]
     pub fn set(&self, value: usize) {
         self.0.store(value, Ordering::Relaxed);
     }

@@ -12,12 +12,12 @@ use super::histogram::BOUNDS;
 
 const STEP_MS: u64 = 5_000;
 /// Time between two samples. All nodes take them at multiples of it, so that the samples of a cluster can be added.
-pub(crate) const STEP: Duration = Duration::from_millis(STEP_MS);
+pub const STEP: Duration = Duration::from_millis(STEP_MS);
 const KEPT_MS: u64 = 15 * 60 * 1_000;
 
 /// The samples and the alerts of one node.
 #[derive(Debug, Default)]
-pub(crate) struct History {
+pub struct History {
     /// Oldest first, at most one for each step. Those older than [`KEPT_MS`] are dropped.
     samples: VecDeque<Sample>,
     /// The counters at the last sample.
@@ -64,7 +64,7 @@ struct Counts {
 
 /// One node's part of `GET /v1/stats`.
 #[derive(Serialize, ToSchema)]
-pub(crate) struct Report {
+pub struct Report {
     version: &'static str,
     /// Upper bounds of the buckets, in seconds. One more bucket has no bound.
     latency_bounds: &'static [f64],
@@ -167,8 +167,8 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::base::metrics::counters::Counters;
-    use crate::base::metrics::timings::Timings;
+    use crate::metrics::counters::Counters;
+    use crate::metrics::timings::Timings;
 
     const START: u64 = 1_700_000_000_000;
 

@@ -5,10 +5,10 @@
 //! each scrape.
 
 mod alerts;
-pub(crate) mod counters;
-pub(crate) mod exposition;
-pub(crate) mod gauges;
-pub(crate) mod histogram;
-pub(crate) mod history;
-pub(crate) mod readings;
-pub(crate) mod timings;
+pub mod counters;
+pub mod exposition;
+pub mod gauges;
+pub mod histogram;
+pub mod history;
+pub mod readings;
+pub mod timings;

@@ -17,7 +17,7 @@ macro_rules! readings {
     }) => {
         $(#[$about])*
         #[derive(Debug, Default)]
-        pub(crate) struct $readings {
+        pub struct $readings {
             $($(#[doc = $help])+ pub $name: $type,)*
         }
 

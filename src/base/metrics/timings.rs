@@ -24,7 +24,7 @@ pub struct Timings {
 
 impl Timings {
     /// Adds all histograms.
-    pub(crate) fn expose(&self, to: &mut Exposition) {
+    pub fn expose(&self, to: &mut Exposition) {
         to.histogram(
             "ringpost_delivery_seconds",
             "Time from accepting a message until it is in the recipients' queues (local), or until the owner (hop) or \

@@ -25,12 +25,12 @@ pub fn parse_object(json: &[u8]) -> serde_json::Result<Map<String, Value>> {
 }
 
 /// Returns the compact JSON of a value whose serialization cannot fail, such as a derived one without maps.
-pub(crate) fn to_vec(value: &impl Serialize) -> Vec<u8> {
+pub fn to_vec(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("the value has a JSON form, and writing to a Vec cannot fail")
 }
 
 /// Serializes as the string that the value's `Display` writes.
-pub(crate) struct AsText<T>(pub T);
+pub struct AsText<T>(pub T);
 
 impl<T: fmt::Display> Serialize for AsText<T> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
@@ -42,7 +42,7 @@ impl<T: fmt::Display> Serialize for AsText<T> {
 ///
 /// The text is checked again, because links and the disk do not check bodies. A text that is not JSON
 /// is logged as an error and becomes `null`, so it cannot inject fields into the document around it.
-pub(crate) struct Verbatim<'a>(pub &'a str);
+pub struct Verbatim<'a>(pub &'a str);
 
 impl Serialize for Verbatim<'_> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {

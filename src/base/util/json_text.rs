@@ -77,7 +77,7 @@ pub fn decoded_len(json: &str) -> usize {
 }
 
 /// Returns the index after the quote that ends the string whose text begins at `at`.
-pub(crate) fn string_end(json: &[u8], mut at: usize) -> usize {
+pub fn string_end(json: &[u8], mut at: usize) -> usize {
     while let Some(next) = json.get(at..).and_then(|rest| memchr2(b'"', b'\\', rest)) {
         at += next + 1;
         if json[at - 1] == b'"' {
@@ -89,13 +89,13 @@ pub(crate) fn string_end(json: &[u8], mut at: usize) -> usize {
 }
 
 /// Returns the first `bytes` bytes of `json`, rounded up to a whole character.
-pub(crate) fn prefix(json: &str, bytes: usize) -> &str {
+pub fn prefix(json: &str, bytes: usize) -> &str {
     let end = (bytes..json.len()).find(|at| json.is_char_boundary(*at));
     &json[..end.unwrap_or(json.len())]
 }
 
 /// Returns the position of `slice`, which must be borrowed from `json`.
-pub(crate) fn range_within(json: &str, slice: &str) -> Range<usize> {
+pub fn range_within(json: &str, slice: &str) -> Range<usize> {
     let start = slice.as_ptr().addr() - json.as_ptr().addr();
     start..start + slice.len()
 }

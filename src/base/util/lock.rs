@@ -4,11 +4,11 @@ use std::panic::resume_unwind;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The payload with which [`locked`] unwinds. The supervisor stops the node when any task ends with it.
-pub(crate) const POISONED: &str = "an earlier panic has left shared state half changed";
+pub const POISONED: &str = "an earlier panic has left shared state half changed";
 
 /// Locks the state of a node. If a thread panicked while it held the lock, unwinds with [`POISONED`], so that nothing
 /// reads, sends or stores that state.
-pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(|poisoned| {
         // A second panic in a destructor would abort the program around the node.
         if std::thread::panicking() {
@@ -20,6 +20,6 @@ pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Locks a mutex, even if a thread panicked while it held the lock. Only for state that no node depends on.
-pub(crate) fn locked_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub fn locked_ignoring_poison<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

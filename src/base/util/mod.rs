@@ -1,18 +1,12 @@
 //! Small general tools that know nothing of Ringpost.
 
-pub(crate) mod backoff;
+pub mod backoff;
 pub mod hidden;
 pub mod json;
-#[cfg(feature = "server")]
-pub(crate) mod json_text;
-pub(crate) mod lock;
-#[cfg(feature = "server")]
-pub(crate) mod map;
-#[cfg(feature = "server")]
-pub(crate) mod networks;
-#[cfg(feature = "server")]
-pub(crate) mod paged_map;
-#[cfg(feature = "server")]
+pub mod json_text;
+pub mod lock;
+pub mod map;
+pub mod networks;
+pub mod paged_map;
 pub mod span;
-#[cfg(feature = "server")]
-pub(crate) mod trace;
+pub mod trace;

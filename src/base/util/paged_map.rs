@@ -8,7 +8,7 @@ const PAGE: usize = 128;
 ///
 /// *Invariant:* no page is empty, and the keys rise within and across pages.
 #[derive(Debug)]
-pub(crate) struct PagedMap<K, V>(Vec<Vec<(K, V)>>);
+pub struct PagedMap<K, V>(Vec<Vec<(K, V)>>);
 
 impl<K, V> Default for PagedMap<K, V> {
     fn default() -> Self {

@@ -14,16 +14,16 @@ use tracing::{Span, error_span};
 pub const TARGET: &str = module_path!();
 
 /// Either end of the link between this `node` and `peer`.
-pub(crate) fn link(node: impl Display, peer: impl Display) -> Span {
+pub fn link(node: impl Display, peer: impl Display) -> Span {
     error_span!("link", %node, %peer)
 }
 
 /// The work of this `node` on the partition with this number.
-pub(crate) fn partition(node: impl Display, partition: u16) -> Span {
+pub fn partition(node: impl Display, partition: u16) -> Span {
     error_span!("partition", %node, partition)
 }
 
 /// A session of `user` on this `node`. Clients choose the user's name, so the caller must escape it.
-pub(crate) fn session(node: impl Display, user: impl Display, session: impl Display) -> Span {
+pub fn session(node: impl Display, user: impl Display, session: impl Display) -> Span {
     error_span!("session", %node, %user, %session)
 }

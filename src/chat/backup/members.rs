@@ -11,15 +11,16 @@
 
 use std::sync::Arc;
 
-use crate::base::id::StreamKey;
-use crate::chat::history::Offset;
-use crate::chat::keyed::{Key, KeyedEntry, Value, Versioned};
-use crate::chat::log::PartitionLog;
-use crate::chat::member::MembershipRecord;
-use crate::chat::members::record;
-use crate::chat::operation::Operation;
-use crate::chat::tally::{Recount, Tally};
-use crate::chat::version::Version;
+use ringpost_base::id::StreamKey;
+
+use crate::history::Offset;
+use crate::keyed::{Key, KeyedEntry, Value, Versioned};
+use crate::log::PartitionLog;
+use crate::member::MembershipRecord;
+use crate::members::record;
+use crate::operation::Operation;
+use crate::tally::{Recount, Tally};
+use crate::version::Version;
 
 fn state_of(version: Version, tally: Tally) -> Versioned {
     let value = Value::Tally(Arc::new(tally));

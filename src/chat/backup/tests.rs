@@ -1,8 +1,9 @@
 use std::sync::Arc;
 
+use ringpost_base::id::{RoomName, UserId};
+
 use super::*;
-use crate::base::id::{RoomName, UserId};
-use crate::chat::{Budget, Count, EpochId, Resume, SentMark};
+use crate::{Budget, Count, EpochId, Resume, SentMark};
 
 const HOUR_MS: Millis = 3_600_000;
 /// The node that saves, and the one that restores a minute later. Their own clocks have nothing in
@@ -33,7 +34,7 @@ fn open(round: u32, budget: Budget) -> PartitionLog {
 fn send(copy: &mut PartitionLog, stream: &StreamKey, id: &str, bytes: usize) -> Offset {
     let message = Message::new(&user("ann"), id, &"1".repeat(bytes), 7, true);
     let operation = Operation::Append {
-        reactions: crate::chat::Reactions::default(),
+        reactions: crate::Reactions::default(),
         stream: stream.clone(),
         key: message.key(stream),
         message,

@@ -1,16 +1,16 @@
 use std::sync::Arc;
 
-use crate::chat::Count;
 use proptest::prelude::*;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::RoomName;
 
 use super::super::budget::{Budget, Usage};
 use super::super::history::EpochId;
 use super::super::limits::{Author, ID_BYTES};
 use super::super::message::Message;
 use super::*;
-use crate::base::error::Outcome;
-use crate::base::id::RoomName;
-use crate::chat::Version;
+use crate::Count;
+use crate::Version;
 
 const BUDGET: usize = 160_000;
 
@@ -48,7 +48,7 @@ impl Node {
 
     fn append(&mut self, partition: usize, stream: &StreamKey, message: Message) -> Offset {
         let append = Operation::Append {
-            reactions: crate::chat::Reactions::default(),
+            reactions: crate::Reactions::default(),
             stream: stream.clone(),
             key: message.key(stream),
             message,

@@ -2,10 +2,10 @@
 //! are missing.
 
 use proptest::prelude::*;
+use ringpost_base::id::{StreamKey, UserId};
 
 use super::*;
-use crate::base::id::{StreamKey, UserId};
-use crate::chat::{
+use crate::{
     Budget, Count, EpochId, Key, KeyedEntry, PartitionLog, Replay, SnapshotMeta, StreamState,
     Version, Versioned,
 };
@@ -24,7 +24,7 @@ fn inbox(number: u64) -> StreamKey {
 fn append(copy: &mut PartitionLog, to: u64, bytes: usize) {
     let (stream, message) = (inbox(to), message("alice", copy.end(), bytes));
     let operation = Operation::Append {
-        reactions: crate::chat::Reactions::default(),
+        reactions: crate::Reactions::default(),
         key: message.key(&stream),
         stream,
         message,
@@ -49,7 +49,7 @@ struct State {
     extent: CopyExtent,
     streams: Vec<StreamState>,
     keyed: Vec<KeyedEntry>,
-    ids: Vec<(crate::chat::MessageKey, crate::chat::Offset)>,
+    ids: Vec<(crate::MessageKey, crate::Offset)>,
     meta: SnapshotMeta,
 }
 

@@ -1,33 +1,11 @@
-use super::*;
-use crate::base::config::WebhookEvent;
-use crate::base::id::{RoomName, UserId};
-use crate::chat::history::Position;
-use crate::chat::message::Message;
-use crate::chat::resume::Resume;
-use crate::chat::{Count, FeedFilter};
+use ringpost_base::config::WebhookEvent;
+use ringpost_base::id::{RoomName, UserId};
 
-impl PartitionLog {
-    /// Returns a second copy with the same state, which counts in the same budget.
-    pub(crate) fn duplicate(&self) -> Self {
-        // No message is younger than this, so each one keeps its time.
-        let now = Millis::MAX;
-        let mut copy = Self::new(&self.budget);
-        copy.set_extent(self.extent.clone());
-        let states = self.streams().map(|(key, _)| self.state_of(now, key));
-        let chunk = Chunk {
-            streams: states.flatten().collect(),
-            keyed: self.keyed_entries(None).collect(),
-            feed: self.feed_entries(0, None).collect(),
-            ids: Vec::new(),
-            meta: Some(self.snapshot_meta()),
-        };
-        copy.add(now, chunk);
-        for (key, accepted) in &self.ids {
-            copy.remember(*key, accepted.at, accepted.author);
-        }
-        copy
-    }
-}
+use super::*;
+use crate::history::Position;
+use crate::message::Message;
+use crate::resume::Resume;
+use crate::{Count, FeedFilter};
 
 #[test]
 fn the_oldest_floors_are_forgotten_if_there_are_too_many() {
@@ -56,7 +34,7 @@ fn copy() -> PartitionLog {
 
 fn appending(message: Message) -> Operation {
     Operation::Append {
-        reactions: crate::chat::Reactions::default(),
+        reactions: crate::Reactions::default(),
         stream: room("a"),
         key: message.key(&room("a")),
         message,
@@ -145,7 +123,7 @@ fn copies_return_all_memory_to_the_budget() {
     let inbox = StreamKey::from(&user);
     for message in messages {
         let append = Operation::Append {
-            reactions: crate::chat::Reactions::default(),
+            reactions: crate::Reactions::default(),
             stream: inbox.clone(),
             key: message.key(&inbox),
             message,

@@ -1,8 +1,9 @@
 use std::sync::Arc;
 
+use ringpost_base::id::UserId;
+
 use super::*;
-use crate::base::id::UserId;
-use crate::chat::{Count, EpochId, Key, Message, Version, Versioned, WhenFull};
+use crate::{Count, EpochId, Key, Message, Version, Versioned, WhenFull};
 
 const POLICY: RetentionPolicy = RetentionPolicy {
     ids_ms: 4000,
@@ -48,7 +49,7 @@ impl Aging {
             false,
         );
         let append = Operation::Append {
-            reactions: crate::chat::Reactions::default(),
+            reactions: crate::Reactions::default(),
             stream: inbox(),
             key: message.key(&inbox()),
             message,

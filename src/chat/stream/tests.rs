@@ -1,6 +1,7 @@
+use ringpost_base::id::UserId;
+
 use super::*;
-use crate::base::id::UserId;
-use crate::chat::limits::PERIODS;
+use crate::limits::PERIODS;
 
 const LIMITS: StreamLimits = StreamLimits {
     waiting_max: 100,
@@ -146,7 +147,7 @@ fn the_messages_of_one_sender_can_be_removed() {
 
 fn entry_of(offset: Offset, id: &str, version: u64) -> Entry {
     let message = Message::new(
-        &crate::base::id::UserId::new("ann").unwrap(),
+        &ringpost_base::id::UserId::new("ann").unwrap(),
         id,
         "1",
         0,

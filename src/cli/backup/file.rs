@@ -4,11 +4,11 @@ use std::io::{self, Read, Write};
 
 use bytes::Bytes;
 use prost::Message as _;
-use ringpost::chat::Value;
-use ringpost::protocol::api::backup::{BLOCK_BYTES_MAX, Block};
-use ringpost::protocol::wire::proto::backup_record::Kind;
-use ringpost::protocol::wire::proto::{BackupEnd, BackupHeader, BackupRecord};
-use ringpost::protocol::wire::{Wire as _, WireError};
+use ringpost_chat::Value;
+use ringpost_protocol::api::backup::{BLOCK_BYTES_MAX, Block};
+use ringpost_protocol::wire::proto::backup_record::Kind;
+use ringpost_protocol::wire::proto::{BackupEnd, BackupHeader, BackupRecord};
+use ringpost_protocol::wire::{Wire as _, WireError};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 const MAGIC: &[u8; 16] = b"Ringpost backup\n";
@@ -219,8 +219,8 @@ impl<R: Read> Reader<R> {
 
 #[cfg(test)]
 mod tests {
-    use ringpost::chat::{Key, Message, SavedMessage, SavedStream, Version, Versioned};
     use ringpost::id::{StreamKey, UserId};
+    use ringpost_chat::{Key, Message, SavedMessage, SavedStream, Version, Versioned};
 
     use super::*;
 
@@ -230,7 +230,7 @@ mod tests {
     fn blocks() -> Vec<Block> {
         let bob = UserId::new("bob").unwrap();
         let message = SavedMessage {
-            reactions: ringpost::chat::Reactions::default(),
+            reactions: ringpost_chat::Reactions::default(),
             number: 0,
             message: Message::new(&bob, "m1", "[1]", 5, true),
             version: Version(6),

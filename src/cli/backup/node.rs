@@ -6,10 +6,10 @@ use bytes::Bytes;
 use hyper::Request;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use ringpost::client::{Error, Target, http};
-use ringpost::protocol::api::backup::{
+use ringpost_protocol::api::backup::{
     BLOCK_BYTES_MAX, BackupPage, MEDIA_TYPE, RestoreReply, RestoreRequest,
 };
-use ringpost::protocol::wire::{Wire as _, WireError};
+use ringpost_protocol::wire::{Wire as _, WireError};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::cli::address::explain;

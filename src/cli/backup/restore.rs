@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io::Seek as _;
 use std::process::ExitCode;
 
-use ringpost::chat::{Key, SavedStream, Skipped};
-use ringpost::protocol::api::backup::{Block, RestoreRequest, RestoreStep};
+use ringpost_chat::{Key, SavedStream, Skipped};
+use ringpost_protocol::api::backup::{Block, RestoreRequest, RestoreStep};
 
 use super::file::{FileError, Reader, Totals};
 use super::node::{CallError, Node};

@@ -7,8 +7,8 @@ use std::thread;
 use std::time::Duration;
 
 use ringpost::id::NodeId;
-use ringpost::protocol::websocket::handshake::origin::Origin;
 use ringpost::{Config, Node, StartError};
+use ringpost_protocol::websocket::handshake::origin::Origin;
 use serde::Serialize;
 use tokio::sync::watch;
 

@@ -68,8 +68,8 @@ pub async fn run(args: DemoArgs) -> CommandResult {
 
 #[cfg(test)]
 mod tests {
-    use ringpost::cluster::ring::{Partitions, Ring, RingNode, Seed};
     use ringpost::id::NodeId;
+    use ringpost_cluster::ring::{Partitions, Ring, RingNode, Seed};
 
     use super::cluster::{CLUSTER, NODES_MAX};
     use super::desk::ASSISTED_ROOM;

@@ -14,9 +14,9 @@ use hyper::{Method, Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use percent_encoding::percent_decode_str;
 use ringpost::client::{Target, http};
-use ringpost::cluster::ring::{Partitions, Ring, RingNode, Seed};
 use ringpost::id::{NodeId, ZoneName};
-use ringpost::protocol::websocket::handshake::origin::Origin;
+use ringpost_cluster::ring::{Partitions, Ring, RingNode, Seed};
+use ringpost_protocol::websocket::handshake::origin::Origin;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 

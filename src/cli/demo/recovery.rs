@@ -7,8 +7,8 @@ use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use ringpost::Node;
-use ringpost::cluster::map::PartitionMap;
 use ringpost::id::NodeId;
+use ringpost_cluster::map::PartitionMap;
 
 /// Time between two looks at the map.
 const PAUSE: Duration = Duration::from_millis(250);

@@ -18,12 +18,12 @@ use std::time::{Duration, Instant};
 
 use rand::RngExt as _;
 use rand::rngs::StdRng;
+use ringpost_base::util::backoff::Backoff;
 
 use super::progress::Stream;
-use crate::base::util::backoff::Backoff;
-use crate::client::conversations::{Conversation, Conversations};
-use crate::client::messages::{Entry, Position, room_of};
-use crate::client::requests::{Request, id_from};
+use crate::conversations::{Conversation, Conversations};
+use crate::messages::{Entry, Position, room_of};
+use crate::requests::{Request, id_from};
 
 /// At most this many requests for history in [`PACE`]. A node allows 200 requests a second, and most are left to the program.
 const REQUESTS_MAX: usize = 8;

@@ -7,8 +7,8 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use crate::client::error::Failure;
-use crate::client::messages::Recipient;
+use crate::error::Failure;
+use crate::messages::Recipient;
 
 /// A hole is forgotten this long after the last result of one of its appends. The message has timed out by then, whatever its timeout is.
 const HOLE_LIFETIME: Duration = Duration::from_secs(3600 + 120);

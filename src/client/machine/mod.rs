@@ -19,9 +19,13 @@ use std::collections::{BTreeMap, HashMap, VecDeque, hash_map};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use catch_up::CatchUp;
 use hyper::http::uri::Authority;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng};
+use ringpost_base::error::CloseCode;
+use ringpost_base::id::ANONYMOUS_PREFIX;
+use ringpost_base::util::backoff::Backoff;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
@@ -31,10 +35,6 @@ use super::messages::{Entry, Event, Message, Position, Stats, room_of};
 use super::messages::{Redirect, Reply, ServerMessage, Welcome, parse};
 use super::options::Options;
 use super::requests::{Request, RoomToJoin, id_from};
-use crate::base::error::CloseCode;
-use crate::base::id::ANONYMOUS_PREFIX;
-use crate::base::util::backoff::Backoff;
-use catch_up::CatchUp;
 pub use holes::OpenMessage;
 use holes::{Append, AppendHoles};
 use pace::{Pace, jittered};

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use indexmap::IndexSet;
 
-use crate::client::messages::{Message, Position};
+use crate::messages::{Message, Position};
 
 /// Delay before an ack, so that it covers more messages.
 const ACK_DELAY: Duration = Duration::from_millis(100);
@@ -13,7 +13,7 @@ const ACK_MESSAGES: u32 = 64;
 
 /// Progress in the inbox, or in a room.
 #[derive(Debug, Default)]
-pub(in crate::client) struct Stream {
+pub(crate) struct Stream {
     seen: Seen,
     /// Everything up to here has arrived. A new connection resumes here, because
     /// messages in the queue of events need not be fetched again.
@@ -93,7 +93,7 @@ impl Stream {
 
 /// Remembers at least the last `names_max` names, and at most twice as many.
 #[derive(Debug, Default)]
-pub(in crate::client) struct Seen {
+pub(crate) struct Seen {
     names: IndexSet<String>,
     names_max: usize,
 }
@@ -124,7 +124,7 @@ impl Seen {
 
 /// Decides when to acknowledge messages. Acks are cumulative, and one covers many messages.
 #[derive(Debug, Default)]
-pub(in crate::client) struct Acks {
+pub(crate) struct Acks {
     /// The last position that was acknowledged or is to be.
     position: Option<Position>,
     pub due: Option<Instant>,
@@ -154,7 +154,7 @@ impl Acks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::messages::Recipient;
+    use crate::messages::Recipient;
 
     fn message(id: &str, offset: Option<u64>) -> Message {
         Message {

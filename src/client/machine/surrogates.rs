@@ -2,8 +2,8 @@
 
 use indexmap::IndexMap;
 
-use crate::client::messages::{Entry, Message, MessageState};
-use crate::client::text::{TextPiece, joined};
+use crate::messages::{Entry, Message, MessageState};
+use crate::text::{TextPiece, joined};
 
 /// Maximum number of messages that wait for the rest of a character. Beyond it the oldest gets U+FFFD for that character.
 const MESSAGES_MAX: usize = 1024;

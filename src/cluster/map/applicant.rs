@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use ringpost_base::id::{Generation, NodeId};
+
 use super::{
     DirectoryToken, Holder, Join, MapMember, PartitionMap, Record, Removal, Token, tokens_with,
 };
-use crate::base::id::{Generation, NodeId};
 
 /// The resources of a process that no other process can use at the same time: its address and its
 /// data directory.

@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use ringpost_base::config::Config;
+use ringpost_base::id::NodeId;
+
 use super::elections::ElectionSearch;
 use super::{EntryChange, EntryChanges, MapMember, PartitionMap, Record, Removal};
-use crate::base::config::Config;
-use crate::base::id::NodeId;
-use crate::cluster::ring::view::{MemberState, View};
+use crate::ring::view::{MemberState, View};
 
 /// How long a lease lasts, from the moment at which a node has asked for it.
 pub const LEASE: Duration = Duration::from_secs(10);

@@ -3,12 +3,13 @@
 //! The coordinator only replaces an owner that cannot work. A live owner hands its partition to the
 //! ring's first node by itself, when that node has the data.
 
+use ringpost_base::id::NodeId;
+
 use super::entries::{Entry, EntryChange, EntryChangeKind, Owner};
 use super::{Holder, PartitionMap, Stamp};
-use crate::base::id::NodeId;
-use crate::chat::Process;
-use crate::cluster::ring::view::{MemberState, View};
-use crate::cluster::ring::{Digest, PartitionId};
+use crate::epoch::Process;
+use crate::ring::view::{MemberState, View};
+use crate::ring::{Digest, PartitionId};
 
 /// A member that lives and has joined the map.
 #[derive(Debug)]

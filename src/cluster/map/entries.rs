@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, LazyLock};
 
+use ringpost_base::id::NodeId;
+
 use super::{DirectoryId, Holder, MapMember, Stamp};
-use crate::base::id::NodeId;
-use crate::chat::{EpochId, Offset, Process};
-use crate::cluster::ring::PartitionId;
+use crate::epoch::{EpochId, Offset, Process};
+use crate::ring::PartitionId;
 
 /// The process that owns a partition in one epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

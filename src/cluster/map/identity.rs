@@ -7,9 +7,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use ringpost_base::id::NodeId;
+
 use super::founding::Lineage;
 use super::{DirectoryId, MapId, PartitionMap, Provenance};
-use crate::base::id::NodeId;
 
 /// How long a conflict is reported after the last contact. Gossip retries every two seconds.
 const CONFLICT_LIFE: Duration = Duration::from_secs(30);

@@ -4,13 +4,13 @@
 use std::fmt;
 use std::time::Duration;
 
+use ringpost_base::id::{Generation, NodeId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     Coverage, DirectoryId, DirectoryToken, ExclusiveResources, Holder, MapMember, PartitionMap,
     Provenance, Stamp, Token, tokens_with,
 };
-use crate::base::id::{Generation, NodeId};
 
 /// Maximum number of members of a map. A further node cannot join until one is removed.
 pub const MEMBERS_MAX: usize = 1024;

@@ -22,13 +22,13 @@ mod coordinator;
 mod directory;
 mod elections;
 mod entries;
-#[cfg(test)]
-pub(crate) mod fixture;
+#[cfg(any(test, feature = "testing"))]
+pub mod fixture;
 pub mod founding;
 pub mod identity;
 mod members;
 #[cfg(test)]
-pub(crate) mod tests;
+pub mod tests;
 pub mod voters;
 
 use std::collections::BTreeMap;
@@ -46,7 +46,7 @@ pub use self::entries::{
     NamedCopy, Owner, ProposedCopy, Reason,
 };
 pub use self::members::{AcceptedLoss, Join, LOSSES_MAX, MEMBERS_MAX, MapMemberChange, Removal};
-use crate::base::id::{Generation, NodeId};
+use ringpost_base::id::{Generation, NodeId};
 
 /// Names one generation of the map. Each founding begins one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]

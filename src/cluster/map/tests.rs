@@ -1,50 +1,9 @@
+use super::fixture::{map_of, node, process, step};
 use super::*;
-use crate::cluster::ring::view::{Member, MemberState, View};
-use crate::cluster::ring::{Partitions, Seed};
+use crate::ring::view::{Member, MemberState, View};
+use crate::ring::{Partitions, Seed};
 
 const SECOND: Duration = Duration::from_secs(1);
-
-pub(crate) fn node(name: &str) -> NodeId {
-    NodeId::new(name).unwrap()
-}
-
-/// Returns a process without a disk. Each one has an address of its own.
-pub(crate) fn process(name: &str, start: u64) -> Applicant {
-    Applicant {
-        node: node(name),
-        process: Generation(start),
-        token: Token(start * 1000 + u64::from(name.as_bytes()[0])),
-        inherited: Vec::new(),
-        resources: ExclusiveResources {
-            peer: format!("{name}:{start}").into(),
-            directory: None,
-        },
-        has_disk: false,
-        had_copies: false,
-        is_leaving: false,
-        has_drained: false,
-    }
-}
-
-/// Applies the next record of a process.
-pub(super) fn step(map: &mut PartitionMap, applicant: &Applicant) -> Option<MapMemberChange> {
-    let MapChange::Member { change, .. } = map.apply(&applicant.next_record(map)?)? else {
-        panic!("not a change of a member");
-    };
-    Some(change)
-}
-
-/// Returns a map that the first processes of these nodes have joined.
-pub(crate) fn map_of(names: &[&str]) -> PartitionMap {
-    let mut map = PartitionMap::founded(7);
-    for name in names {
-        assert_eq!(
-            step(&mut map, &process(name, 1)),
-            Some(MapMemberChange::Added)
-        );
-    }
-    map
-}
 
 pub(super) fn view(live: &[&str]) -> View {
     let member = |name: &&str| Member {
@@ -240,7 +199,7 @@ fn condensed_records_have_each_change_once_and_no_late_one() {
     let view = view(&["a", "b"]);
     let mut map = fixture::elected(&view);
     let begin = |map: &PartitionMap, number| {
-        let (partition, is_loss) = (crate::cluster::ring::PartitionId(number), false);
+        let (partition, is_loss) = (crate::ring::PartitionId(number), false);
         (map.entries.of(partition)).change(partition, EntryChangeKind::Rebuilt { is_loss })
     };
     let [late, first, second] = [0, 1, 2].map(|number| begin(&map, number));

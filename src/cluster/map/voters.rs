@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use crate::base::id::{Generation, NodeId, ZoneName};
-use crate::cluster::ring::zones::spread;
+use ringpost_base::id::{Generation, NodeId, ZoneName};
+
+use crate::ring::zones::spread;
 
 /// Five voters survive the loss of two. More would make each decision slower.
 pub const VOTERS_MAX: usize = 5;

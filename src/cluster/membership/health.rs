@@ -16,8 +16,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::base::id::NodeId;
-use crate::cluster::ring::view::{Member, MemberState, Unsteady, View};
+use ringpost_base::id::NodeId;
+
+use crate::ring::view::{Member, MemberState, Unsteady, View};
 
 /// Lateness and refutations lose about two thirds of their weight in this time.
 const FADE: Duration = Duration::from_secs(5);
@@ -254,10 +255,11 @@ impl Health {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_base::id::Generation;
+
     use super::*;
-    use crate::base::id::Generation;
-    use crate::cluster::membership::tests::node;
-    use crate::cluster::ring::{Partitions, Seed};
+    use crate::membership::tests::node;
+    use crate::ring::{Partitions, Seed};
 
     const TICK: Duration = Duration::from_millis(500);
     const STALL: Duration = Duration::from_millis(200);

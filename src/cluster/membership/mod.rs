@@ -20,7 +20,7 @@
 //! Time is a [`Duration`] since the start of the node and never runs backwards.
 
 mod health;
-pub(crate) mod seeds;
+pub mod seeds;
 
 #[cfg(test)]
 mod tests;
@@ -42,16 +42,16 @@ use ipnet::IpNet;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
+use ringpost_base::config::GossipConfig;
+use ringpost_base::config::address::{self, AddressError};
+use ringpost_base::id::{Generation, NodeId};
+use ringpost_base::util::lock::locked;
+use ringpost_base::util::networks::permits;
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::health::{Health, WITNESSES};
-use crate::base::config::GossipConfig;
-use crate::base::config::address::{self, AddressError};
-use crate::base::id::{Generation, NodeId};
-use crate::base::util::lock::locked;
-use crate::base::util::networks::permits;
-use crate::cluster::ring::view::{Disk, DiskState, Member, MemberState, View};
-use crate::cluster::ring::{Partitions, Seed};
+use crate::ring::view::{Disk, DiskState, Member, MemberState, View};
+use crate::ring::{Partitions, Seed};
 
 pub use self::health::Opinion;
 

@@ -1,11 +1,59 @@
 //! A single membership with simulated peers.
 
-use foca::Identity as _;
+use std::cell::RefCell;
+
+use bytes::{Buf, BufMut};
+use foca::{Header, Identity as _};
 
 use super::*;
-use crate::protocol::wire::GossipCodec;
 
 const NOW: Duration = Duration::from_secs(1);
+
+thread_local! {
+    static HEADERS: RefCell<Vec<Header<Identity>>> = RefCell::default();
+    static RECORDS: RefCell<Vec<Record>> = RefCell::default();
+}
+
+/// Encodes a value as its index in a per-thread table. The real codec is in the protocol crate.
+struct TableCodec;
+
+fn intern<T: Clone>(table: &mut Vec<T>, value: &T, mut buffer: impl BufMut) -> std::io::Result<()> {
+    if buffer.remaining_mut() < size_of::<u32>() {
+        return Err(std::io::ErrorKind::WriteZero.into());
+    }
+    buffer.put_u32(u32::try_from(table.len()).unwrap());
+    table.push(value.clone());
+    Ok(())
+}
+
+fn look_up<T: Clone>(table: &[T], mut buffer: impl Buf) -> std::io::Result<T> {
+    let value = table.get(buffer.try_get_u32()? as usize);
+    value.cloned().ok_or(std::io::ErrorKind::InvalidData.into())
+}
+
+impl foca::Codec<Identity> for TableCodec {
+    type Error = std::io::Error;
+
+    fn encode_header(
+        &mut self,
+        header: &Header<Identity>,
+        buffer: impl BufMut,
+    ) -> std::io::Result<()> {
+        HEADERS.with_borrow_mut(|table| intern(table, header, buffer))
+    }
+
+    fn decode_header(&mut self, buffer: impl Buf) -> std::io::Result<Header<Identity>> {
+        HEADERS.with_borrow(|table| look_up(table, buffer))
+    }
+
+    fn encode_member(&mut self, member: &Record, buffer: impl BufMut) -> std::io::Result<()> {
+        RECORDS.with_borrow_mut(|table| intern(table, member, buffer))
+    }
+
+    fn decode_member(&mut self, buffer: impl Buf) -> std::io::Result<Record> {
+        RECORDS.with_borrow(|table| look_up(table, buffer))
+    }
+}
 
 /// Returns a node whose addresses contain its name.
 pub fn node(id: &str, generation: u64) -> Identity {
@@ -27,20 +75,20 @@ pub fn node(id: &str, generation: u64) -> Identity {
     })
 }
 
-fn membership(id: &str, generation: u64) -> Membership<GossipCodec> {
+fn membership(id: &str, generation: u64) -> Membership<TableCodec> {
     let config = GossipConfig::default();
     Membership::new(
         node(id, generation),
         "test",
         vec!["seed:7101".into()],
         config,
-        GossipCodec,
+        TableCodec,
         1,
     )
 }
 
 /// Runs an exchange between two memberships.
-fn exchange(asking: &mut Membership<GossipCodec>, asked: &mut Membership<GossipCodec>) {
+fn exchange(asking: &mut Membership<TableCodec>, asked: &mut Membership<TableCodec>) {
     let exchange = Exchange {
         opinion: Opinion::default(),
         from: asking.own_record(),
@@ -52,11 +100,11 @@ fn exchange(asking: &mut Membership<GossipCodec>, asked: &mut Membership<GossipC
 }
 
 /// Simulates an answer of the peer `from` with these members.
-fn hear(membership: &mut Membership<GossipCodec>, from: &str, members: Vec<Record>) {
+fn hear(membership: &mut Membership<TableCodec>, from: &str, members: Vec<Record>) {
     hear_from(membership, node(from, 1), members);
 }
 
-fn hear_from(membership: &mut Membership<GossipCodec>, from: Identity, members: Vec<Record>) {
+fn hear_from(membership: &mut Membership<TableCodec>, from: Identity, members: Vec<Record>) {
     let answer = Exchange {
         opinion: Opinion::default(),
         from: Record::alive(from),
@@ -66,12 +114,12 @@ fn hear_from(membership: &mut Membership<GossipCodec>, from: Identity, members: 
     membership.handle(NOW, Input::ExchangeAnswered(answer));
 }
 
-fn state(membership: &Membership<GossipCodec>, id: &str) -> Option<MemberState> {
+fn state(membership: &Membership<TableCodec>, id: &str) -> Option<MemberState> {
     let id = NodeId::new(id).unwrap();
     membership.view().member(&id).map(|member| member.state)
 }
 
-fn replaced_by(membership: &mut Membership<GossipCodec>) -> Option<Generation> {
+fn replaced_by(membership: &mut Membership<TableCodec>) -> Option<Generation> {
     std::iter::from_fn(|| membership.poll_output()).find_map(|output| match output {
         Output::Replaced { by, .. } => Some(by),
         _ => None,
@@ -94,7 +142,7 @@ fn only_a_new_node_learns_of_dead_nodes_that_it_never_knew() {
 #[test]
 fn a_node_that_has_not_joined_starts_an_exchange_with_the_first_caller() {
     let (mut early, mut late) = (membership("n1", 1), membership("n2", 1));
-    let asked_peers = |membership: &mut Membership<GossipCodec>| {
+    let asked_peers = |membership: &mut Membership<TableCodec>| {
         let outputs = std::iter::from_fn(|| membership.poll_output());
         let peer = |output| match output {
             Output::Exchange(Target::Peer(peer), _) => Some(peer),
@@ -267,10 +315,12 @@ fn the_last_generation_cannot_be_exceeded() {
             members: Vec::new(),
         },
     );
-    let wire = crate::protocol::wire::proto::MemberList::from(answer);
+    let records = answer.members.iter().chain([&answer.from]);
     assert!(
-        Exchange::try_from(wire).is_ok(),
-        "other nodes can decode the answer"
+        records
+            .map(Record::id)
+            .all(|node| node.generation.0 < Generation::END),
+        "other nodes can decode the response"
     );
 }
 
@@ -286,7 +336,7 @@ fn one_packet_reveals_another_process_with_the_same_name() {
         message: foca::Message::Announce,
     };
     let mut packet = Vec::new();
-    foca::Codec::encode_header(&mut GossipCodec, &header, &mut packet).unwrap();
+    foca::Codec::encode_header(&mut TableCodec, &header, &mut packet).unwrap();
     membership.handle(NOW, Input::Packet(packet.into()));
     assert_eq!(replaced_by(&mut membership), Some(Generation(9)));
 }
@@ -302,7 +352,7 @@ fn an_earlier_process_with_the_same_name_is_ignored() {
 }
 
 /// Encodes a gossip packet with these members.
-fn packet(from: Identity, to: &Membership<GossipCodec>, members: &[Record]) -> Bytes {
+fn packet(from: Identity, to: &Membership<TableCodec>, members: &[Record]) -> Bytes {
     let header = foca::Header {
         src: from,
         src_incarnation: 0,
@@ -310,13 +360,13 @@ fn packet(from: Identity, to: &Membership<GossipCodec>, members: &[Record]) -> B
         message: foca::Message::Gossip,
     };
     let mut packet = Vec::new();
-    foca::Codec::encode_header(&mut GossipCodec, &header, &mut packet).unwrap();
+    foca::Codec::encode_header(&mut TableCodec, &header, &mut packet).unwrap();
     if !members.is_empty() {
         let count = u16::try_from(members.len()).unwrap();
         packet.extend_from_slice(&count.to_be_bytes());
     }
     for member in members {
-        foca::Codec::encode_member(&mut GossipCodec, member, &mut packet).unwrap();
+        foca::Codec::encode_member(&mut TableCodec, member, &mut packet).unwrap();
     }
     packet.into()
 }
@@ -626,7 +676,7 @@ fn addresses_must_be_valid_and_in_the_peer_networks() {
 
 #[test]
 fn a_young_node_exchanges_often_only_while_it_misses_a_seed_or_its_members_change() {
-    let pause = |membership: &mut Membership<GossipCodec>| {
+    let pause = |membership: &mut Membership<TableCodec>| {
         membership.exchange();
         membership.exchange_at.saturating_sub(NOW)
     };

@@ -23,10 +23,9 @@ use std::fmt;
 use std::hash::{BuildHasherDefault, Hasher};
 
 use hashring::HashRing;
+use ringpost_base::id::{NodeId, ZoneName};
 use sha1::{Digest as _, Sha1};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
-
-use crate::base::id::{NodeId, ZoneName};
 
 /// Points on the ring for each unit of a node's weight.
 pub const POINTS_PER_WEIGHT: usize = 1024;

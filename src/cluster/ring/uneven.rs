@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use ringpost_base::id::{NodeId, ZoneName};
+
 use super::RingNode;
-use crate::base::id::{NodeId, ZoneName};
 
 /// Zones are even while the heaviest has at most this percentage of the weight of the lightest.
 const EVEN_PERCENT: u64 = 120;

@@ -2,10 +2,11 @@
 
 use std::sync::{Arc, LazyLock};
 
+use ringpost_base::config::address;
+use ringpost_base::id::{Generation, NodeId, ZoneName};
+
 use super::uneven::UnevenZones;
 use super::{PartitionId, Partitions, Ring, RingNode, Seed};
-use crate::base::config::address;
-use crate::base::id::{Generation, NodeId, ZoneName};
 
 /// The state of a member as this node knows it. A suspect stays on the ring, and has some time to
 /// refute the suspicion.

@@ -3,17 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::lists::{self, Chosen};
-use crate::base::error::{ErrorCode, Outcome, Refusal};
-use crate::base::id::{RoomName, UserId};
-use crate::chat::{Data, MessageKey, Position, Prefs, Version};
-use crate::messaging::auth::access::{Action, Decision, Subject};
-use crate::messaging::auth::login::SessionClaims;
-use crate::messaging::subsystem::{Caller, Context};
-use crate::protocol::client::conversation::{
+use ringpost_base::error::{ErrorCode, Outcome, Refusal};
+use ringpost_base::id::{RoomName, UserId};
+use ringpost_chat::{Data, MessageKey, Position, Prefs, Version};
+use ringpost_protocol::client::conversation::{
     Conversations, MemberPage, MemberUpdate, MembersQuery, RoomSelection,
 };
-use crate::protocol::link::conversations::{Step, StepAnswer, StepResult};
+use ringpost_protocol::link::conversations::{Step, StepAnswer, StepResult};
+
+use super::lists::{self, Chosen};
+use crate::auth::access::{Action, Decision, Subject};
+use crate::auth::login::SessionClaims;
+use crate::subsystem::{Caller, Context};
 
 /// Time for a round whose caller can do without some of the results.
 pub(super) const SHORT_TIME: Duration = Duration::from_secs(2);
@@ -73,7 +74,7 @@ impl Asker {
 }
 
 /// The steps that a call needs next.
-pub(crate) struct NextRound {
+pub struct NextRound {
     pub steps: Vec<Step>,
     pub deadline: Duration,
     pub stage: Stage,
@@ -81,7 +82,7 @@ pub(crate) struct NextRound {
 
 /// A call that waits for the results of a round.
 #[derive(Debug)]
-pub(crate) enum Stage {
+pub enum Stage {
     /// Each added user gets a place among its rooms. The update has the same deadline.
     Reserving(RoomName, MemberUpdate, Duration, Done<u64>),
     Updating {
@@ -107,7 +108,7 @@ pub(crate) enum Stage {
 }
 
 #[derive(Debug)]
-pub(crate) struct RoomList {
+pub struct RoomList {
     user: UserId,
     selection: RoomSelection,
     asker: Option<Asker>,
@@ -116,7 +117,7 @@ pub(crate) struct RoomList {
 
 impl Call {
     /// Returns the first round, or `None` if the call is refused at once.
-    pub(crate) fn begin(self, ctx: &Context<'_>) -> Option<NextRound> {
+    pub fn begin(self, ctx: &Context<'_>) -> Option<NextRound> {
         let deadline = ctx.deadline();
         let (steps, stage) = match self {
             Self::UpdateMembers(room, update, done) => {

@@ -3,9 +3,11 @@
 //! A list takes three rounds: the user's index, a summary of each room without its last message and its data, and the summaries of
 //! one page with these. So a page costs the same bytes whatever the other rooms hold.
 
-use crate::base::id::{RoomName, UserId};
-use crate::protocol::client::conversation::{Conversations, LIST_BYTES, RoomCursor, RoomSelection};
-use crate::protocol::link::conversations::{RoomSummary, Step, StepAnswer, StepResult};
+use ringpost_base::id::{RoomName, UserId};
+use ringpost_protocol::client::conversation::{
+    Conversations, LIST_BYTES, RoomCursor, RoomSelection,
+};
+use ringpost_protocol::link::conversations::{RoomSummary, Step, StepAnswer, StepResult};
 
 /// A room of the page, as the second round has found it.
 #[derive(Debug)]
@@ -130,10 +132,11 @@ pub fn fill(
 
 #[cfg(test)]
 mod tests {
+    use ringpost_base::error::Outcome;
+    use ringpost_chat::{Data, Position, Prefs, Rights, Version};
+    use ringpost_protocol::client::conversation::{Recency, RoomsQuery};
+
     use super::*;
-    use crate::base::error::Outcome;
-    use crate::chat::{Data, Position, Prefs, Rights, Version};
-    use crate::protocol::client::conversation::{Recency, RoomsQuery};
 
     /// When the user was added to each room.
     const ADDED_MS: u64 = 5;

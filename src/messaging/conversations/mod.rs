@@ -16,7 +16,7 @@
 
 mod calls;
 mod lists;
-pub(crate) mod owner;
+pub mod owner;
 mod repair;
 pub mod requests;
 mod reservations;
@@ -27,36 +27,37 @@ mod tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-pub(crate) use self::calls::NextRound;
+pub use self::calls::NextRound;
 pub use self::calls::{Asker, Call};
 use self::calls::{SHORT_TIME, Stage, deadline_within};
 use self::owner::{Changes, Propagation};
-pub(crate) use self::repair::Task;
-use self::repair::{Bookmark, Sweep, Walk, WalkStep};
-use self::rounds::{Attempt, Ended, RoundId, Rounds};
-use crate::base::config::millis;
-use crate::base::error::Outcome;
-use crate::base::id::NodeId;
-use crate::base::util::map::Set;
-use crate::chat::IndexChange;
-use crate::cluster::ring::PartitionId;
-use crate::messaging::subsystem::{Context, Effects, GatherId, Gathers, PeerRequest, Response};
-use crate::protocol::link::conversations::{
+pub use self::repair::Task;
+use ringpost_base::config::millis;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::NodeId;
+use ringpost_base::util::map::Set;
+use ringpost_chat::IndexChange;
+use ringpost_cluster::ring::PartitionId;
+use ringpost_protocol::link::conversations::{
     IndexWrite, STEPS_MAX, Step, StepAnswer, StepResult, Steps,
 };
-use crate::protocol::link::{Answer, DELAY_MAX, Request};
-use crate::replication::PartitionSet;
+use ringpost_protocol::link::{Answer, DELAY_MAX, Request};
+use ringpost_replication::PartitionSet;
+
+use self::repair::{Bookmark, Sweep, Walk, WalkStep};
+use self::rounds::{Attempt, Ended, RoundId, Rounds};
+use crate::subsystem::{Context, Effects, GatherId, Gathers, PeerRequest, Response};
 
 /// Maximum number of changes that one sweep has under way. With a tick of 50 ms it repairs up to 40,000 a second.
 const SWEPT_MAX: usize = 2048;
 /// Number of memberships that a walk looks at in one tick: up to 10,000 a second.
-pub(crate) const WALK_STEP: usize = 512;
+pub const WALK_STEP: usize = 512;
 /// Time for which the notice of a loss may wait for a connection. The daily walk makes up for one that is lost.
 const NOTICE_TIME: Duration = Duration::from_secs(60);
 
 /// The work for conversations that is under way on one node.
 #[derive(Debug)]
-pub(crate) struct Conversations<C> {
+pub struct Conversations<C> {
     rounds: Rounds<Purpose<C>>,
     /// The requests with steps that this node carries out as an owner. The rounds of their senders bound their number.
     batches: Gathers<Batch<C>>,
@@ -99,7 +100,7 @@ struct Batch<C> {
 
 /// What conversations want from others.
 #[derive(Debug)]
-pub(crate) enum Effect<C> {
+pub enum Effect<C> {
     Request(PeerRequest<Awaited>),
     Answer(C, Response),
     /// Give this to [`owner::Owner::take_step`] in the shard of the step's stream.
@@ -119,7 +120,7 @@ pub(crate) enum Effect<C> {
 
 /// Something without a response yet.
 #[derive(Debug)]
-pub(crate) enum Awaited {
+pub enum Awaited {
     /// The clock of the owner that is to get these steps.
     Clock(Box<Part>),
     Steps {
@@ -134,7 +135,7 @@ pub(crate) enum Awaited {
 
 /// The steps of one round for one owner.
 #[derive(Debug)]
-pub(crate) struct Part {
+pub struct Part {
     round: RoundId,
     deadline: Duration,
     owner: NodeId,

@@ -1,30 +1,33 @@
 //! Carries out steps at the owners of rooms and users.
 
-use super::repair::Task;
-use super::reservations::Reservations;
-use crate::base::error::Outcome;
-use crate::base::id::{RoomName, UserId};
-use crate::chat::{Grant, IndexChange, Rights};
-use crate::cluster::ring::PartitionId;
-use crate::messaging::subsystem::{Context, Effects, Response};
-use crate::protocol::client::StoredMessage;
-use crate::protocol::client::conversation::{
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{RoomName, UserId};
+use ringpost_chat::{Grant, IndexChange, Rights};
+use ringpost_cluster::ring::PartitionId;
+use ringpost_protocol::client::StoredMessage;
+use ringpost_protocol::client::conversation::{
     ENTRIES_MAX, LIST_BYTES, Member, MemberPage, MembersQuery, Recency,
 };
-use crate::protocol::link::conversations::{IndexWrite, RoomSummary, Step, StepAnswer, StepResult};
-use crate::protocol::link::{Announcement, Answer};
-use crate::replication::{Conversation, MemberUpdate, PartitionSet, ReadError};
+use ringpost_protocol::link::conversations::{
+    IndexWrite, RoomSummary, Step, StepAnswer, StepResult,
+};
+use ringpost_protocol::link::{Announcement, Answer};
+use ringpost_replication::{Conversation, MemberUpdate, PartitionSet, ReadError};
+
+use super::repair::Task;
+use super::reservations::Reservations;
+use crate::subsystem::{Context, Effects, Response};
 
 /// The owner's part in conversations, for the rooms and users of one shard.
 #[derive(Debug)]
-pub(crate) struct Owner<C> {
+pub struct Owner<C> {
     reservations: Reservations,
     effects: Effects<Effect<C>>,
 }
 
 /// What an owner wants from others.
 #[derive(Debug)]
-pub(crate) enum Effect<C> {
+pub enum Effect<C> {
     Answer(C, Response),
     /// Give this to [`Conversations::propagate`](super::Conversations::propagate).
     Propagate(Propagation<C>),
@@ -34,14 +37,14 @@ pub(crate) enum Effect<C> {
 
 /// Steps that wait for the replicas of their partition.
 #[derive(Debug)]
-pub(crate) enum Awaited<C> {
+pub enum Awaited<C> {
     Step(Written, C),
     Indexes(Vec<(IndexWrite, C)>),
 }
 
 /// What a step has done, and what follows when that is committed.
 #[derive(Debug)]
-pub(crate) enum Written {
+pub enum Written {
     /// Nothing. No commit stands behind such a result, so the replicas have to confirm that this node is still the owner.
     Nothing(StepResult),
     Members(RoomName, Vec<IndexChange>),
@@ -54,7 +57,7 @@ pub(crate) enum Written {
 
 /// Committed changes that other owners need, and the step that waits for that.
 #[derive(Debug)]
-pub(crate) struct Propagation<C> {
+pub struct Propagation<C> {
     pub(super) changes: Changes,
     pub(super) reply_to: C,
     pub(super) result: StepResult,

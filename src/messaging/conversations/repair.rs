@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::base::id::{RoomName, UserId};
-use crate::cluster::ring::PartitionId;
+use ringpost_base::id::{RoomName, UserId};
+use ringpost_cluster::ring::PartitionId;
 
 /// What a sweep looks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,16 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::calls::{Asker, Call};
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::id::{RoomName, StreamKey, UserId};
-use crate::chat::Position;
-use crate::messaging::limits::work;
-use crate::messaging::subsystem::{Caller, OpenRequest, SessionHandle, Subscriptions};
-use crate::protocol::client::conversation::{
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_chat::Position;
+use ringpost_protocol::client::conversation::{
     Conversations, MemberPage, MembersQuery, RoomSelection,
 };
-use crate::protocol::client::{Receipt, Reply};
+use ringpost_protocol::client::{Receipt, Reply};
+
+use super::calls::{Asker, Call};
+use crate::limits::work;
+use crate::subsystem::{Caller, OpenRequest, SessionHandle, Subscriptions};
 
 /// Maximum number of members of a room for which a client may ask who of them is online.
 const PRESENCE_MEMBERS_MAX: u32 = 100;

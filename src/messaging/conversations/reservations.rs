@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::base::id::{RoomName, UserId};
+use ringpost_base::id::{RoomName, UserId};
 
 #[derive(Debug)]
 struct Reservation {

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::base::error::Outcome;
-use crate::protocol::link::conversations::{Step, StepResult};
+use ringpost_base::error::Outcome;
+use ringpost_protocol::link::conversations::{Step, StepResult};
 
 /// Shortest pause before a step is repeated.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
@@ -194,9 +194,10 @@ impl<T> Rounds<T> {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_base::id::UserId;
+    use ringpost_protocol::link::conversations::StepAnswer;
+
     use super::*;
-    use crate::base::id::UserId;
-    use crate::protocol::link::conversations::StepAnswer;
 
     const DONE: StepResult = Ok(StepAnswer::Done);
 

@@ -1,12 +1,13 @@
 use std::sync::mpsc;
 
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::id::RoomName;
+use ringpost_chat::Version;
+use ringpost_protocol::client::conversation::{MemberOptions, MemberUpdate};
+
 use super::*;
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::id::RoomName;
-use crate::chat::Version;
-use crate::messaging::subsystem::Caller;
-use crate::messaging::subsystem::testing::TestNode;
-use crate::protocol::client::conversation::{MemberOptions, MemberUpdate};
+use crate::subsystem::Caller;
+use crate::subsystem::testing::TestNode;
 
 /// A call that adds a user of each node to a room of `n2`.
 struct Addition {

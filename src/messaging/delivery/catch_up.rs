@@ -9,13 +9,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use ringpost_base::id::{RoomName, SessionId};
+use ringpost_base::util::map::Set;
+use ringpost_protocol::client::room::PAGE_BYTES;
+
 use super::room::Purpose;
 use super::subscriber::DELIVERY_BYTES;
-use crate::base::id::{RoomName, SessionId};
-use crate::base::util::map::Set;
-use crate::messaging::limits::work;
-use crate::messaging::subsystem::SessionHandle;
-use crate::protocol::client::room::PAGE_BYTES;
+use crate::limits::work;
+use crate::subsystem::SessionHandle;
 
 /// With so many queued bytes, a session gets no earlier messages of rooms until its client has read more. With half of
 /// them, it gets no stored messages of its inbox.
@@ -44,7 +45,7 @@ pub(super) enum Permission {
 
 /// The work for pages that is charged to the node and not yet paid by a tick. All shards share it.
 #[derive(Debug, Default)]
-pub(crate) struct CatchUpBudget(AtomicU64);
+pub struct CatchUpBudget(AtomicU64);
 
 impl CatchUpBudget {
     /// Pays the work of one tick.
@@ -168,7 +169,7 @@ impl CatchUpBudget {
 
 /// The sessions that have space in their outbox and a room that waits for a page, each once. An ended one leaves at its turn.
 #[derive(Debug)]
-pub(crate) struct CatchUpQueue<S> {
+pub struct CatchUpQueue<S> {
     sessions: VecDeque<Arc<S>>,
     ids: Set<SessionId>,
 }

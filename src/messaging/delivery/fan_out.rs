@@ -1,11 +1,12 @@
 //! What one listener gets of an entry in the queue of its room.
 
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_protocol::client::{Event, Outgoing, Shared, StoredMessages};
+use ringpost_protocol::link::Envelope;
+
 use super::room::{Content, Posted};
-use crate::base::id::{RoomName, StreamKey, UserId};
-use crate::messaging::auth::access::Subject;
-use crate::messaging::subsystem::{Context, Queued, SessionHandle};
-use crate::protocol::client::{Event, Outgoing, Shared, StoredMessages};
-use crate::protocol::link::Envelope;
+use crate::auth::access::Subject;
+use crate::subsystem::{Context, Queued, SessionHandle};
 
 /// Gives entries to the listeners of one room, and counts them once in the end, because many threads share the counters.
 pub(super) struct Giver<'a> {

@@ -2,34 +2,33 @@
 
 use std::sync::Arc;
 
-use super::readers::{Accepted, Departure, Reader, Readers, SentRegistration, tell_position};
-use crate::base::config::millis;
-use crate::base::error::{CloseCode, ErrorCode, Outcome};
-use crate::base::id::{Generation, NodeId, SessionId, StreamKey};
-use crate::chat::{Message, Position, Resume};
-use crate::messaging::limits::work;
-use crate::messaging::subsystem::{
-    Context, Effects, PeerRequest, Queued, Recovery, Response, SessionHandle,
-};
-use crate::protocol::client::presence::Clients;
-use crate::protocol::client::{
+use ringpost_base::config::millis;
+use ringpost_base::error::{CloseCode, ErrorCode, Outcome};
+use ringpost_base::id::{Generation, NodeId, SessionId, StreamKey};
+use ringpost_chat::{Message, Position, Resume};
+use ringpost_protocol::client::presence::Clients;
+use ringpost_protocol::client::{
     Close, Event, Outgoing, Shared, StoredMessage, StoredMessages, Welcome,
 };
-use crate::protocol::link::{Answer, Delivery, Envelope};
+use ringpost_protocol::link::{Answer, Delivery, Envelope};
+
+use super::readers::{Accepted, Departure, Reader, Readers, SentRegistration, tell_position};
+use crate::limits::work;
+use crate::subsystem::{Context, Effects, PeerRequest, Queued, Recovery, Response, SessionHandle};
 
 /// The sessions of the users of one shard.
 #[derive(Debug)]
-pub(crate) struct Inboxes<S> {
+pub struct Inboxes<S> {
     readers: Readers<Arc<S>>,
     effects: Effects<Effect<S>>,
 }
 
 /// A registration without a response yet.
-pub(crate) type Awaited = SentRegistration;
+pub type Awaited = SentRegistration;
 
 /// What the inboxes want from others.
 #[derive(Debug)]
-pub(crate) enum Effect<S> {
+pub enum Effect<S> {
     Request(PeerRequest<Awaited>),
     /// Give this to [`MemberSessions::registered`](super::MemberSessions::registered), which welcomes a new session.
     Registered(Registered<S>),
@@ -41,7 +40,7 @@ pub(crate) enum Effect<S> {
 
 /// A session that the owner of its user has accepted, for the first time or again.
 #[derive(Debug)]
-pub(crate) struct Registered<S> {
+pub struct Registered<S> {
     pub session: Arc<S>,
     /// Names the registration; see [`Inboxes::registration`].
     pub nonce: u64,

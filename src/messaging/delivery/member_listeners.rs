@@ -2,9 +2,10 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::base::error::{CloseCode, ErrorCode};
-use crate::chat::share;
-use crate::messaging::subsystem::{Context, SessionHandle, Subscriptions};
+use ringpost_base::error::{CloseCode, ErrorCode};
+use ringpost_chat::share;
+
+use crate::subsystem::{Context, SessionHandle, Subscriptions};
 
 /// Open sessions may exceed the limits by this fraction of them, so that a full node turns away new ones first.
 const RESERVE: usize = 8;
@@ -35,7 +36,7 @@ impl MemberLimit {
 
 /// The number of such listeners in all rooms of this node; all shards share it. That of each user is in the user's budget.
 #[derive(Debug, Default)]
-pub(crate) struct MemberListeners(AtomicUsize);
+pub struct MemberListeners(AtomicUsize);
 
 impl MemberListeners {
     /// Returns the number on this node.

@@ -8,19 +8,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{RoomName, StreamKey};
+use ringpost_chat::{Rights, Version};
+use ringpost_protocol::client::Outgoing;
+use ringpost_protocol::link::{Announcement, Answer, Question, Request};
+
 use super::inboxes::{Inboxes, Registered};
 use super::member_listeners::{MemberLimit, MemberListeners};
-use crate::base::error::Outcome;
-use crate::base::id::{RoomName, StreamKey};
-use crate::chat::{Rights, Version};
-use crate::messaging::limits::rate::PAUSE_MAX;
-use crate::messaging::limits::user_work::PAUSE_MIN;
-use crate::messaging::limits::work;
-use crate::messaging::subsystem::{
+use crate::limits::rate::PAUSE_MAX;
+use crate::limits::user_work::PAUSE_MIN;
+use crate::limits::work;
+use crate::subsystem::{
     Context, Effects, GatherId, Gathers, MemberStatus, PeerRequest, Response, SessionHandle,
 };
-use crate::protocol::client::Outgoing;
-use crate::protocol::link::{Announcement, Answer, Question, Request};
 
 /// Longest time for which a welcome or an announcement waits for the owners of rooms.
 pub(super) const CHECK_TIME: Duration = Duration::from_secs(1);
@@ -33,7 +34,7 @@ const ROOMS_AT_ONCE: usize = 1000;
 
 /// The sessions of the users of one shard that are looking for their rooms.
 #[derive(Debug)]
-pub(crate) struct MemberSessions<S, C> {
+pub struct MemberSessions<S, C> {
     /// Each belongs to a handshake or to a request of a node, which bounds their number.
     waits: Gathers<Wait<S, C>>,
     /// Reads of indexes that go on at some time. Each waits for at most `--handshake-timeout`.
@@ -59,7 +60,7 @@ enum Paused<S> {
 
 /// The reading of a user's index for one session.
 #[derive(Debug)]
-pub(crate) struct IndexRead<S> {
+pub struct IndexRead<S> {
     session: Arc<S>,
     /// The session's registration that has asked for it. A later one reads the index anew.
     nonce: u64,
@@ -74,7 +75,7 @@ pub(crate) struct IndexRead<S> {
 
 /// What the sessions of members want from others.
 #[derive(Debug)]
-pub(crate) enum Effect<S, C> {
+pub enum Effect<S, C> {
     Request(PeerRequest<Awaited<S>>),
     Answer(C, Response),
     /// The session is admitted, so others may hear of it.
@@ -84,7 +85,7 @@ pub(crate) enum Effect<S, C> {
 
 /// Something without a response yet.
 #[derive(Debug)]
-pub(crate) enum Awaited<S> {
+pub enum Awaited<S> {
     Index(Box<IndexRead<S>>),
     /// One part of a wait.
     Part(GatherId),
@@ -95,7 +96,7 @@ pub(crate) enum Awaited<S> {
 /// The router gives each room to [`Rooms::take_hint`](super::Rooms::take_hint), and then calls [`Self::finish`]. Each of these
 /// calls is a part of the wait.
 #[derive(Debug)]
-pub(crate) struct Hints<S> {
+pub struct Hints<S> {
     pub session: Arc<S>,
     pub rooms: Vec<RoomName>,
     pub hint: Hint,
@@ -104,14 +105,14 @@ pub(crate) struct Hints<S> {
 
 /// Why a session should ask the owner of a room for its user's membership.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Hint {
+pub struct Hint {
     /// When the session began. Older messages are not replayed; the client asks for them with `history`.
     pub not_before: Version,
     pub source: HintSource,
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum HintSource {
+pub enum HintSource {
     /// The room is in the user's index.
     Index,
     /// The membership has these rights since this version, or has ended with it.

@@ -17,25 +17,25 @@
 
 mod catch_up;
 mod fan_out;
-pub(crate) mod inboxes;
+pub mod inboxes;
 mod member_listeners;
-pub(crate) mod member_sessions;
-pub(crate) mod pages;
+pub mod member_sessions;
+pub mod pages;
 mod readers;
 mod room;
-pub(crate) mod rooms;
+pub mod rooms;
 mod subscriber;
-pub(crate) mod subscribers;
+pub mod subscribers;
 #[cfg(test)]
 mod tests;
-pub(crate) mod transients;
+pub mod transients;
 
 pub use self::catch_up::PACED_BYTES;
-pub(crate) use self::catch_up::{CatchUpBudget, CatchUpQueue};
-pub(crate) use self::inboxes::Inboxes;
-pub(crate) use self::member_listeners::MemberListeners;
-pub(crate) use self::member_sessions::MemberSessions;
-pub(crate) use self::room::FAN_OUT_WORK;
-pub(crate) use self::rooms::{JoinTicket, Rooms};
-pub(crate) use self::subscribers::Subscribers;
-pub(crate) use self::transients::Transients;
+pub use self::catch_up::{CatchUpBudget, CatchUpQueue};
+pub use self::inboxes::Inboxes;
+pub use self::member_listeners::MemberListeners;
+pub use self::member_sessions::MemberSessions;
+pub use self::room::FAN_OUT_WORK;
+pub use self::rooms::{JoinTicket, Rooms};
+pub use self::subscribers::Subscribers;
+pub use self::transients::Transients;

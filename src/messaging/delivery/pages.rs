@@ -3,17 +3,20 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use crate::base::error::{ErrorCode, Outcome, Refusal};
-use crate::base::id::{RoomName, StreamKey, UserId};
-use crate::chat::{
+use ringpost_base::error::{ErrorCode, Outcome, Refusal};
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_chat::{
     ArchivePage, Coverage, MessageName, PageQuery, Position, Resume, Version, Viewer,
 };
-use crate::messaging::limits::work;
-use crate::messaging::subsystem::{Caller, Context, OpenRequest, Response, SessionHandle};
-use crate::protocol::client::room::PAGE_BYTES;
-use crate::protocol::client::{Messages, PAGE_MESSAGES_MAX, Page, Reply};
-use crate::protocol::link::{Answer, ChangedData, IndexPage, MemberCheck, MemberGrant, PageReader};
-use crate::replication::PartitionSet;
+use ringpost_protocol::client::room::PAGE_BYTES;
+use ringpost_protocol::client::{Messages, PAGE_MESSAGES_MAX, Page, Reply};
+use ringpost_protocol::link::{
+    Answer, ChangedData, IndexPage, MemberCheck, MemberGrant, PageReader,
+};
+use ringpost_replication::PartitionSet;
+
+use crate::limits::work;
+use crate::subsystem::{Caller, Context, OpenRequest, Response, SessionHandle};
 
 /// The size that a request for a page books. A page has at least one message, which may have grown
 /// to the default of `--max-open-message-bytes`.
@@ -21,7 +24,7 @@ const LARGE_PAGE_BYTES: usize = 512 * 1024;
 /// Maximum number of rooms in a page of a user's index.
 const INDEX_PAGE_ROOMS: usize = 500;
 
-/// What a [`Question::History`](crate::protocol::link::Question::History) asks for. The fields mean the same as there.
+/// What a [`Question::History`](ringpost_protocol::link::Question::History) asks for. The fields mean the same as there.
 #[derive(Debug)]
 pub struct Wanted {
     pub at: Option<Position>,

@@ -5,15 +5,16 @@
 
 use std::time::Duration;
 
-use crate::base::error::Outcome;
-use crate::base::id::{Generation, NodeId, SessionId, StreamKey};
-use crate::base::util::map::{Map, Set};
-use crate::chat::{Position, Resume};
-use crate::cluster::ring::PartitionId;
-use crate::messaging::subsystem::{Context, PeerRequest, Recovery, Response, SessionHandle};
-use crate::protocol::client::room::Start;
-use crate::protocol::client::{Event, Outgoing};
-use crate::protocol::link::{Answer, Delivery, Registration, Request};
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{Generation, NodeId, SessionId, StreamKey};
+use ringpost_base::util::map::{Map, Set};
+use ringpost_chat::{Position, Resume};
+use ringpost_cluster::ring::PartitionId;
+use ringpost_protocol::client::room::Start;
+use ringpost_protocol::client::{Event, Outgoing};
+use ringpost_protocol::link::{Answer, Delivery, Registration, Request};
+
+use crate::subsystem::{Context, PeerRequest, Recovery, Response, SessionHandle};
 
 /// Time that a client has for its move to another node, with a slow handshake and another try.
 const MOVE_TIME_MS: u64 = 11_000;

@@ -18,14 +18,13 @@ pub mod members;
 use std::collections::VecDeque;
 use std::hash::RandomState;
 
+use ringpost_base::id::{SessionId, UserId};
+use ringpost_base::util::map::{Map, Set};
+use ringpost_chat::{Message, Position, Resume, StreamHistory, Version};
+use ringpost_protocol::client::room::{PAGE_BYTES, Start};
+use ringpost_protocol::client::{Event, Shared, StoredMessages};
+use ringpost_protocol::link::{Envelope, MemberGrant};
 use smallvec::SmallVec;
-
-use crate::base::id::{SessionId, UserId};
-use crate::base::util::map::{Map, Set};
-use crate::chat::{Message, Position, Resume, StreamHistory, Version};
-use crate::protocol::client::room::{PAGE_BYTES, Start};
-use crate::protocol::client::{Event, Shared, StoredMessages};
-use crate::protocol::link::{Envelope, MemberGrant};
 
 /// The work of one turn, about 0.1 ms. Then the lock is released.
 pub const FAN_OUT_WORK: usize = 1024;

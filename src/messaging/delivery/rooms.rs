@@ -12,6 +12,17 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringpost_base::error::{ErrorCode, Outcome, Refusal};
+use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::util::map::{Map, Set};
+use ringpost_chat::{EpochId, Offset, Position, Resume, Rights, StreamHistory};
+use ringpost_protocol::client::room::Start;
+use ringpost_protocol::client::{Event, Outgoing, Shared, StoredMessages, TransientMessages};
+use ringpost_protocol::link::{
+    Answer, ChangedData, Contents, Delivery, Envelope, MemberCheck, MemberEvent, MemberNews,
+    PageReader, PresenceState, Question, Request, UpdateKind,
+};
+
 use super::catch_up::{CatchUpBudget, Permission};
 use super::fan_out::Giver;
 use super::member_listeners::MemberListeners;
@@ -20,30 +31,20 @@ use super::pages::no_member;
 use super::readers::{Accepted, Reader, Readers, SentRegistration, tell_position};
 use super::room::members::{Checked, News, Terms};
 use super::room::{Content, Fetch, Found, Purpose, Room};
-use crate::base::error::{ErrorCode, Outcome, Refusal};
-use crate::base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
-use crate::base::util::map::{Map, Set};
-use crate::chat::{EpochId, Offset, Position, Resume, Rights, StreamHistory};
-use crate::messaging::auth::access::Subject;
-use crate::messaging::limits::work;
-use crate::messaging::subsystem::{
+use crate::auth::access::Subject;
+use crate::limits::work;
+use crate::subsystem::{
     Context, Effects, MemberStatus, PeerRequest, Recovery, Response, SessionHandle,
-};
-use crate::protocol::client::room::Start;
-use crate::protocol::client::{Event, Outgoing, Shared, StoredMessages, TransientMessages};
-use crate::protocol::link::{
-    Answer, ChangedData, Contents, Delivery, Envelope, MemberCheck, MemberEvent, MemberNews,
-    PageReader, PresenceState, Question, Request, UpdateKind,
 };
 
 /// Id of the reader that all listeners of a room share. Session ids are smaller.
-pub(crate) const LISTENERS: SessionId = SessionId(u64::MAX);
+pub const LISTENERS: SessionId = SessionId(u64::MAX);
 /// Time in which a removal is expected with the messages of its room, so that the member still gets those before it.
 const REMOVAL_TIME: Duration = Duration::from_millis(500);
 
 /// One room of a `join`. The client gets one answer when all rooms of its request have an outcome. If a ticket is dropped
 /// without one, that is `unknown`.
-pub(crate) trait JoinTicket: Debug + Sized {
+pub trait JoinTicket: Debug + Sized {
     /// Takes over an earlier `join` of the same session and room. Both get one outcome.
     fn take_over(&mut self, earlier: Self);
     /// Records the outcome of the room, if there is one. Returns whether the `join` is answered.
@@ -63,7 +64,7 @@ pub(crate) type LocalRoom<S, J, C> = Room<Arc<S>, J, Box<C>>;
 
 /// The rooms of one shard that have listeners on this node.
 #[derive(Debug)]
-pub(crate) struct Rooms<S, J, C> {
+pub struct Rooms<S, J, C> {
     by_name: Map<RoomName, LocalRoom<S, J, C>>,
     /// One for each room.
     readers: Readers<()>,
@@ -85,7 +86,7 @@ pub(crate) struct Rooms<S, J, C> {
 
 /// What the rooms want from others.
 #[derive(Debug)]
-pub(crate) enum Effect<S, C> {
+pub enum Effect<S, C> {
     Request(PeerRequest<Awaited<S>>),
     /// Answer a question from the copy that this node serves. Unlike a request, it does not wait for the replicas to confirm
     /// the owner: the listeners get their new messages from the same copy.
@@ -116,14 +117,14 @@ pub(crate) enum Effect<S, C> {
 
 /// A request of a room without a response yet.
 #[derive(Debug)]
-pub(crate) enum Awaited<S> {
+pub enum Awaited<S> {
     Registration(SentRegistration),
     Fetch(Box<SentFetch<S>>),
 }
 
 /// A request for the messages that a listener has missed, or for its membership.
 #[derive(Debug)]
-pub(crate) struct SentFetch<S> {
+pub struct SentFetch<S> {
     room: RoomName,
     session: Arc<S>,
     fetch: Fetch,
@@ -134,7 +135,7 @@ pub(crate) struct SentFetch<S> {
 
 /// A membership for which an open session needs a subscription.
 #[derive(Debug)]
-pub(crate) struct NewConversation<S> {
+pub struct NewConversation<S> {
     pub session: Arc<S>,
     pub room: RoomName,
     /// The position before the first message for the session, if the owner has named one.

@@ -3,11 +3,11 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use crate::base::error::Outcome;
-use crate::base::id::{NodeId, SessionId, StreamKey};
-use crate::chat::{self, OFFSET_END, Offset, Position, Resume, Resumed, Served, next_messages};
-use crate::protocol::link::{Delivery, MemberEvent, MemberNews, UpdateKind};
-use crate::replication::Conversation;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{NodeId, SessionId, StreamKey};
+use ringpost_chat::{OFFSET_END, Offset, Position, Resume, Resumed, Served, next_messages};
+use ringpost_protocol::link::{Delivery, MemberEvent, MemberNews, UpdateKind};
+use ringpost_replication::Conversation;
 
 /// Maximum size of one delivery, in bytes. With one large message more it still fits into the smallest outbox.
 pub const DELIVERY_BYTES: usize = 32 * 1024;
@@ -19,7 +19,7 @@ const SMALL_ROOM_MEMBERS: usize = 100;
 const BUSY_MIN: Duration = Duration::from_millis(50);
 const BUSY_MAX: Duration = Duration::from_secs(1);
 
-/// A reader on any node, known to the owner of its stream from a [`Registration`](crate::protocol::link::Registration).
+/// A reader on any node, known to the owner of its stream from a [`Registration`](ringpost_protocol::link::Registration).
 #[derive(Debug)]
 pub struct Subscriber {
     pub node: NodeId,
@@ -225,7 +225,7 @@ impl Subscriber {
         let (messages, upto) = if progress.is_outdated {
             (Vec::new(), cursor)
         } else {
-            let taken = |entry: &chat::Entry| {
+            let taken = |entry: &ringpost_chat::Entry| {
                 if members.is_some() {
                     versions.push(entry.version);
                     // A change comes as it was at its own offset.

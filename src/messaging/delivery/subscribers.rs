@@ -2,24 +2,25 @@
 
 use std::time::Duration;
 
+use ringpost_base::config::AtSessionLimit;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{NodeId, SessionId, StreamKey, UserId};
+use ringpost_base::util::map::{Map, Set};
+use ringpost_chat::Position;
+use ringpost_protocol::api::user::{InboxReport, UserReport, UserSession};
+use ringpost_protocol::link::{Announcement, Answer, Registration, Request};
+use ringpost_replication::PartitionSet;
+
 use super::member_sessions::CHECK_TIME;
 use super::subscriber::{Progress, Subscriber};
-use crate::base::config::AtSessionLimit;
-use crate::base::error::Outcome;
-use crate::base::id::{NodeId, SessionId, StreamKey, UserId};
-use crate::base::util::map::{Map, Set};
-use crate::chat::Position;
-use crate::messaging::subsystem::{Context, Effects, GatherId, Gathers, PeerRequest, Response};
-use crate::protocol::api::user::{InboxReport, UserReport, UserSession};
-use crate::protocol::link::{Announcement, Answer, Registration, Request};
-use crate::replication::PartitionSet;
+use crate::subsystem::{Context, Effects, GatherId, Gathers, PeerRequest, Response};
 
 /// Time in which a node registers its listeners of a room again after a lost registration or a new connection. A guess.
 const REGISTER_TIME: Duration = Duration::from_secs(1);
 
 /// The subscribers of the streams that this node owns in one shard.
 #[derive(Debug)]
-pub(crate) struct Subscribers<C> {
+pub struct Subscribers<C> {
     me: NodeId,
     by_key: Map<StreamKey, Vec<Subscriber>>,
     /// Number of sessions on other nodes whose users this node owns.
@@ -38,14 +39,14 @@ pub(crate) struct Subscribers<C> {
 
 /// What the subscribers want from others.
 #[derive(Debug)]
-pub(crate) enum Effect<C> {
+pub enum Effect<C> {
     Request(PeerRequest<Awaited>),
     Answer(C, Response),
 }
 
 /// A request of the owner without a response yet.
 #[derive(Debug)]
-pub(crate) enum Awaited {
+pub enum Awaited {
     Delivery(SentDelivery),
     /// A changed membership on its way to the sessions of this user on one node.
     Announcement(StreamKey, GatherId),
@@ -53,7 +54,7 @@ pub(crate) enum Awaited {
 
 /// Stored messages on their way to a subscriber.
 #[derive(Debug)]
-pub(crate) struct SentDelivery {
+pub struct SentDelivery {
     key: StreamKey,
     node: NodeId,
     session: SessionId,

@@ -1,21 +1,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringpost_base::config::AtSessionLimit;
+use ringpost_base::error::{CloseCode, Outcome, Refusal};
+use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
+use ringpost_chat::{Message, Position, Resume, Rights, StreamHistory, Version};
+use ringpost_protocol::client::room::Start;
+use ringpost_protocol::link::{
+    Answer, Delivery, IndexPage, MemberCheck, MemberEvent, MemberGrant, MemberNews, Registration,
+    Request, UpdateKind,
+};
+
 use super::member_sessions::{CHECK_TIME, Hint, HintSource};
 use super::readers::{Departure, Readers};
 use super::rooms::LISTENERS;
 use super::*;
-use crate::base::config::AtSessionLimit;
-use crate::base::error::{CloseCode, Outcome, Refusal};
-use crate::base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
-use crate::chat::{Message, Position, Resume, Rights, StreamHistory, Version};
-use crate::messaging::subsystem::testing::{TestNode, TestSession};
-use crate::messaging::subsystem::{PeerRequest, Response, SessionHandle as _};
-use crate::protocol::client::room::Start;
-use crate::protocol::link::{
-    Answer, Delivery, IndexPage, MemberCheck, MemberEvent, MemberGrant, MemberNews, Registration,
-    Request, UpdateKind,
-};
+use crate::subsystem::testing::{TestNode, TestSession};
+use crate::subsystem::{PeerRequest, Response, SessionHandle as _};
 
 const GENERATION: Generation = Generation(1_732_350_000_123);
 
@@ -537,7 +538,7 @@ fn member_since(version: u64) -> MemberCheck {
         hides_history: false,
     };
     MemberCheck::Member {
-        changed: crate::protocol::link::ChangedData::default(),
+        changed: ringpost_protocol::link::ChangedData::default(),
         grant,
         start: at(0),
         has_gap: false,

@@ -9,19 +9,18 @@
 
 use std::time::Duration;
 
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{NodeId, StreamKey};
+use ringpost_base::util::map::Map;
+use ringpost_chat::SendCondition;
+use ringpost_protocol::client::{Shared, TransientMessages};
+use ringpost_protocol::link::{Contents, Envelope, Request};
+use ringpost_replication::PartitionSet;
+
 use super::inboxes::Inboxes;
 use super::rooms::{JoinTicket, Rooms};
 use super::subscribers::Subscribers;
-use crate::base::error::Outcome;
-use crate::base::id::{NodeId, StreamKey};
-use crate::base::util::map::Map;
-use crate::chat::SendCondition;
-use crate::messaging::subsystem::{
-    Context, Effects, GatherId, Gathers, PeerRequest, SessionHandle,
-};
-use crate::protocol::client::{Shared, TransientMessages};
-use crate::protocol::link::{Contents, Envelope, Request};
-use crate::replication::PartitionSet;
+use crate::subsystem::{Context, Effects, GatherId, Gathers, PeerRequest, SessionHandle};
 
 /// Size at which a shard's unconfirmed envelopes make further ones fail with `Busy`.
 const UNCONFIRMED_BYTES_MAX: usize = 2 * 1024 * 1024;
@@ -30,7 +29,7 @@ const ROOM_BYTES_MAX: usize = UNCONFIRMED_BYTES_MAX / 4;
 
 /// The transient messages of one shard whose outcome depends on other nodes.
 #[derive(Debug)]
-pub(crate) struct Transients<C> {
+pub struct Transients<C> {
     /// They need no deadline here, because each copy has one.
     copied: Gathers<Copied<C>>,
     unconfirmed: Map<StreamKey, Unconfirmed<C>>,
@@ -58,7 +57,7 @@ struct Copied<C> {
 
 /// What transient messages want from others.
 #[derive(Debug)]
-pub(crate) enum Effect<C> {
+pub enum Effect<C> {
     Request(PeerRequest<Awaited>),
     /// Have the replicas confirm that this node owns a room, then call [`Transients::release`].
     Confirm(StreamKey),
@@ -74,13 +73,13 @@ pub(crate) enum Effect<C> {
 
 /// A copy on its way to a node with sessions of the recipient.
 #[derive(Debug)]
-pub(crate) struct Awaited {
+pub struct Awaited {
     copied: GatherId,
     sent_at: Duration,
 }
 
 /// The streams of a shard, and their readers.
-pub(crate) struct Recipients<'a, S, J, C> {
+pub struct Recipients<'a, S, J, C> {
     pub streams: &'a PartitionSet<C>,
     pub subscribers: &'a Subscribers<C>,
     pub inboxes: &'a Inboxes<S>,

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use ringpost_base::config::WebhookEvent;
+use ringpost_base::id::{Generation, NodeId, SessionId, UserId};
+use ringpost_base::util::json::{self, AsText};
+use ringpost_chat::Message;
 use serde::Serialize;
 
 use super::queue::Queueable;
-use crate::base::config::WebhookEvent;
-use crate::base::id::{Generation, NodeId, SessionId, UserId};
-use crate::base::util::json::{self, AsText};
-use crate::chat::Message;
 
 /// Estimated memory of an event without its texts, in bytes.
 const EVENT_BYTES: usize = 256;

@@ -1,14 +1,15 @@
 //! Finds the messages that a full inbox refuses, for the event `inbox_full`.
 
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{StreamKey, UserId};
+use ringpost_chat::Message;
+use ringpost_protocol::link::{Answer, Append};
+
 use super::event::Payload;
-use crate::base::error::Outcome;
-use crate::base::id::{StreamKey, UserId};
-use crate::chat::Message;
-use crate::protocol::link::{Answer, Append};
 
 /// Messages for an inbox that have no outcome yet.
 #[derive(Debug)]
-pub(crate) struct InboxWatch {
+pub struct InboxWatch {
     pub user: UserId,
     messages: Vec<Message>,
 }

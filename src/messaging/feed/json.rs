@@ -3,15 +3,14 @@
 use std::sync::Arc;
 
 use ring::digest::{SHA256, digest};
-use serde::Serialize;
-
-use crate::base::id::{NodeId, StreamKey};
-use crate::base::util::json::{self, AsText, Verbatim};
-use crate::chat::{
+use ringpost_base::id::{NodeId, StreamKey};
+use ringpost_base::util::json::{self, AsText, Verbatim};
+use ringpost_chat::{
     ChangeKind, EpochId, EventKind, FeedEvent, Mentions, MessageName, MessageRecord, MessageState,
     Millis,
 };
-use crate::protocol::client::conversation::name_of;
+use ringpost_protocol::client::conversation::name_of;
+use serde::Serialize;
 
 /// Returns the id of an event, which is the same on all nodes and at any position: 32 hexadecimal digits.
 ///

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::protocol::link::PeerId;
+use ringpost_protocol::link::PeerId;
 
 /// A node waits this long before it reports a lost node. If it loses most other
 /// nodes in this time too, then it is the one that is cut off.
@@ -47,8 +47,9 @@ impl LostNodes {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_base::id::{Generation, NodeId};
+
     use super::*;
-    use crate::base::id::{Generation, NodeId};
 
     #[test]
     fn a_node_that_was_cut_off_reports_only_those_that_do_not_come_back() {

@@ -7,12 +7,12 @@ mod full_inboxes;
 mod json;
 mod lost_nodes;
 mod queue;
-pub(crate) mod reader;
+pub mod reader;
 mod turns;
 
-pub(crate) use self::event::{Event, Payload, body};
-pub(crate) use self::full_inboxes::InboxWatch;
+pub use self::event::{Event, Payload, body};
+pub use self::full_inboxes::InboxWatch;
 pub use self::json::{event_id, feed_body};
-pub(crate) use self::lost_nodes::LostNodes;
-pub(crate) use self::queue::{EventQueue, Pushed, QUEUES};
+pub use self::lost_nodes::LostNodes;
+pub use self::queue::{EventQueue, Pushed, QUEUES};
 pub use self::queue::{Health, Next, QueueConfig, Response, Settled};

@@ -19,9 +19,9 @@ use std::hash::Hash;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::base::id::UserId;
-use crate::base::util::backoff::Backoff;
-use crate::base::util::map::Map;
+use ringpost_base::id::UserId;
+use ringpost_base::util::backoff::Backoff;
+use ringpost_base::util::map::Map;
 
 /// Number of queues of a node, and so the maximum number of requests in flight.
 pub const QUEUES: usize = 16;

@@ -10,12 +10,13 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Instant;
 
+use ringpost_base::id::{StreamKey, UserId};
+use ringpost_base::util::map::Map;
+use ringpost_chat::{Consumer, EventKind, FeedEvent, Position};
+use ringpost_replication::{Context, PartitionSet};
+
 use super::queue::{EventQueue, Health, Next, QueueConfig, Queueable, Response, Settled};
 use super::turns::RoundRobin;
-use crate::base::id::{StreamKey, UserId};
-use crate::base::util::map::Map;
-use crate::chat::{Consumer, EventKind, FeedEvent, Position};
-use crate::replication::{Context, PartitionSet};
 
 /// Maximum number of events in the queue. It is reached only while events fail; further streams wait then.
 const QUEUED_MAX: usize = 10_000;
@@ -93,7 +94,7 @@ impl PartsDone {
 }
 
 /// The shards of a node that one [`Reader`] reads.
-pub(crate) trait Shards {
+pub trait Shards {
     /// What waits for the operations of their streams.
     type Waiter;
 
@@ -110,7 +111,7 @@ pub(crate) trait Shards {
 
 /// Reads some shards of a node's feed for one consumer, with one batch at a time.
 #[derive(Debug)]
-pub(crate) struct Reader {
+pub struct Reader {
     consumer: Consumer,
     config: QueueConfig,
     queue: EventQueue<EventRef>,

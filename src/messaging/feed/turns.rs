@@ -6,9 +6,9 @@
 use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use crate::base::id::StreamKey;
-use crate::base::util::map::Map;
-use crate::chat::Payer;
+use ringpost_base::id::StreamKey;
+use ringpost_base::util::map::Map;
+use ringpost_chat::Payer;
 
 /// Time after which the feed is searched for new payers although streams still wait for their turn.
 const SEARCH_PAUSE: Duration = Duration::from_millis(100);
@@ -61,9 +61,10 @@ impl RoundRobin {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_base::id::UserId;
+    use ringpost_chat::Message;
+
     use super::*;
-    use crate::base::id::UserId;
-    use crate::chat::Message;
 
     fn stream(payer: &str, number: usize) -> (Payer, StreamKey) {
         let user = |name: &str| UserId::new(name).unwrap();

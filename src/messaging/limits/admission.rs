@@ -4,11 +4,11 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
 use ipnet::IpNet;
+use ringpost_base::config::Config;
+use ringpost_base::util::map::Map;
+use ringpost_base::util::networks::is_in;
 
 use super::rate::{Bucket, Rate};
-use crate::base::config::Config;
-use crate::base::util::map::Map;
-use crate::base::util::networks::is_in;
 
 /// Maximum number of connections beyond a limit that are accepted only to answer them with an error. An estimate.
 const REJECTING_MAX: usize = 1_000;

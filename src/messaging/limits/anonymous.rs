@@ -2,13 +2,13 @@
 //!
 //! An anonymous client gets a new id with each connection, so limits for each user would not restrict it. The clients of one
 //! address therefore share an *account*, which is the first part of their ids and counts as one user; see
-//! [`crate::base::id::account_of`]. An attacker can have many addresses, so all accounts together also get only a part of the node.
+//! [`ringpost_base::id::account_of`]. An attacker can have many addresses, so all accounts together also get only a part of the node.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
 
-use crate::base::id::{SessionId, UserId, account_of};
-use crate::base::util::map::Map;
+use ringpost_base::id::{SessionId, UserId, account_of};
+use ringpost_base::util::map::Map;
 
 /// The first subscriptions of each session do not count towards the limit for all accounts together, so
 /// that a few greedy clients cannot lock out everybody else. The limit of sessions bounds their total.

@@ -1,10 +1,10 @@
 //! Limits on what clients may cause: connections, handshakes, requests and work.
 
-pub(crate) mod admission;
-pub(crate) mod anonymous;
-pub(crate) mod cpu;
-pub(crate) mod overload;
-pub(crate) mod pre_auth;
-pub(crate) mod rate;
-pub(crate) mod user_work;
-pub(crate) mod work;
+pub mod admission;
+pub mod anonymous;
+pub mod cpu;
+pub mod overload;
+pub mod pre_auth;
+pub mod rate;
+pub mod user_work;
+pub mod work;

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::util::lock::locked;
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::util::lock::locked;
 
 /// How long a refused client should wait. A full backlog is worked off in less than that.
 pub const RETRY_AFTER: Duration = Duration::from_millis(500);

@@ -10,13 +10,14 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use ringpost_base::id::UserId;
+use ringpost_base::util::lock::locked;
+use ringpost_base::util::map::{Map, Set};
+
 use super::cpu::CpuCounter;
 use super::overload::RecentWork;
 use super::rate::{Bucket, PAUSE_MAX, Rate};
 use super::work;
-use crate::base::id::UserId;
-use crate::base::util::lock::locked;
-use crate::base::util::map::{Map, Set};
 
 /// Shorter pauses are skipped, because their timers would cost more than the work.
 pub const PAUSE_MIN: Duration = Duration::from_millis(8);

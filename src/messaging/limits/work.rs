@@ -7,7 +7,7 @@
 //! - work that cannot be measured per user, because it is batched with that of others or runs in
 //!   the database.
 
-use crate::chat::StreamHistory;
+use ringpost_chat::StreamHistory;
 
 /// Replicating and delivering a small message. `just compare` measures about this at full load.
 pub const MESSAGE_US: u32 = 20;

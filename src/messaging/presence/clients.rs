@@ -8,11 +8,11 @@
 
 use std::hash::RandomState;
 
-use crate::base::error::Outcome;
-use crate::base::id::{NodeId, RoomName, SessionId, UserId};
-use crate::base::util::map::{Map, Set};
-use crate::protocol::client::presence::{ClientEntry, Profile, ProfileFields};
-use crate::protocol::link::{ClientReport, Extent, MemberReport, PresenceState};
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{NodeId, RoomName, SessionId, UserId};
+use ringpost_base::util::map::{Map, Set};
+use ringpost_protocol::client::presence::{ClientEntry, Profile, ProfileFields};
+use ringpost_protocol::link::{ClientReport, Extent, MemberReport, PresenceState};
 
 /// Maximum size of the infos in one report without the last client's, in bytes. It is half a batch of a link.
 const REPORT_INFO_BYTES: usize = 128 * 1024;

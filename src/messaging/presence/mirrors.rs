@@ -5,11 +5,12 @@
 
 use std::time::Duration;
 
+use ringpost_base::config::RoomConfig;
+use ringpost_base::id::{RoomName, UserId};
+use ringpost_base::util::map::Map;
+use ringpost_protocol::client::room::RosterPage;
+
 use super::roster::LEAVE_AFTER;
-use crate::base::config::RoomConfig;
-use crate::base::id::{RoomName, UserId};
-use crate::base::util::map::Map;
-use crate::protocol::client::room::RosterPage;
 
 /// Delay after a failed request for a roster.
 const RETRY_AFTER: Duration = Duration::from_secs(1);

@@ -1,7 +1,7 @@
 //! Presence: who is online and who is in a room, and the sessions that are told of changes.
 //!
 //! Ringpost's own protocol shows the *users* in a room. Centrifugo's shows the sessions, which it calls *clients*; see
-//! [`crate::protocol::client::presence`]. A session that wants to hear of each client is a *follower*.
+//! [`ringpost_protocol::client::presence`]. A session that wants to hear of each client is a *follower*.
 //!
 //! | file | on which node | subject |
 //! | --- | --- | --- |
@@ -28,35 +28,36 @@ mod watch;
 
 use std::sync::Arc;
 
-pub(crate) use self::clients::Confirmed;
+pub use self::clients::Confirmed;
 use self::clients::{LocalClients, Report, ReportId};
 use self::mirrors::Mirrors;
 pub use self::queries::Query;
-pub(crate) use self::queries::{Queries, QueryAwaited};
+pub use self::queries::{Queries, QueryAwaited};
+use ringpost_base::config::RoomConfig;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::util::map::Set;
+use ringpost_protocol::api::query::ROOM_USERS_MAX;
+use ringpost_protocol::client::presence::{
+    ClientChanges, ClientEntry, Clients, JoinPresence, Profile, ProfileFields,
+};
+use ringpost_protocol::client::room::RosterPage;
+use ringpost_protocol::client::{Event, Shared};
+use ringpost_protocol::link::{
+    Answer, Contents, Envelope, Extent, MemberReport, PeerId, PresenceState, Question, Request,
+};
+
 use self::quotas::Quotas;
 use self::repeats::Repeats;
 use self::roster::{Change, Rosters, Who};
 use self::watch::Watches;
-use crate::base::config::RoomConfig;
-use crate::base::error::Outcome;
-use crate::base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
-use crate::base::util::map::Set;
-use crate::messaging::subsystem::{Context, Effects, PeerRequest, Response, SessionHandle};
-use crate::protocol::api::query::ROOM_USERS_MAX;
-use crate::protocol::client::presence::{
-    ClientChanges, ClientEntry, Clients, JoinPresence, Profile, ProfileFields,
-};
-use crate::protocol::client::room::RosterPage;
-use crate::protocol::client::{Event, Shared};
-use crate::protocol::link::{
-    Answer, Contents, Envelope, Extent, MemberReport, PeerId, PresenceState, Question, Request,
-};
+use crate::subsystem::{Context, Effects, PeerRequest, Response, SessionHandle};
 
 /// Maximum number of clients in one event. Those of a dead node leave together, and should not each wake every follower.
 const LEAVES_MAX: usize = 32;
 
 /// What the owner of a stream knows of its readers.
-pub(crate) trait Readership {
+pub trait Readership {
     /// Returns whether a user has a session on any node.
     fn is_online(&self, inbox: &StreamKey) -> bool;
 
@@ -66,7 +67,7 @@ pub(crate) trait Readership {
 
 /// The presence of the users and rooms of one shard.
 #[derive(Debug)]
-pub(crate) struct Presence<S> {
+pub struct Presence<S> {
     clients: LocalClients<Arc<S>>,
     mirrors: Mirrors,
     repeats: Repeats,
@@ -80,7 +81,7 @@ pub(crate) struct Presence<S> {
 
 /// What presence wants from others.
 #[derive(Debug)]
-pub(crate) enum Effect {
+pub enum Effect {
     Request(PeerRequest<Awaited>),
     /// Send a join or a leave to another node if its link has room, and else call [`Presence::not_announced`]. Half of the
     /// link's queue stays free for registrations and deliveries, which matter more during a failover.
@@ -99,7 +100,7 @@ pub(crate) enum Effect {
 
 /// A request of presence without a response yet.
 #[derive(Debug)]
-pub(crate) enum Awaited {
+pub enum Awaited {
     Report(Box<ReportId>),
     /// This node's subscription to the presence of a user or room.
     Watch(StreamKey),

@@ -7,18 +7,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::id::{NodeId, RoomName, StreamKey, UserId};
-use crate::base::util::map::Set;
-use crate::messaging::limits::work;
-use crate::messaging::subsystem::{
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
+use ringpost_base::util::map::Set;
+use ringpost_protocol::api::query::ROOM_USERS_MAX;
+use ringpost_protocol::client::presence::{Clients, SESSION_LIST_BYTES};
+use ringpost_protocol::client::room::RosterPage;
+use ringpost_protocol::client::{Reply, RequestId};
+use ringpost_protocol::link::{Answer, Question, Request};
+
+use crate::limits::work;
+use crate::subsystem::{
     Caller, Context, Effects, GatherId, Gathers, OpenRequest, PeerRequest, SessionHandle,
 };
-use crate::protocol::api::query::ROOM_USERS_MAX;
-use crate::protocol::client::presence::{Clients, SESSION_LIST_BYTES};
-use crate::protocol::client::room::RosterPage;
-use crate::protocol::client::{Reply, RequestId};
-use crate::protocol::link::{Answer, Question, Request};
 
 /// A question about presence. Its caller gets `None` if a node has not answered within `--request-timeout`.
 #[derive(Debug)]
@@ -92,7 +93,7 @@ impl Query {
 ///
 /// They need no deadline here, because each of their requests has one.
 #[derive(Debug, Default)]
-pub(crate) struct Queries {
+pub struct Queries {
     online: Gathers<OnlineUsers>,
     clients: Gathers<ClientLists>,
     requests: Effects<PeerRequest<QueryAwaited>>,
@@ -100,7 +101,7 @@ pub(crate) struct Queries {
 
 /// A question for another node without a response yet.
 #[derive(Debug)]
-pub(crate) enum QueryAwaited {
+pub enum QueryAwaited {
     /// Some users of a query, which have the same owner.
     Online(GatherId, Vec<UserId>),
     Users(Caller<Option<RosterPage>>),

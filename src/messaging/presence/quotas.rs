@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::base::id::{NodeId, RoomName};
-use crate::base::util::map::{Map, Set};
+use ringpost_base::id::{NodeId, RoomName};
+use ringpost_base::util::map::{Map, Set};
 
 /// Maximum number of changes times followers for one room in one tick. Queueing so many takes a few milliseconds.
 const OFFERS_MAX: usize = 64 * 1024;

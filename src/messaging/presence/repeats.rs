@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use crate::base::id::{NodeId, RoomName, SessionId};
-use crate::base::util::map::Map;
+use ringpost_base::id::{NodeId, RoomName, SessionId};
+use ringpost_base::util::map::Map;
 
 /// A change is remembered for this long, and at most for twice as long. A guess: far more than a handover takes.
 const PERIOD: Duration = Duration::from_secs(2);

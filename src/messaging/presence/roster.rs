@@ -15,12 +15,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::time::Duration;
 
-use crate::base::config::RoomConfig;
-use crate::base::id::{Generation, NodeId, RoomName, SessionId, UserId};
-use crate::base::util::map::{Map, Set};
-use crate::protocol::client::presence::{ClientEntry, Clients, Profile};
-use crate::protocol::client::room::RosterPage;
-use crate::protocol::link::{Extent, MemberReport, PeerId, PresenceState};
+use ringpost_base::config::RoomConfig;
+use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, UserId};
+use ringpost_base::util::map::{Map, Set};
+use ringpost_protocol::client::presence::{ClientEntry, Clients, Profile};
+use ringpost_protocol::client::room::RosterPage;
+use ringpost_protocol::link::{Extent, MemberReport, PeerId, PresenceState};
 
 /// A user who comes back within this time has not left. A guess: a reconnect with a redirect and some back-off.
 pub const LEAVE_AFTER: Duration = Duration::from_secs(5);

@@ -1,7 +1,8 @@
+use ringpost_base::id::Generation;
+
 use super::*;
-use crate::base::id::Generation;
-use crate::messaging::subsystem::Caller;
-use crate::messaging::subsystem::testing::{TestNode, TestSession};
+use crate::subsystem::Caller;
+use crate::subsystem::testing::{TestNode, TestSession};
 
 /// No user is online, and the node `n2` has listeners in each room.
 struct ListenersAtN2;

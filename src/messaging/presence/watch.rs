@@ -10,8 +10,8 @@
 
 use std::time::Duration;
 
-use crate::base::id::{NodeId, SessionId, StreamKey};
-use crate::base::util::map::{Map, Set};
+use ringpost_base::id::{NodeId, SessionId, StreamKey};
+use ringpost_base::util::map::{Map, Set};
 
 /// Pause before the owner is asked again whether a user is offline. A guess: a reconnect without back-off.
 pub const GONE_AFTER: Duration = Duration::from_secs(1);
@@ -148,8 +148,9 @@ impl<H: Clone> Watches<H> {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_base::id::{RoomName, UserId};
+
     use super::*;
-    use crate::base::id::{RoomName, UserId};
 
     const NOW: Duration = Duration::from_secs(100);
     const EARLIER: Duration = Duration::from_secs(50);

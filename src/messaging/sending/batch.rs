@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use crate::base::id::{SessionId, StreamKey, UserId};
-use crate::chat::{Message, Meta, SendCondition};
-use crate::protocol::client::{Qos, Recipient, SendRequest, Shared, TransientMessages};
-use crate::protocol::link::{Contents, Envelope};
+use ringpost_base::id::{SessionId, StreamKey, UserId};
+use ringpost_chat::{Message, Meta, SendCondition};
+use ringpost_protocol::client::{Qos, Recipient, SendRequest, Shared, TransientMessages};
+use ringpost_protocol::link::{Contents, Envelope};
 
 /// Transient messages are sent when they have so many bytes for one recipient. An estimate: about what one write to a
 /// client takes.
@@ -28,7 +28,7 @@ pub struct Batches {
 
 /// Messages with `qos` 1 to one recipient.
 #[derive(Debug)]
-pub(crate) struct StoredBatch {
+pub struct StoredBatch {
     pub to: StreamKey,
     pub messages: Vec<Message>,
     pub condition: SendCondition,
@@ -36,7 +36,7 @@ pub(crate) struct StoredBatch {
 
 /// Messages with `qos` 0 to one recipient.
 #[derive(Debug)]
-pub(crate) struct TransientBatch {
+pub struct TransientBatch {
     to: StreamKey,
     pub messages: TransientMessages,
     /// The sender wants to get the messages, too.
@@ -50,7 +50,7 @@ pub(crate) struct TransientBatch {
 
 /// What a new batch of transient messages needs from the node.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct BatchStart {
+pub struct BatchStart {
     pub now: Duration,
     pub unix_ms: u64,
     /// A random number.
@@ -60,7 +60,7 @@ pub(crate) struct BatchStart {
 impl Batches {
     /// Returns whether the batches have to be sent before this message is added. Otherwise it could overtake an earlier one to
     /// the same recipient, or would travel on the terms of that one.
-    pub(crate) fn conflict_with(&self, to: &StreamKey, send: &SendRequest<'_>) -> bool {
+    pub fn conflict_with(&self, to: &StreamKey, send: &SendRequest<'_>) -> bool {
         let condition = send.meta.condition;
         if send.qos == Qos::AtLeastOnce {
             let differs = |batch: &StoredBatch| batch.condition != condition && batch.to == *to;
@@ -76,7 +76,7 @@ impl Batches {
 
     /// Adds a stored message to those for the same recipient. Returns whether the batches have to
     /// be sent now.
-    pub(crate) fn add_stored(
+    pub fn add_stored(
         &mut self,
         to: &StreamKey,
         message: Message,
@@ -95,7 +95,7 @@ impl Batches {
     }
 
     /// Adds a transient message to those for the same recipient. Returns whether the batches have to be sent now.
-    pub(crate) fn add_transient(
+    pub fn add_transient(
         &mut self,
         (from, to): (&UserId, &StreamKey),
         (send, meta): (&SendRequest<'_>, Meta<'_>),
@@ -128,7 +128,7 @@ impl Batches {
     }
 
     /// Takes all batches. Only one of the two lists has any.
-    pub(crate) fn take(&mut self) -> (Vec<StoredBatch>, Vec<TransientBatch>) {
+    pub fn take(&mut self) -> (Vec<StoredBatch>, Vec<TransientBatch>) {
         let Self {
             transient, stored, ..
         } = std::mem::take(self);

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::protocol::link::Envelope;
+use ringpost_protocol::link::Envelope;
 
 /// Maximum size of the waiting messages of a node, in bytes: half of what a client's queue takes by default.
 const BYTES_MAX: usize = 512 * 1024;

@@ -9,7 +9,7 @@
 
 mod batch;
 mod held;
-pub(crate) mod receipts;
+pub mod receipts;
 mod send_queue;
 #[cfg(test)]
 mod tests;
@@ -17,23 +17,24 @@ mod tests;
 use std::time::Duration;
 
 pub use self::batch::Batches;
-pub(crate) use self::batch::{BatchStart, TransientBatch};
-pub(crate) use self::held::{Held, HeldMessages};
+pub use self::batch::{BatchStart, TransientBatch};
+pub use self::held::{Held, HeldMessages};
 use self::send_queue::{Item, SendQueues, Ticket};
-pub(crate) use self::send_queue::{SenderHandle, Source};
-use crate::base::error::Outcome;
-use crate::base::id::StreamKey;
-use crate::base::util::trace::TraceContext;
-use crate::chat::{Message, Position, SendCondition};
-use crate::messaging::limits::cpu::CpuCounter;
-use crate::messaging::limits::overload::InFlight;
-use crate::messaging::subsystem::{Context, Effects, PeerRequest, Response};
-use crate::protocol::client::Receipt;
-use crate::protocol::link::{Answer, Append, Request};
-use crate::replication::PartitionSet;
+pub use self::send_queue::{SenderHandle, Source};
+use ringpost_base::error::Outcome;
+use ringpost_base::id::StreamKey;
+use ringpost_base::util::trace::TraceContext;
+use ringpost_chat::{Message, Position, SendCondition};
+use ringpost_protocol::client::Receipt;
+use ringpost_protocol::link::{Answer, Append, Request};
+use ringpost_replication::PartitionSet;
+
+use crate::limits::cpu::CpuCounter;
+use crate::limits::overload::InFlight;
+use crate::subsystem::{Context, Effects, PeerRequest, Response};
 
 /// The sender of a stored message: a session, or the call of a backend.
-pub(crate) trait Sender: SenderHandle {
+pub trait Sender: SenderHandle {
     /// Returns true for a session that has ended. Its client sends its messages again, which a backend may not do.
     fn is_gone(&self) -> bool;
 
@@ -46,14 +47,14 @@ pub(crate) trait Sender: SenderHandle {
 
 /// The stored messages of this node's senders to the streams of one shard, until they have an outcome.
 #[derive(Debug)]
-pub(crate) struct Sending<S> {
+pub struct Sending<S> {
     queues: SendQueues<S>,
     receipts: Effects<Receipts<S>>,
 }
 
 /// An attempt to send some messages to their owner.
 #[derive(Debug)]
-pub(crate) struct Awaited {
+pub struct Awaited {
     ticket: Ticket,
     is_owner_here: bool,
     /// Only an attempt counts towards overload. A message that waits in its send queue says nothing
@@ -65,7 +66,7 @@ pub(crate) struct Awaited {
 
 /// The receipt of messages that one sender has sent together, and that have the same outcome.
 #[derive(Debug)]
-pub(crate) struct Receipts<S> {
+pub struct Receipts<S> {
     pub to: StreamKey,
     /// At least one.
     pub messages: Vec<SentMessage<S>>,
@@ -77,7 +78,7 @@ pub(crate) struct Receipts<S> {
 
 /// A message that has its outcome.
 #[derive(Debug)]
-pub(crate) struct SentMessage<S> {
+pub struct SentMessage<S> {
     pub sender: S,
     pub message: Message,
     /// Its place in the stream. Owners tell only that of a backend's message.
@@ -243,12 +244,7 @@ impl<S> Receipts<S> {
 }
 
 /// Appends messages to a stream that this node owns. `waiter` gets the outcome.
-pub(crate) fn append<W>(
-    ctx: &Context<'_>,
-    streams: &mut PartitionSet<W>,
-    append: Append,
-    waiter: W,
-) {
+pub fn append<W>(ctx: &Context<'_>, streams: &mut PartitionSet<W>, append: Append, waiter: W) {
     let to = &append.to;
     if let Some(trace) = &append.trace {
         ctx.log_trace(to, trace, append.messages[0].id());

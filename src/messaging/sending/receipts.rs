@@ -1,10 +1,10 @@
 //! What the outcome of a message means for its sender, and how it is counted.
 
-use crate::base::error::{ErrorCode, MessageState, Outcome, Refusal};
-use crate::base::metrics::counters::Counters;
-use crate::chat::Message;
-use crate::protocol::client::Receipt;
-use crate::protocol::link::Answer;
+use ringpost_base::error::{ErrorCode, MessageState, Outcome, Refusal};
+use ringpost_base::metrics::counters::Counters;
+use ringpost_chat::Message;
+use ringpost_protocol::client::Receipt;
+use ringpost_protocol::link::Answer;
 
 /// Returns the receipt of stored messages with the same outcome, and counts them.
 pub(super) fn of_stored<'a>(

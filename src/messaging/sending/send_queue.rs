@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use self::gaps::{Gaps, Predecessors, is_part};
 pub use self::source::{SenderHandle, Source};
-use crate::base::error::Outcome;
-use crate::base::id::StreamKey;
-use crate::base::util::map::Map;
-use crate::base::util::trace::TraceContext;
-use crate::chat::{Message, Position, SendCondition};
-use crate::protocol::link::{Answer, Append};
+use ringpost_base::error::Outcome;
+use ringpost_base::id::StreamKey;
+use ringpost_base::util::map::Map;
+use ringpost_base::util::trace::TraceContext;
+use ringpost_chat::{Message, Position, SendCondition};
+use ringpost_protocol::link::{Answer, Append};
 
 /// Minimum wait before a send queue sends again. It waits for a quarter of the time since its first refusal.
 const RETRY_MIN: Duration = Duration::from_millis(50);

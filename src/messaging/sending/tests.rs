@@ -1,9 +1,10 @@
 use std::time::Duration;
 
+use ringpost_base::error::ErrorCode;
+use ringpost_base::id::SessionId;
+
 use super::*;
-use crate::base::error::ErrorCode;
-use crate::base::id::SessionId;
-use crate::messaging::subsystem::testing::TestNode;
+use crate::subsystem::testing::TestNode;
 
 impl Sender for char {
     fn is_gone(&self) -> bool {

@@ -18,8 +18,8 @@
 mod gather;
 mod session;
 mod subscriptions;
-#[cfg(test)]
-pub(crate) mod testing;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -32,25 +32,25 @@ use arc_swap::ArcSwap;
 pub(crate) use self::gather::{GatherId, Gathers};
 pub(crate) use self::session::OpenRequest;
 pub use self::session::{ProtocolNeeds, Queued, Recovery, SessionHandle};
-pub(crate) use self::subscriptions::WATCHED_MEMBERS_MAX;
+pub use self::subscriptions::WATCHED_MEMBERS_MAX;
 pub use self::subscriptions::{MemberStatus, SubscriptionCount, Subscriptions};
-use crate::base::config::Config;
-use crate::base::error::Outcome;
-use crate::base::id::{NodeId, StreamKey};
-use crate::base::metrics::counters::Counters;
-use crate::base::metrics::timings::Timings;
-use crate::base::util::span;
-use crate::base::util::trace::TraceContext;
-use crate::cluster::ring::view::{Member, MemberState};
-use crate::messaging::auth::access::Access;
-use crate::messaging::limits::overload::MessageBacklog;
-use crate::protocol::link::{Answer, Request};
-use crate::replication;
+use ringpost_base::config::Config;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{NodeId, StreamKey};
+use ringpost_base::metrics::counters::Counters;
+use ringpost_base::metrics::timings::Timings;
+use ringpost_base::util::span;
+use ringpost_base::util::trace::TraceContext;
+use ringpost_cluster::ring::view::{Member, MemberState};
+use ringpost_protocol::link::{Answer, Request};
+
+use crate::auth::access::Access;
+use crate::limits::overload::MessageBacklog;
 
 /// What a subject may know during one call. It can change nothing here but the metrics.
-pub(crate) struct Context<'a> {
+pub struct Context<'a> {
     /// The time, the members, the ring and the partition map. `Context` dereferences to this.
-    pub cluster: replication::Context<'a>,
+    pub cluster: ringpost_replication::Context<'a>,
     pub links: &'a dyn Links,
     pub settings: &'a Config,
     /// The operator's rules. They may change during the call, so each use loads them anew.
@@ -64,7 +64,7 @@ pub(crate) struct Context<'a> {
 }
 
 impl<'a> Deref for Context<'a> {
-    type Target = replication::Context<'a>;
+    type Target = ringpost_replication::Context<'a>;
 
     fn deref(&self) -> &Self::Target {
         &self.cluster
@@ -117,7 +117,7 @@ impl<'a> Context<'a> {
 }
 
 /// The state of the links to other nodes. For this node itself both answers are true.
-pub(crate) trait Links {
+pub trait Links {
     /// Returns whether a connection to the node exists now.
     fn is_connected(&self, node: &NodeId) -> bool;
 
@@ -129,7 +129,7 @@ pub(crate) trait Links {
 ///
 /// If there is no connection to the node, or its queue is full, nothing is sent and the outcome is [`Outcome::Busy`].
 #[derive(Debug)]
-pub(crate) struct PeerRequest<T> {
+pub struct PeerRequest<T> {
     pub to: NodeId,
     pub request: Request,
     /// Comes back exactly once, with the response. `None` if the request needs no reply.
@@ -232,7 +232,7 @@ impl<T> fmt::Debug for Caller<T> {
 
 /// Work that the router takes right after the call that has made it, the oldest first. So one call bounds its length.
 #[derive(Debug)]
-pub(crate) struct Effects<E>(VecDeque<E>);
+pub struct Effects<E>(VecDeque<E>);
 
 impl<E> Default for Effects<E> {
     fn default() -> Self {

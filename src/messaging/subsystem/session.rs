@@ -4,15 +4,16 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringpost_base::error::{CloseCode, ErrorCode, Refusal};
+use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
+use ringpost_chat::Position;
+use ringpost_protocol::client::presence::{ClientEntry, ProfileFields};
+use ringpost_protocol::client::{Close, Event, Outgoing, Reply, RequestId, Shared};
+use ringpost_protocol::link::Contents;
+
 use super::subscriptions::{MemberStatus, Subscriptions};
-use crate::base::error::{CloseCode, ErrorCode, Refusal};
-use crate::base::id::{RoomName, SessionId, StreamKey, UserId};
-use crate::chat::Position;
-use crate::messaging::auth::login::SessionClaims;
-use crate::messaging::limits::user_work::UserBudget;
-use crate::protocol::client::presence::{ClientEntry, ProfileFields};
-use crate::protocol::client::{Close, Event, Outgoing, Reply, RequestId, Shared};
-use crate::protocol::link::Contents;
+use crate::auth::login::SessionClaims;
+use crate::limits::user_work::UserBudget;
 
 /// How a client continues from its position after a break.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +29,7 @@ pub enum Recovery {
 /// What the protocol of a session needs from the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProtocolNeeds {
-    /// The session is told which clients join and leave, not which users; see [`crate::protocol::client::presence`].
+    /// The session is told which clients join and leave, not which users; see [`ringpost_protocol::client::presence`].
     pub sees_clients: bool,
     /// The protocol knows only subscriptions, so the session gets one for each room of which its user is a member.
     pub needs_subscriptions: bool,

@@ -7,17 +7,18 @@ use std::hash::Hash;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::base::error::Refusal;
-use crate::base::id::{RoomName, StreamKey, UserId};
-use crate::base::util::map::{Map, Set, secret_hash};
-use crate::chat::{Position, Resume};
-use crate::messaging::auth::access::{Basis, Lease, Leased};
-use crate::protocol::link::MemberGrant;
+use ringpost_base::error::Refusal;
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_base::util::map::{Map, Set, secret_hash};
+use ringpost_chat::{Position, Resume};
+use ringpost_protocol::link::MemberGrant;
+
+use crate::auth::access::{Basis, Lease, Leased};
 
 /// Recent sends with `echo` off that are remembered. A guess at the sends without a receipt.
 const MUTED_MAX: usize = 1024;
 /// Maximum number of members that a session watches by their rooms. A user counts once for each room.
-pub(crate) const WATCHED_MEMBERS_MAX: usize = 8192;
+pub const WATCHED_MEMBERS_MAX: usize = 8192;
 
 /// Whether the user of a session is a member of a room.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -70,7 +71,7 @@ pub struct Subscriptions {
     infos: Map<RoomName, Arc<str>>,
     /// The leases of `rooms` and `watched`, except those that are the default.
     leases: Map<Leased, Lease>,
-    /// See [`JoinRoom::data`](crate::protocol::client::JoinRoom::data).
+    /// See [`JoinRoom::data`](ringpost_protocol::client::JoinRoom::data).
     data: Map<RoomName, Arc<str>>,
     /// Hashes of the ids of recent messages that the session does not want back.
     muted: VecDeque<u64>,
@@ -116,7 +117,7 @@ struct RoundRobin {
 
 impl Subscriptions {
     /// Begins with the positions in conversations that the client has come with.
-    pub(crate) fn with_positions(positions: Vec<(RoomName, Resume)>) -> Self {
+    pub fn with_positions(positions: Vec<(RoomName, Resume)>) -> Self {
         let conversations = (!positions.is_empty()).then(|| {
             let positions = positions.into_iter().collect();
             Box::new(Conversations {
@@ -131,7 +132,7 @@ impl Subscriptions {
     }
 
     /// Returns true if there is nothing to remember.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.rooms.is_empty()
             && self.memberships.is_empty()
             && self.conversations.is_none()
@@ -141,7 +142,7 @@ impl Subscriptions {
             && self.muted.is_empty()
     }
 
-    pub(crate) fn count(&self) -> SubscriptionCount {
+    pub fn count(&self) -> SubscriptionCount {
         SubscriptionCount {
             rooms: self.rooms.len() - self.conversation_count(),
             watched: self.watched.len(),
@@ -150,17 +151,17 @@ impl Subscriptions {
 
     // ---- joined rooms ---------------------------------------------------------------------------
 
-    pub(crate) fn has_room(&self, room: &RoomName) -> bool {
+    pub fn has_room(&self, room: &RoomName) -> bool {
         self.rooms.contains(room)
     }
 
     /// Returns the rooms that the session has joined or is joining.
-    pub(crate) fn rooms(&self) -> Vec<RoomName> {
+    pub fn rooms(&self) -> Vec<RoomName> {
         self.rooms.iter().cloned().collect()
     }
 
     /// Returns the rooms that the session has joined, and those in which it listens as that of a member, each once.
-    pub(crate) fn all_rooms(&self) -> Vec<RoomName> {
+    pub fn all_rooms(&self) -> Vec<RoomName> {
         let of_member = self.memberships.keys();
         let others = of_member.filter(|room| !self.rooms.contains(*room));
         self.rooms.iter().chain(others).cloned().collect()
@@ -168,7 +169,7 @@ impl Subscriptions {
 
     /// Adds rooms. Adds none and returns `false` if the session would have more than `max`. A conversation among them becomes
     /// a room like any other, which counts, and gets its lease from the caller.
-    pub(crate) fn enter(&mut self, rooms: &[RoomName], max: usize) -> bool {
+    pub fn enter(&mut self, rooms: &[RoomName], max: usize) -> bool {
         let is_conversation = |leased: &Leased| {
             (self.leases.get(leased)).is_some_and(|lease| lease.basis == Basis::Conversation)
         };
@@ -186,7 +187,7 @@ impl Subscriptions {
     }
 
     /// Adds a room of which the user is a member, whatever the limits. Returns false if the session is in it already.
-    pub(crate) fn enter_conversation(&mut self, room: &RoomName) -> bool {
+    pub fn enter_conversation(&mut self, room: &RoomName) -> bool {
         let is_new = self.rooms.insert(room.clone());
         if is_new {
             let lease = Lease::new(Basis::Conversation, None);
@@ -196,17 +197,17 @@ impl Subscriptions {
     }
 
     /// Removes a room. Returns whether the session was in it.
-    pub(crate) fn leave(&mut self, room: &RoomName) -> bool {
+    pub fn leave(&mut self, room: &RoomName) -> bool {
         self.remove(&Leased::Room(room.clone()))
     }
 
     /// Returns what the token for a room says about the session, a JSON value.
-    pub(crate) fn room_info(&self, room: &RoomName) -> Option<Arc<str>> {
+    pub fn room_info(&self, room: &RoomName) -> Option<Arc<str>> {
         self.infos.get(room).cloned()
     }
 
     /// Replaces [`Self::room_info`], if the session is in the room.
-    pub(crate) fn set_room_info(&mut self, room: &RoomName, info: Option<Arc<str>>) {
+    pub fn set_room_info(&mut self, room: &RoomName, info: Option<Arc<str>>) {
         match info.filter(|_| self.rooms.contains(room)) {
             Some(info) => _ = self.infos.insert(room.clone(), info),
             None => _ = self.infos.swap_remove(room),
@@ -214,12 +215,12 @@ impl Subscriptions {
     }
 
     /// Returns what the client has sent along with its `join` of a room.
-    pub(crate) fn room_data(&self, room: &RoomName) -> Option<Arc<str>> {
+    pub fn room_data(&self, room: &RoomName) -> Option<Arc<str>> {
         self.data.get(room).cloned()
     }
 
     /// Sets or removes [`Self::room_data`]. It is removed with the room.
-    pub(crate) fn set_room_data(&mut self, room: &RoomName, data: Option<Arc<str>>) {
+    pub fn set_room_data(&mut self, room: &RoomName, data: Option<Arc<str>>) {
         match data {
             Some(data) => _ = self.data.insert(room.clone(), data),
             None => _ = self.data.swap_remove(room),
@@ -228,7 +229,7 @@ impl Subscriptions {
 
     // ---- memberships ----------------------------------------------------------------------------
 
-    pub(crate) fn member_status(&self, room: &RoomName) -> MemberStatus {
+    pub fn member_status(&self, room: &RoomName) -> MemberStatus {
         let membership = self.memberships.get(room);
         membership.map_or(MemberStatus::NoMember, |membership| membership.status)
     }
@@ -237,18 +238,18 @@ impl Subscriptions {
         self.memberships.get(room)?.start
     }
 
-    pub(crate) fn has_joined_as_member(&self, room: &RoomName) -> bool {
+    pub fn has_joined_as_member(&self, room: &RoomName) -> bool {
         let lease = self.leases.get(&Leased::Room(room.clone()));
         lease.is_some_and(|lease| matches!(lease.basis, Basis::Membership | Basis::Conversation))
     }
 
     /// Returns the rooms in which the session listens as that of a member.
-    pub(crate) fn member_rooms(&self) -> Vec<RoomName> {
+    pub fn member_rooms(&self) -> Vec<RoomName> {
         self.memberships.keys().cloned().collect()
     }
 
     /// Returns the number of [`Self::member_rooms`].
-    pub(crate) fn member_room_count(&self) -> usize {
+    pub fn member_room_count(&self) -> usize {
         self.memberships.len()
     }
 
@@ -279,26 +280,26 @@ impl Subscriptions {
     }
 
     /// Returns the certain memberships for which the session has not been given a subscription. It has from now on.
-    pub(crate) fn offer_memberships(&mut self) -> Vec<RoomName> {
+    pub fn offer_memberships(&mut self) -> Vec<RoomName> {
         let all = self.memberships.iter_mut();
         all.filter_map(|(room, membership)| membership.offer().then(|| room.clone()))
             .collect()
     }
 
     /// Like [`Self::offer_memberships`], for one room.
-    pub(crate) fn offer_membership(&mut self, room: &RoomName) -> bool {
+    pub fn offer_membership(&mut self, room: &RoomName) -> bool {
         (self.memberships.get_mut(room)).is_some_and(Membership::offer)
     }
 
     /// Records that a membership has ended, so that the next one in this room gets a subscription again.
-    pub(crate) fn withdraw_offer(&mut self, room: &RoomName) {
+    pub fn withdraw_offer(&mut self, room: &RoomName) {
         if let Some(membership) = self.memberships.get_mut(room) {
             membership.is_offered = false;
         }
     }
 
     /// Takes the position in a room that the client has come with.
-    pub(crate) fn take_position(&mut self, room: &RoomName) -> Option<Resume> {
+    pub fn take_position(&mut self, room: &RoomName) -> Option<Resume> {
         let positions = &mut self.conversations.as_mut()?.positions;
         let position = positions.swap_remove(room);
         if positions.is_empty() {
@@ -308,7 +309,7 @@ impl Subscriptions {
     }
 
     /// Forgets the client's positions in rooms of which its user is no member.
-    pub(crate) fn forget_other_positions(&mut self) {
+    pub fn forget_other_positions(&mut self) {
         if let Some(conversations) = &mut self.conversations {
             (conversations.positions).retain(|room, _| self.memberships.contains_key(room));
             conversations.positions.shrink_to_fit();
@@ -322,28 +323,28 @@ impl Subscriptions {
 
     // ---- presence -------------------------------------------------------------------------------
 
-    pub(crate) fn is_watching(&self, key: &StreamKey) -> bool {
+    pub fn is_watching(&self, key: &StreamKey) -> bool {
         self.watched.contains(key)
     }
 
     /// Returns the users and rooms whose presence the session subscribes to.
-    pub(crate) fn watched(&self) -> Vec<StreamKey> {
+    pub fn watched(&self) -> Vec<StreamKey> {
         self.watched.iter().cloned().collect()
     }
 
     /// Adds presence subscriptions. Adds none and returns `false` if the session would have more than `max`.
-    pub(crate) fn watch(&mut self, keys: &[StreamKey], max: usize) -> bool {
+    pub fn watch(&mut self, keys: &[StreamKey], max: usize) -> bool {
         extend(&mut self.watched, keys, max)
     }
 
     /// Removes a presence subscription. Returns whether there was one.
-    pub(crate) fn unwatch(&mut self, key: &StreamKey) -> bool {
+    pub fn unwatch(&mut self, key: &StreamKey) -> bool {
         self.remove(&Leased::Presence(key.clone()))
     }
 
     /// Replaces the users that are watched as members of a room. Returns false, with none left, if they would be too many.
     /// The caller changes the subscriptions themselves.
-    pub(crate) fn set_watched_members(&mut self, room: &RoomName, users: &[UserId]) -> bool {
+    pub fn set_watched_members(&mut self, room: &RoomName, users: &[UserId]) -> bool {
         self.watched_members.retain(|_, rooms| {
             rooms.retain(|other| other != room);
             !rooms.is_empty()
@@ -359,7 +360,7 @@ impl Subscriptions {
     }
 
     /// Stops watching a user as a member of the rooms for which `ends` is true. Returns whether there was such a room.
-    pub(crate) fn unwatch_member(
+    pub fn unwatch_member(
         &mut self,
         user: &UserId,
         mut ends: impl FnMut(&RoomName) -> bool,
@@ -377,12 +378,12 @@ impl Subscriptions {
     }
 
     /// Returns whether the presence of this user is watched as that of a member of some room.
-    pub(crate) fn is_watched_member(&self, key: &StreamKey) -> bool {
+    pub fn is_watched_member(&self, key: &StreamKey) -> bool {
         matches!(key, StreamKey::Inbox(user) if self.watched_members.contains_key(user))
     }
 
     /// Returns the users that were watched only as members, and have no room left. Their subscriptions have to end.
-    pub(crate) fn former_members(&self) -> Vec<StreamKey> {
+    pub fn former_members(&self) -> Vec<StreamKey> {
         let former = |(leased, lease): (&Leased, &Lease)| match leased {
             Leased::Presence(key @ StreamKey::Inbox(_)) if lease.basis == Basis::Membership => {
                 (!self.is_watched_member(key)).then(|| key.clone())
@@ -395,14 +396,14 @@ impl Subscriptions {
     // ---- leases ---------------------------------------------------------------------------------
 
     /// Returns the rooms and presence subscriptions.
-    pub(crate) fn leased(&self) -> Vec<Leased> {
+    pub fn leased(&self) -> Vec<Leased> {
         let watched = self.watched.iter().cloned().map(Leased::Presence);
         let joined = self.rooms.iter().cloned().map(Leased::Room);
         joined.chain(watched).collect()
     }
 
     /// Returns the leases that are due, and when the first of the others is.
-    pub(crate) fn leases_due(&self, now: Instant) -> (Vec<Leased>, Option<Instant>) {
+    pub fn leases_due(&self, now: Instant) -> (Vec<Leased>, Option<Instant>) {
         let times =
             (self.leases.iter()).filter_map(|(leased, lease)| Some((leased, lease.due_at()?)));
         let due = times.clone().filter(|(_, at)| *at <= now);
@@ -413,7 +414,7 @@ impl Subscriptions {
     /// Replaces a lease by the result of `change`, or removes the room or subscription if that is a refusal. Returns the
     /// result, or `None` if the session has no such room or subscription. `change` also gets the user's status in the room
     /// whose lease this is. A refusal does not remove a user who is watched as a member.
-    pub(crate) fn update_lease(
+    pub fn update_lease(
         &mut self,
         leased: &Leased,
         change: impl FnOnce(Lease, MemberStatus) -> Result<Lease, Refusal>,
@@ -470,7 +471,7 @@ impl Subscriptions {
     // ---- the order in which rooms catch up ------------------------------------------------------
 
     /// Lets a room wait for its next page, behind those that wait already. Returns whether it is the first.
-    pub(crate) fn queue_for_turn(&mut self, room: &RoomName) -> bool {
+    pub fn queue_for_turn(&mut self, room: &RoomName) -> bool {
         let is_listening = self.rooms.contains(room) || self.memberships.contains_key(room);
         is_listening && {
             let turns = self.turns.get_or_insert_default();
@@ -479,7 +480,7 @@ impl Subscriptions {
     }
 
     /// Returns the room that has waited longest for a page.
-    pub(crate) fn next_turn(&self) -> Option<RoomName> {
+    pub fn next_turn(&self) -> Option<RoomName> {
         self.turns.as_ref()?.rooms.first().cloned()
     }
 
@@ -504,14 +505,14 @@ impl Subscriptions {
     // ---- messages without an echo ---------------------------------------------------------------
 
     /// Records that the session does not want to receive its own message with this id in this stream.
-    pub(crate) fn mute(&mut self, stream: &StreamKey, id: &str) {
+    pub fn mute(&mut self, stream: &StreamKey, id: &str) {
         if self.muted.len() >= MUTED_MAX {
             self.muted.pop_front();
         }
         self.muted.push_back(secret_hash(&(stream, id)));
     }
 
-    pub(crate) fn is_muted(&self, stream: &StreamKey, id: &str) -> bool {
+    pub fn is_muted(&self, stream: &StreamKey, id: &str) -> bool {
         !self.muted.is_empty() && self.muted.contains(&secret_hash(&(stream, id)))
     }
 }

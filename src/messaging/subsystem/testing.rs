@@ -5,25 +5,25 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use ringpost_base::config::{Config, MinCopies, Shares};
+use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::metrics::counters::Counters;
+use ringpost_base::metrics::timings::Timings;
+use ringpost_base::util::lock::locked;
+use ringpost_chat::{Budget, Position, Process, SentMarks, StreamLimits};
+use ringpost_cluster::map::{Standing, fixture};
+use ringpost_cluster::ring::view::{Member, MemberState, View};
+use ringpost_cluster::ring::{Partitions, Seed};
+use ringpost_protocol::client::{Close, Event, Outgoing, Shared, json};
+use ringpost_protocol::link::Contents;
+use ringpost_protocol::websocket::frame;
+use ringpost_replication::{LocalDisk, Owners, PartitionConfig, PartitionSet, Placement};
 use serde_json::Value;
 
 use super::{Context, Links, ProtocolNeeds, Queued, Recovery, SessionHandle, Subscriptions};
-use crate::base::config::{Config, MinCopies, Shares};
-use crate::base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
-use crate::base::metrics::counters::Counters;
-use crate::base::metrics::timings::Timings;
-use crate::base::util::lock::locked;
-use crate::chat::{Budget, Position, Process, SentMarks, StreamLimits};
-use crate::cluster::map::{Standing, fixture};
-use crate::cluster::ring::view::{Member, MemberState, View};
-use crate::cluster::ring::{Partitions, Seed};
-use crate::messaging::auth::access::{Access, Rules};
-use crate::messaging::auth::login::SessionClaims;
-use crate::messaging::limits::user_work::UserBudget;
-use crate::protocol::client::{Close, Event, Outgoing, Shared, json};
-use crate::protocol::link::Contents;
-use crate::protocol::websocket::frame;
-use crate::replication::{self, LocalDisk, Owners, PartitionConfig, PartitionSet, Placement};
+use crate::auth::access::{Access, Rules};
+use crate::auth::login::SessionClaims;
+use crate::limits::user_work::UserBudget;
 
 const LIMITS: StreamLimits = StreamLimits {
     waiting_max: 100,
@@ -32,7 +32,7 @@ const LIMITS: StreamLimits = StreamLimits {
     read_bytes_max: 1 << 20,
     age_max_ms: 3_600_000,
     ids_max: 1000,
-    when_full: crate::chat::WhenFull::Refuse,
+    when_full: ringpost_chat::WhenFull::Refuse,
 };
 
 /// Returns the view that the node `me` has of these members.
@@ -62,7 +62,7 @@ pub fn view_of(me: &str, names: &[&str]) -> Arc<View> {
 /// Returns small limits.
 pub fn partition_config() -> PartitionConfig {
     PartitionConfig {
-        feed: crate::replication::FeedConfig::default(),
+        feed: ringpost_replication::FeedConfig::default(),
         min_copies: MinCopies::Fixed(1),
         repair_after_ms: Some(0),
         inboxes: LIMITS,
@@ -133,7 +133,7 @@ impl TestNode {
 
     pub fn ctx(&self) -> Context<'_> {
         Context {
-            cluster: replication::Context {
+            cluster: ringpost_replication::Context {
                 now: self.now,
                 unix_us: 1_732_350_000_000_000,
                 sent: &self.sent,

@@ -1,6 +1,6 @@
 //! The requests and answers of `GET /v1/backup` and `POST /v1/restore`. `backup.proto` has their encoded form.
 
-use crate::chat::{SavedStream, Skipped};
+use ringpost_chat::{SavedStream, Skipped};
 
 /// Maximum size of an encoded block with what surrounds it, in bytes. A block has about 1 MiB, and at most one message more.
 pub const BLOCK_BYTES_MAX: usize = 64 * 1024 * 1024;

@@ -1,16 +1,18 @@
 //! What backends ask for and get back, without sockets: the parts of their API that more than one handler needs.
 
 pub mod backup;
+pub mod grpc;
 pub mod order;
 pub mod query;
 pub mod reply;
 pub mod sessions;
+pub mod status;
 pub mod user;
 
 use std::time::Duration;
 
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::id::{RoomName, UserId};
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::id::{RoomName, UserId};
 
 /// Maximum number of messages in one request of a backend.
 pub const BATCH_MESSAGES_MAX: usize = 1000;

@@ -1,13 +1,13 @@
 //! The body of `POST /v1/send`: one message or a list. A message to several users is short for a list.
 
+use ringpost_base::error::ErrorCode;
+use ringpost_base::id::UserId;
 use serde_json::value::RawValue;
 
 use super::{BATCH_MESSAGES_MAX, Fault, bad, user_id};
-use crate::base::error::ErrorCode;
-use crate::base::id::UserId;
-use crate::protocol::client::json::{BackendMessage, parse_of_backend};
-use crate::protocol::client::message::Recipient;
-use crate::protocol::client::request::SendRequest;
+use crate::client::Recipient;
+use crate::client::SendRequest;
+use crate::client::json::{BackendMessage, parse_of_backend};
 
 /// Maximum size of the copies that [`split`] makes. A message of the default size to 1,000 users fits.
 pub const COPIES_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -181,9 +181,10 @@ pub fn too_large(message_bytes_max: usize) -> Fault {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_base::id::StreamKey;
+
     use super::*;
-    use crate::base::id::StreamKey;
-    use crate::protocol::client::Qos;
+    use crate::client::Qos;
 
     fn one(text: &str) -> Result<Item<'_>, Refused> {
         match parse(text.as_bytes(), 1000) {

@@ -1,13 +1,13 @@
 //! Checks and parses the query of a request to a route of the HTTP API.
 
 use percent_encoding::percent_decode_str;
+use ringpost_base::id::{Quoted, UserId};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer};
 use utoipa::IntoParams;
 
 use super::{Fault, bad, user_id};
-use crate::base::id::{Quoted, UserId};
-use crate::protocol::client::json::schemas::Name;
+use crate::client::json::schemas::Name;
 
 /// Maximum number of users in one response.
 pub const ROOM_USERS_MAX: u32 = 1000;
@@ -59,13 +59,13 @@ pub fn parse_query<T: DeserializeOwned>(query: &str) -> Result<T, Fault> {
 }
 
 /// Returns the refusal of a path or a query whose percent-encoded bytes are no text.
-pub(crate) fn not_utf8() -> Fault {
+pub fn not_utf8() -> Fault {
     bad("the name in the path or the query is not UTF-8")
 }
 
 /// A parameter that is `true` or `1`, or `false` or `0`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Flag(pub bool);
+pub struct Flag(pub bool);
 
 impl<'de> Deserialize<'de> for Flag {
     fn deserialize<D: Deserializer<'de>>(parameter: D) -> Result<Self, D::Error> {
@@ -79,7 +79,7 @@ impl<'de> Deserialize<'de> for Flag {
 
 /// The size of a page, from `MIN` to `MAX`.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Limit<const MIN: u32, const MAX: u32>(u32);
+pub struct Limit<const MIN: u32, const MAX: u32>(u32);
 
 impl<const MIN: u32, const MAX: u32> Limit<MIN, MAX> {
     /// Returns the number.

@@ -5,11 +5,11 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::Fault;
-use crate::protocol::client::json::objects::{self, ReceiptObject};
-use crate::protocol::client::reply::Receipt;
+use crate::client::Receipt;
+use crate::client::json::objects::{self, ReceiptObject};
 
 /// Returns the HTTP status for the receipt of a single message.
-pub(crate) fn status(receipt: &Receipt) -> u16 {
+pub fn status(receipt: &Receipt) -> u16 {
     match receipt {
         Receipt::Sent | Receipt::Accepted { .. } => 200,
         Receipt::Failed { code, .. } => code.status(),
@@ -26,13 +26,13 @@ pub fn receipts(all: &[(Option<String>, Receipt)]) -> Bytes {
 }
 
 /// One receipt, as a client gets it.
-pub(crate) fn receipt(id: Option<&str>, receipt: &Receipt) -> Bytes {
+pub fn receipt(id: Option<&str>, receipt: &Receipt) -> Bytes {
     let status = receipt.into();
     encoded(&ReceiptObject { id, status })
 }
 
 /// Encodes an answer that may have messages. Any other serializer would write their bodies as lists of bytes.
-pub(crate) fn encoded(object: &impl serde::Serialize) -> Bytes {
+pub fn encoded(object: &impl serde::Serialize) -> Bytes {
     let mut json = Vec::new();
     objects::write(&mut json, object);
     json.into()
@@ -41,7 +41,7 @@ pub(crate) fn encoded(object: &impl serde::Serialize) -> Bytes {
 /// The whole request was refused.
 #[derive(Serialize, ToSchema)]
 #[schema(as = Fault)]
-pub(crate) struct ErrorBody<'a> {
+pub struct ErrorBody<'a> {
     error: objects::ErrorFields<'a>,
 }
 
@@ -54,11 +54,12 @@ pub fn error(fault: &Fault) -> Bytes {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_base::error::{ErrorCode, Refusal};
+    use ringpost_base::id::{RoomName, UserId};
+
     use super::*;
-    use crate::base::error::{ErrorCode, Refusal};
-    use crate::base::id::{RoomName, UserId};
-    use crate::protocol::client::json::objects::Roster;
-    use crate::protocol::client::room::RosterPage;
+    use crate::client::json::objects::Roster;
+    use crate::client::room::RosterPage;
 
     fn bob() -> UserId {
         UserId::new("b\"ob").unwrap()

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::base::id::{RoomName, SessionId, UserId};
-use crate::chat::Resume;
-use crate::protocol::client::presence::JoinPresence;
+use ringpost_base::id::{RoomName, SessionId, UserId};
+use ringpost_chat::Resume;
+
+use crate::client::presence::JoinPresence;
 
 /// Maximum number of sessions that a [`Selection`] spares.
 pub const SPARED_MAX: usize = 1024;

@@ -1,8 +1,9 @@
 //! What backends learn about a user, and what they ask to remove. The owner of the user answers.
 
+use ringpost_base::id::{NodeId, SessionId, StreamKey, UserId};
+use ringpost_chat::{MessageKey, Position};
+
 use super::{Fault, bad};
-use crate::base::id::{NodeId, SessionId, StreamKey, UserId};
-use crate::chat::{MessageKey, Position};
 
 /// An open session of a user.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

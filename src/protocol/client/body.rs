@@ -3,10 +3,9 @@
 //! Without them one message could block an inbox: a recipient that cannot parse it
 //! never acknowledges it, and gets it first on every connection.
 
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::util::json_text::string_end;
 use serde_json::value::RawValue;
-
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::util::json_text::string_end;
 
 /// Maximum nesting of arrays and objects in a body. `serde_json` reads 127 levels with the message around the body.
 pub const BODY_DEPTH_MAX: usize = 126;
@@ -41,7 +40,7 @@ pub fn check_body(body: &str) -> Result<&str, BodyError> {
 }
 
 /// Checks a valid JSON value against the limits.
-pub(crate) fn within_limits(body: &str) -> Result<&str, BodyError> {
+pub fn within_limits(body: &str) -> Result<&str, BodyError> {
     // Each level has two brackets, so a short body need not be searched.
     if body.len() <= 2 * BODY_DEPTH_MAX {
         return Ok(body);

@@ -2,15 +2,18 @@
 //! tags of publications, and the reading of history.
 
 mod history;
+mod json;
 mod position;
+pub mod proto;
 mod tags;
 
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::id::StreamKey;
+
 use super::request::{checked_room, checked_user};
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::id::StreamKey;
 
 pub use history::{HistoryError, HistoryReader};
-pub(crate) use position::position_of;
+pub use position::position_of;
 pub use tags::tags_of;
 
 /// Begins the name of the channel that is a user's inbox.

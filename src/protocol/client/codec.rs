@@ -4,12 +4,12 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use bytes::Bytes;
+use ringpost_base::error::CloseCode;
+use ringpost_chat::Position;
 
 use super::message::RawMessage;
 use super::outgoing::{Close, Outgoing};
 use super::request::{InvalidRequest, JoinRoom, Request, RequestLimits};
-use crate::base::error::CloseCode;
-use crate::chat::Position;
 
 /// The protocol of one connection. It decodes the client's messages into typed requests, and encodes what the node has
 /// for the client. It does no I/O.

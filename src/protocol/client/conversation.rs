@@ -5,11 +5,11 @@ use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_chat::{Data, MEMBER_DATA_BYTES_MAX, Position, Prefs, Rights, Version};
 
 use super::message::StoredMessage;
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::id::{RoomName, StreamKey, UserId};
-use crate::chat::{Data, MEMBER_DATA_BYTES_MAX, Position, Prefs, Rights, Version};
 
 /// Maximum number of users in one change of members, and of the entries in one page of members or rooms.
 pub const ENTRIES_MAX: u32 = 1000;
@@ -104,7 +104,7 @@ impl MemberUpdate {
 }
 
 /// Returns the name of rights in JSON.
-pub(crate) const fn name_of(rights: Rights) -> &'static str {
+pub const fn name_of(rights: Rights) -> &'static str {
     match rights {
         Rights::Read => "r",
         Rights::ReadWrite => "rw",
@@ -145,7 +145,7 @@ impl MemberPage {
     }
 
     /// Returns about the size of the page in JSON, in bytes.
-    pub(crate) fn size(&self) -> usize {
+    pub fn size(&self) -> usize {
         let each = self.members.iter();
         each.map(|member| MEMBER_BYTES + member.user.as_str().len() + member.data.size())
             .sum()
@@ -196,13 +196,13 @@ pub struct RoomCursor {
 
 impl RoomCursor {
     /// Returns the cursor of a room.
-    pub(crate) fn new(room: RoomName, recency: Recency) -> Self {
+    pub fn new(room: RoomName, recency: Recency) -> Self {
         let last = Reverse(recency);
         Self { last, room }
     }
 
     /// Returns the room at this cursor.
-    pub(crate) fn room(&self) -> &RoomName {
+    pub fn room(&self) -> &RoomName {
         &self.room
     }
 
@@ -230,7 +230,7 @@ impl fmt::Display for RoomCursor {
 }
 
 /// The explanation for an `after` that [`RoomCursor::parse`] refuses.
-pub(crate) const NOT_A_CURSOR: &str = "`after` must be the `next` of an earlier page";
+pub const NOT_A_CURSOR: &str = "`after` must be the `next` of an earlier page";
 
 /// Selects a page of the rooms of a user.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -308,7 +308,7 @@ pub struct Conversations {
 
 impl Conversations {
     /// Returns about the size of the page in JSON, in bytes.
-    pub(crate) fn size(&self) -> usize {
+    pub fn size(&self) -> usize {
         let rooms = self.rooms.iter().map(|conversation| {
             let stream = StreamKey::Room(conversation.room.clone());
             let last = conversation

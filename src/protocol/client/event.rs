@@ -2,6 +2,9 @@
 
 use std::sync::Arc;
 
+use ringpost_base::error::Refusal;
+use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
+use ringpost_chat::{Data, Position, Prefs};
 use serde::Serialize;
 
 use super::conversation::START_BYTES;
@@ -9,10 +12,7 @@ use super::presence::ClientChanges;
 use super::reply::RequestId;
 use super::room::Start;
 use super::shared::Shared;
-use crate::base::error::Refusal;
-use crate::base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
-use crate::chat::{Data, Position, Prefs};
-use crate::protocol::api::sessions::Subscription;
+use crate::api::sessions::Subscription;
 
 /// About the size of an event in JSON without its names and texts, in bytes.
 const EVENT_BYTES: usize = 64;
@@ -128,7 +128,7 @@ pub enum Event {
     /// A request without an id has failed.
     Error(Refusal),
     /// The session was removed from a room. With the code
-    /// [`Unknown`](crate::base::error::ErrorCode::Unknown) it is still there, but may have missed messages.
+    /// [`Unknown`](ringpost_base::error::ErrorCode::Unknown) it is still there, but may have missed messages.
     RoomError { room: RoomName, refusal: Refusal },
     /// The session has lost a presence subscription.
     PresenceError { key: StreamKey, refusal: Refusal },

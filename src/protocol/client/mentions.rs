@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::id::UserId;
-use crate::chat::Mentions;
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::id::UserId;
+use ringpost_chat::Mentions;
 
 /// The users that a message or an edit mentions. A clone copies no text.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,10 +1,9 @@
 //! Messages on their way to clients, in no particular encoding.
 
 use bytes::Bytes;
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_chat::{Meta, MetaFlags, Position};
 use smallvec::SmallVec;
-
-use crate::base::id::{RoomName, StreamKey, UserId};
-use crate::chat::{self, Meta, MetaFlags, Position};
 
 /// About the size of a message in JSON without its names, its id and its body, in bytes.
 const MESSAGE_BYTES: usize = 100;
@@ -22,13 +21,13 @@ pub enum RawMessage {
 
 impl RawMessage {
     /// Returns the payload, of either kind.
-    pub(crate) fn payload(&self) -> &Bytes {
+    pub fn payload(&self) -> &Bytes {
         let (Self::Text(payload) | Self::Binary(payload)) = self;
         payload
     }
 
     /// Returns a copy with a buffer of its own.
-    pub(crate) fn copied(&self) -> Self {
+    pub fn copied(&self) -> Self {
         match self {
             Self::Text(text) => Self::Text(Bytes::copy_from_slice(text)),
             Self::Binary(bytes) => Self::Binary(Bytes::copy_from_slice(bytes)),
@@ -92,12 +91,12 @@ pub struct StoredMessage {
     /// The position after the message.
     pub position: Position,
     /// The sender, the id and the body.
-    pub message: chat::Message,
+    pub message: ringpost_chat::Message,
 }
 
 impl StoredMessage {
     /// Returns the message as a protocol encodes it.
-    pub(crate) fn view<'a>(&'a self, stream: &'a StreamKey) -> Message<'a> {
+    pub fn view<'a>(&'a self, stream: &'a StreamKey) -> Message<'a> {
         let (meta, body) = self.message.meta_and_body();
         Message {
             position: Some(self.position),
@@ -127,7 +126,7 @@ pub struct StoredMessages {
 
 impl StoredMessages {
     /// Creates a list with one message.
-    pub fn one(stream: &StreamKey, position: Position, message: chat::Message) -> Self {
+    pub fn one(stream: &StreamKey, position: Position, message: ringpost_chat::Message) -> Self {
         Self {
             stream: stream.clone(),
             messages: vec![StoredMessage { position, message }],
@@ -241,7 +240,7 @@ impl TransientMessages {
     }
 
     /// Returns the text that the ids, metas and bodies of [`Self::messages`] are parts of.
-    pub(crate) fn text(&self) -> &str {
+    pub fn text(&self) -> &str {
         &self.text
     }
 

@@ -6,14 +6,14 @@
 //! ```
 //!
 //! The session and the router know only the types. [`json`] is Ringpost's own protocol, and [`raw`] passes messages to a
-//! program's handler. A protocol that also needs endpoints of its own has its folder in `frontend`. [`api`](crate::protocol::api) is the JSON
+//! program's handler. A protocol that also needs endpoints of its own has its folder in `frontend`. [`api`](crate::api) is the JSON
 //! of the API for backends.
 //!
 //! *Invariant:* a body is never decoded and encoded again. It goes from [`Request`] to [`Outgoing`] as the sender wrote it.
 //! Only the parts of an open message lose their needless escapes; see `SendRequest::prepare`.
 
 mod body;
-pub(crate) mod centrifugo;
+pub mod centrifugo;
 mod codec;
 pub mod conversation;
 mod event;
@@ -32,7 +32,7 @@ pub mod room;
 mod shared;
 mod tags;
 
-pub(crate) use self::body::within_limits;
+pub use self::body::within_limits;
 pub use self::body::{BODY_DEPTH_MAX, BodyError, check_body};
 pub use self::codec::{Abort, ClientProtocol, Decoded, Input};
 pub use self::event::{EVENTS_DROPPED, Event, Reason, Subscribed, Welcome};
@@ -47,7 +47,7 @@ pub use self::request::{
     Byline, Call, InvalidRequest, JOIN_DATA_BYTES_MAX, Join, JoinRoom, Qos, REQUEST_ID_BYTES_MAX,
     Request, RequestLimits, SendKind, SendMeta, SendRequest, is_request_id,
 };
-pub(crate) use self::request::{
+pub use self::request::{
     check_qos, checked_around, checked_method, checked_reaction, checked_room, checked_target,
     checked_timeout, checked_user,
 };

@@ -1,13 +1,13 @@
 //! Everything that can wait in a session's outbox.
 
 use bytes::Bytes;
+use ringpost_base::error::ErrorCode;
 
 use super::event::Event;
 use super::message::{RawMessage, StoredMessages, TransientMessages};
 use super::reply::Reply;
 use super::shared::Shared;
-use crate::base::error::ErrorCode;
-use crate::protocol::websocket::frame;
+use crate::websocket::frame;
 
 /// About the size of a frame's header, in bytes.
 const HEAD_BYTES: usize = 4;
@@ -73,7 +73,7 @@ impl From<Close> for Outgoing {
 /// How a session ends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Close {
-    /// A [`CloseCode`](crate::base::error::CloseCode) or a code of the program. `None` is the
+    /// A [`CloseCode`](ringpost_base::error::CloseCode) or a code of the program. `None` is the
     /// answer to a client's Close frame without a code.
     pub code: Option<u16>,
     /// The code that a backend has chosen for protocols other than Ringpost's own. Those protocols send it unchanged.

@@ -1,8 +1,9 @@
 //! Pages of the stored messages of a stream.
 
+use ringpost_chat::{ArchivePage, MessageName, Position, StreamHistory};
+
 use super::message::StoredMessage;
 use super::room::PAGE_BYTES;
-use crate::chat::{ArchivePage, MessageName, Position, StreamHistory};
 
 /// Maximum number of messages in a page.
 pub const PAGE_MESSAGES_MAX: u32 = 1000;
@@ -37,7 +38,7 @@ impl Default for Page {
 
 impl Page {
     /// Returns the maximum number of messages if the page ends somewhere, or `None` if it begins after a position.
-    pub(crate) fn latest(&self) -> Option<u32> {
+    pub fn latest(&self) -> Option<u32> {
         match self.around {
             Some(_) => Some(self.limit.max(1)),
             None => self.is_latest.then_some(self.limit),

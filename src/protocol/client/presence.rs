@@ -3,7 +3,7 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use crate::base::id::{SessionId, StreamKey, UserId};
+use ringpost_base::id::{SessionId, StreamKey, UserId};
 
 /// About the size of a client in JSON without its user and its infos, in bytes.
 const CLIENT_BYTES: usize = 64;

@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use percent_encoding::{percent_decode_str, percent_encode_byte};
+use ringpost_base::id::UserId;
+use ringpost_base::util::hidden::Hidden;
+use ringpost_chat::{OFFSET_END, Resume, is_epoch};
 
 use super::redirect::RedirectMode;
-use crate::base::id::UserId;
-use crate::base::util::hidden::Hidden;
-use crate::chat::{OFFSET_END, Resume, is_epoch};
-use crate::protocol::websocket::handshake::Rejection;
+use crate::websocket::handshake::Rejection;
 
 /// Parameters that a redirect drops: they are for one node only, or secret.
 const DROPPED: [&str; 4] = ["redirect", "token", "hop", "ticket"];
@@ -76,7 +76,7 @@ impl Query {
     }
 
     /// Returns the decoded value of the first parameter with this name. Refuses a broken escape or UTF-8 in that value.
-    pub(crate) fn parameter(raw: &str, name: &str) -> Result<Option<Bytes>, Rejection> {
+    pub fn parameter(raw: &str, name: &str) -> Result<Option<Bytes>, Rejection> {
         let mut pairs = raw.split('&').filter_map(|pair| pair.split_once('='));
         let value = pairs.find_map(|(key, value)| (key == name).then(|| decode(value)));
         Ok(value.transpose()?.map(Bytes::from))

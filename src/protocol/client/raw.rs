@@ -8,7 +8,7 @@ use super::codec::{Abort, ClientProtocol, Decoded, Input};
 use super::message::RawMessage;
 use super::outgoing::Outgoing;
 use super::request::RequestLimits;
-use crate::protocol::websocket::frame;
+use crate::websocket::frame;
 
 /// The protocol of a node with a [`RawHandler`](crate::RawHandler).
 #[derive(Debug, Clone, Copy)]

@@ -4,11 +4,10 @@
 
 use hyper::HeaderMap;
 use hyper::header::ORIGIN;
+use ringpost_base::config::RedirectLocation;
+use ringpost_base::id::{NodeId, UserId};
+use ringpost_base::util::json::to_vec;
 use serde::Serialize;
-
-use crate::base::config::RedirectLocation;
-use crate::base::id::{NodeId, UserId};
-use crate::base::util::json::to_vec;
 
 /// The answer to a client whose user another node owns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -4,6 +4,8 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringpost_base::error::{ErrorCode, MessageState, Refusal};
+use ringpost_base::id::{RoomName, StreamKey, UserId};
 use smallvec::SmallVec;
 use smol_str::SmolStr;
 
@@ -12,8 +14,6 @@ use super::message::StoredMessage;
 use super::page::Messages;
 use super::presence::Clients;
 use super::room::{RosterPage, Start};
-use crate::base::error::{ErrorCode, MessageState, Refusal};
-use crate::base::id::{RoomName, StreamKey, UserId};
 
 /// About the size of a reply in JSON without its variable parts, in bytes.
 const REPLY_BYTES: usize = 56;

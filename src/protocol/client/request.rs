@@ -3,6 +3,15 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_base::util::hidden::Hidden;
+use ringpost_base::util::json_text::unescaped;
+use ringpost_chat::{
+    Addition, ChangeKind, MessageChange, MessageName, MessageState, Meta, OFFSET_END, OpenTimeout,
+    Position, REACTION_NAME_BYTES_MAX, Resume, SendCondition, can_grow, is_epoch, is_reaction_name,
+};
+
 use super::conversation::{MembersQuery, RoomSelection};
 use super::mentions::MentionList;
 use super::message::Recipient;
@@ -10,14 +19,6 @@ use super::page::Page;
 use super::presence::JoinPresence;
 use super::reply::RequestId;
 use super::tags::Tags;
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::id::{RoomName, StreamKey, UserId};
-use crate::base::util::hidden::Hidden;
-use crate::base::util::json_text::unescaped;
-use crate::chat::{
-    Addition, ChangeKind, MessageChange, MessageName, MessageState, Meta, OFFSET_END, OpenTimeout,
-    Position, REACTION_NAME_BYTES_MAX, Resume, SendCondition, can_grow, is_epoch, is_reaction_name,
-};
 
 /// Maximum length of a request id, in bytes of UTF-8. The minimum is 1.
 pub const REQUEST_ID_BYTES_MAX: usize = 64;
@@ -262,7 +263,7 @@ impl SendKind {
     }
 
     /// Returns true if the request opens a text that grows, or adds to one.
-    pub(crate) fn is_part_of_text(&self) -> bool {
+    pub fn is_part_of_text(&self) -> bool {
         matches!(self, Self::Open(_) | Self::Append { .. })
     }
 
@@ -322,7 +323,7 @@ impl<'a> SendRequest<'a> {
     ///
     /// The parts of a text lose the escapes that JSON does not require. Many libraries escape all characters beyond ASCII,
     /// which makes a text up to six times as long, in memory and for each reader.
-    pub(crate) fn prepare(&mut self) -> Result<(), &'static str> {
+    pub fn prepare(&mut self) -> Result<(), &'static str> {
         let is_stored = self.qos == Qos::AtLeastOnce && self.to.key().is_some();
         match &self.meta.kind {
             SendKind::Message => return Ok(()),
@@ -372,7 +373,7 @@ impl<'a> SendRequest<'a> {
 pub(super) const NO_ADDITION: &str = "`text` must be a string, and `parts` a list of objects";
 
 /// Checks the `timeout_s` of an open message.
-pub(crate) fn checked_timeout(seconds: u64) -> Result<OpenTimeout, Refusal> {
+pub fn checked_timeout(seconds: u64) -> Result<OpenTimeout, Refusal> {
     let rule = || {
         bad(format!(
             "`timeout_s` must be 1 to {}",
@@ -383,7 +384,7 @@ pub(crate) fn checked_timeout(seconds: u64) -> Result<OpenTimeout, Refusal> {
 }
 
 /// Checks the id of the message that a change is about.
-pub(crate) fn checked_target(id: &str) -> Result<RequestId, Refusal> {
+pub fn checked_target(id: &str) -> Result<RequestId, Refusal> {
     let rule = || {
         bad(format!(
             "`target` must be a string of 1 to {REQUEST_ID_BYTES_MAX} bytes"
@@ -393,7 +394,7 @@ pub(crate) fn checked_target(id: &str) -> Result<RequestId, Refusal> {
 }
 
 /// Checks the sender and the id of the message that a page is to be around.
-pub(crate) fn checked_around(from: &str, id: &str) -> Result<MessageName, Refusal> {
+pub fn checked_around(from: &str, id: &str) -> Result<MessageName, Refusal> {
     if !is_request_id(id) {
         let rule = format!("the id of a message has 1 to {REQUEST_ID_BYTES_MAX} bytes");
         return Err(bad(rule));
@@ -402,7 +403,7 @@ pub(crate) fn checked_around(from: &str, id: &str) -> Result<MessageName, Refusa
 }
 
 /// Checks the name of a reaction, and returns the body of its request.
-pub(crate) fn checked_reaction(name: &str) -> Result<String, Refusal> {
+pub fn checked_reaction(name: &str) -> Result<String, Refusal> {
     let rule = || {
         bad(format!(
             "`name` must be a string of 1 to {REACTION_NAME_BYTES_MAX} bytes, without control characters"
@@ -520,7 +521,7 @@ pub struct Call<'a> {
 }
 
 /// Checks the name of a [`Call`]'s method.
-pub(crate) fn checked_method(method: Cow<'_, str>) -> Result<Cow<'_, str>, Refusal> {
+pub fn checked_method(method: Cow<'_, str>) -> Result<Cow<'_, str>, Refusal> {
     if method.len() > METHOD_BYTES_MAX {
         return Err(bad(format!(
             "`method` must have at most {METHOD_BYTES_MAX} bytes"
@@ -575,7 +576,7 @@ pub fn is_request_id(id: &str) -> bool {
 }
 
 /// Checks that the options of a message go together. An error says why they do not.
-pub(crate) fn check_qos(to: &Recipient, qos: Qos, notify: bool) -> Result<(), &'static str> {
+pub fn check_qos(to: &Recipient, qos: Qos, notify: bool) -> Result<(), &'static str> {
     let user = matches!(to, Recipient::Stream(StreamKey::Inbox(_)));
     match (to, qos) {
         (Recipient::Everyone, Qos::AtLeastOnce) => Err("a message to everyone needs qos 0"),
@@ -586,12 +587,12 @@ pub(crate) fn check_qos(to: &Recipient, qos: Qos, notify: bool) -> Result<(), &'
 }
 
 /// Checks the name of a user in a request.
-pub(crate) fn checked_user(name: &str) -> Result<UserId, Refusal> {
+pub fn checked_user(name: &str) -> Result<UserId, Refusal> {
     UserId::new(name).map_err(|why| bad(format!("not a user id: {why}")))
 }
 
 /// Checks the name of a room in a request.
-pub(crate) fn checked_room(name: &str) -> Result<RoomName, Refusal> {
+pub fn checked_room(name: &str) -> Result<RoomName, Refusal> {
     RoomName::new(name).map_err(|why| bad(format!("not a room: {why}")))
 }
 

@@ -1,7 +1,7 @@
 //! What replies say about a room: where its messages start for a client, and who is in it.
 
-use crate::base::id::UserId;
-use crate::chat::Position;
+use ringpost_base::id::UserId;
+use ringpost_chat::Position;
 
 /// A page of a roster, ordered by user id.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::base::error::{ErrorCode, Refusal};
+use ringpost_base::error::{ErrorCode, Refusal};
 
 /// Maximum size of a message's tags as a JSON object, in bytes. An estimate: tags
 /// name and classify a message, and its data is in the body.

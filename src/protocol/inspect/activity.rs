@@ -1,13 +1,13 @@
 //! One thing that has happened to a message or a session. docs/reference/inspection.md describes its JSON.
 
+use ringpost_base::error::ErrorCode;
+use ringpost_base::id::{NodeId, SessionId, StreamKey, UserId};
+use ringpost_chat::Position;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::base::error::ErrorCode;
-use crate::base::id::{NodeId, SessionId, StreamKey, UserId};
-use crate::chat::Position;
-use crate::protocol::client::json::schemas::Recipient;
-use crate::protocol::client::{Message, SendRequest};
+use crate::client::json::schemas::Recipient;
+use crate::client::{Message, SendRequest};
 
 /// A longer body is cut, in bytes.
 const BODY_BYTES_MAX: usize = 1024;
@@ -19,7 +19,7 @@ const FIXED_BYTES: usize = 200;
 /// What has happened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum ActivityKind {
+pub enum ActivityKind {
     /// A stored message was replicated and accepted.
     Accepted,
     /// A transient message was sent on towards its recipients.
@@ -40,7 +40,7 @@ pub(crate) enum ActivityKind {
 
 /// The facts of an [`Activity`] in borrowed form. It is copied only if a tail or the recent activity keeps it.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Observation<'a> {
+pub struct Observation<'a> {
     /// The user of the client; `None` for a backend.
     pub user: Option<&'a UserId>,
     pub session: Option<SessionId>,
@@ -125,14 +125,14 @@ impl<'a> Observation<'a> {
 /// The recipient of a message, as in the client protocol.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Addressee {
+pub enum Addressee {
     User(Box<str>),
     Room(Box<str>),
 }
 
 /// Something that has happened to a message or a session, as operators get it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub(crate) struct Activity {
+pub struct Activity {
     /// Milliseconds since the Unix epoch, by the clock of `node`.
     pub at: u64,
     pub node: Box<str>,
@@ -202,7 +202,7 @@ impl Activity {
 }
 
 /// Returns the text unchanged if it has at most `bytes_max` bytes, and otherwise its beginning and an ellipsis.
-pub(crate) fn cut(text: &str, bytes_max: usize) -> Box<str> {
+pub fn cut(text: &str, bytes_max: usize) -> Box<str> {
     if text.len() <= bytes_max {
         return text.into();
     }
@@ -212,8 +212,9 @@ pub(crate) fn cut(text: &str, bytes_max: usize) -> Box<str> {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_base::id::RoomName;
+
     use super::*;
-    use crate::base::id::RoomName;
 
     #[test]
     fn a_text_is_cut_between_characters() {

@@ -12,11 +12,11 @@ mod recent;
 mod report;
 mod tail;
 
-pub(crate) use self::activity::{Activity, ActivityKind, Observation, cut};
-pub(crate) use self::recent::{RecentActivity, keep_latest};
+pub use self::activity::{Activity, ActivityKind, Observation, cut};
+pub use self::recent::{RecentActivity, keep_latest};
 pub use self::report::Inspection;
-pub(crate) use self::report::{
+pub use self::report::{
     ClientInfo, RoomRanking, RoomState, RoomSummary, SessionDetails, SubjectReport,
 };
 pub use self::tail::TailRequest;
-pub(crate) use self::tail::{TAILS_MAX, TailBatch, TailCursor, Tails};
+pub use self::tail::{TAILS_MAX, TailBatch, TailCursor, Tails};

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
+use ringpost_base::error::ErrorCode;
+use ringpost_base::id::StreamKey;
+
 use super::activity::{Activity, ActivityKind};
-use crate::base::error::ErrorCode;
-use crate::base::id::StreamKey;
 
 /// Maximum number of entries; beyond it the oldest is dropped. They take about 6 MB, and 20 MB with the longest names.
 const ENTRIES_MAX: usize = 10_000;
@@ -28,7 +29,7 @@ struct Entry {
 
 /// Activity in the order of its arrival. A repeat replaces the earlier entry, and raises its count.
 #[derive(Debug, Default)]
-pub(crate) struct RecentActivity {
+pub struct RecentActivity {
     /// By their numbers.
     entries: BTreeMap<u64, Box<Entry>>,
     /// The numbers of each account's entries, rising. No list is empty.
@@ -112,7 +113,7 @@ impl RecentActivity {
 
 /// Sorts the entries of several sources by time, and keeps the latest [`REPORTED_MAX`] of each of three groups. With one limit
 /// for all, refusals, which other users can cause, could hide closes, and routine refusals with `offline` could hide the others.
-pub(crate) fn keep_latest(entries: &mut Vec<Activity>) {
+pub fn keep_latest(entries: &mut Vec<Activity>) {
     entries.sort_by_key(|activity| activity.at);
     let (mut closes, mut offline, mut failures) = (0, 0, 0);
     entries.reverse();
@@ -132,9 +133,10 @@ pub(crate) fn keep_latest(entries: &mut Vec<Activity>) {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_base::id::{NodeId, UserId};
+
     use super::*;
-    use crate::base::id::{NodeId, UserId};
-    use crate::protocol::inspect::activity::Observation;
+    use crate::inspect::activity::Observation;
 
     fn user(name: &str) -> StreamKey {
         StreamKey::Inbox(UserId::new(name).unwrap())

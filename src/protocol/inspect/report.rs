@@ -6,12 +6,12 @@
 use std::cmp::Reverse;
 use std::net::SocketAddr;
 
+use ringpost_base::id::StreamKey;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::activity::Activity;
 use super::tail::TailRequest;
-use crate::base::id::StreamKey;
 
 /// An operator's request to one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub enum Inspection {
 
 /// What the handshake has said about a client.
 #[derive(Debug)]
-pub(crate) struct ClientInfo {
+pub struct ClientInfo {
     pub address: SocketAddr,
     pub user_agent: Option<Box<str>>,
     pub protocol: &'static str,
@@ -50,7 +50,7 @@ pub(crate) struct ClientInfo {
 
 /// A session, as its own node knows it.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct SessionDetails {
+pub struct SessionDetails {
     pub node: String,
     pub session: String,
     /// The start, in milliseconds since the Unix epoch.
@@ -68,7 +68,7 @@ pub(crate) struct SessionDetails {
 
 /// What one node, or all, know about a user or room.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct SubjectReport {
+pub struct SubjectReport {
     pub sessions: Vec<SessionDetails>,
     /// Only from the owner of a room.
     pub room: Option<RoomSummary>,
@@ -77,7 +77,7 @@ pub(crate) struct SubjectReport {
 
 /// A room, as its owner knows it.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct RoomSummary {
+pub struct RoomSummary {
     pub room: String,
     /// Users who have joined.
     pub users: u64,
@@ -88,7 +88,7 @@ pub(crate) struct RoomSummary {
 
 /// What is stored of a room, and where.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct RoomState {
+pub struct RoomState {
     pub owner: String,
     pub members: usize,
     /// Messages in memory.
@@ -102,7 +102,7 @@ pub(crate) struct RoomState {
 
 /// The busiest of some rooms.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct RoomRanking {
+pub struct RoomRanking {
     pub rooms: Vec<RoomSummary>,
     /// Number of all these rooms.
     pub total: usize,

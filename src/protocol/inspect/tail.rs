@@ -8,13 +8,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use ringpost_base::id::{NodeId, StreamKey};
 use serde::{Deserialize, Serialize};
 
 use super::activity::{Activity, ActivityKind, Observation};
-use crate::base::id::{NodeId, StreamKey};
 
 /// Maximum number of tails on a node, and so in a cluster. A further one is refused.
-pub(crate) const TAILS_MAX: usize = 32;
+pub const TAILS_MAX: usize = 32;
 /// A tail ends if it is not polled for this time.
 const LEASE: Duration = Duration::from_secs(5);
 /// Maximum size of what a tail collects between two polls; more is only counted. Deliveries get half of it, so that those
@@ -34,7 +34,7 @@ pub struct TailRequest {
 
 /// The answer to a poll.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct TailBatch {
+pub struct TailBatch {
     activity: Vec<Activity>,
     /// Number of activities since the lease began, whether or not they were kept.
     total: u64,
@@ -52,7 +52,7 @@ struct Tail {
 
 /// The tails for which this node collects.
 #[derive(Debug, Default)]
-pub(crate) struct Tails(BTreeMap<u64, Tail>);
+pub struct Tails(BTreeMap<u64, Tail>);
 
 impl Tails {
     /// Begins or renews a tail, and takes what it has. Returns `None` if there are [`TAILS_MAX`] others.
@@ -112,7 +112,7 @@ impl Tails {
 
 /// The progress of a tail in the batches of one node.
 #[derive(Debug, Default)]
-pub(crate) struct TailCursor {
+pub struct TailCursor {
     /// [`TailBatch::since`] of the last answer.
     since: Option<u64>,
     total: u64,
@@ -159,9 +159,10 @@ impl TailCursor {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_base::id::UserId;
+
     use super::ActivityKind::{Accepted, Delivered, Gap};
     use super::*;
-    use crate::base::id::UserId;
 
     fn node() -> NodeId {
         NodeId::new("n1").unwrap()

@@ -2,11 +2,12 @@
 //!
 //! Each step is about one stream, and is safe to repeat. One request carries the steps for all streams of one owner.
 
-use crate::base::error::Outcome;
-use crate::base::id::{RoomName, StreamKey, UserId};
-use crate::chat::{Data, MessageKey, Position, Prefs, Rights, Version};
-use crate::protocol::client::StoredMessage;
-use crate::protocol::client::conversation::{
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_chat::{Data, MessageKey, Position, Prefs, Rights, Version};
+
+use crate::client::StoredMessage;
+use crate::client::conversation::{
     Conversation, MemberPage, MemberUpdate, MembersQuery, Recency, RoomCursor,
 };
 

@@ -1,8 +1,8 @@
 //! What the node of a member's session learns from the owners of the user and of the user's rooms.
 
-use crate::base::id::{RoomName, UserId};
-use crate::chat::{Data, Membership, Offset, Position, Prefs, Rights, Version};
-use crate::replication::{MemberChange, MemberChangeKind};
+use ringpost_base::id::{RoomName, UserId};
+use ringpost_chat::{Data, Membership, Offset, Position, Prefs, Rights, Version};
+use ringpost_replication::{MemberChange, MemberChangeKind};
 
 /// What a session needs to know of a membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,31 +1,29 @@
-//! What nodes ask of each other, and what they answer. [`crate::protocol::wire`] converts these types to and from protobuf.
+//! What nodes ask of each other, and what they answer. [`crate::wire`] converts these types to and from protobuf.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-
-use super::conversations::{Step, StepResult, Steps};
-use super::listeners::{Announcement, IndexPage, MemberCheck, MemberNews, PageReader};
-use crate::base::error::Outcome;
-use crate::base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
-use crate::base::util::trace::TraceContext;
-use crate::chat::{
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::util::trace::TraceContext;
+use ringpost_chat::{
     Cursor, Eviction, FeedTrim, Key, Message, MessageKey, MessageName, Offset, Part, Position,
     Resume, SavedStream, SendCondition, SentMark, Skipped, StreamHistory, Version,
 };
-use crate::cluster::map::Stamp;
-use crate::cluster::ring::view::{Member, View};
-use crate::cluster::ring::{Digest, PartitionId};
-use crate::protocol::api::sessions::{
-    NamePattern, NodeReport, RoomList, SessionAction, SessionOrder,
-};
-use crate::protocol::api::user::UserReport;
-use crate::protocol::client::presence::{ClientChanges, Clients, Profile};
-use crate::protocol::client::room::RosterPage;
-use crate::protocol::client::{Messages, Page};
-use crate::protocol::client::{RequestId, Shared, TransientMessages};
-use crate::protocol::inspect::Inspection;
-use crate::replication::{OwnerTable, ReplicaMessage};
+use ringpost_cluster::map::Stamp;
+use ringpost_cluster::ring::view::{Member, View};
+use ringpost_cluster::ring::{Digest, PartitionId};
+use ringpost_replication::{OwnerTable, ReplicaMessage};
+
+use super::conversations::{Step, StepResult, Steps};
+use super::listeners::{Announcement, IndexPage, MemberCheck, MemberNews, PageReader};
+use crate::api::sessions::{NamePattern, NodeReport, RoomList, SessionAction, SessionOrder};
+use crate::api::user::UserReport;
+use crate::client::presence::{ClientChanges, Clients, Profile};
+use crate::client::room::RosterPage;
+use crate::client::{Messages, Page};
+use crate::client::{RequestId, Shared, TransientMessages};
+use crate::inspect::Inspection;
 
 /// Maximum number of steps between nodes for one envelope. Two are enough while all views agree.
 pub const HOPS_MAX: u8 = 4;
@@ -360,7 +358,7 @@ pub enum Request {
         not_after_ms: u64,
     },
     Announce(Box<Announcement>),
-    /// Adds marks to the receiver's index; see [`crate::chat::SentMarks`]. Gets no reply.
+    /// Adds marks to the receiver's index; see [`ringpost_chat::SentMarks`]. Gets no reply.
     SentMarks(Vec<SentMark>),
     /// Carries out a backend's order for the receiver's sessions, whichever node owns their user.
     Order(Box<SessionOrder>),
@@ -409,7 +407,7 @@ pub enum Remove {
 impl Request {
     /// Returns whether the receiver reports its CPU time, so that the sender can charge a user for
     /// it. These are the three kinds of request through which an owner serves a client.
-    pub(crate) fn is_metered(&self) -> bool {
+    pub fn is_metered(&self) -> bool {
         matches!(self, Self::Append(_) | Self::Ask(_) | Self::Steps(_))
     }
 
@@ -551,7 +549,7 @@ pub enum Answer {
     },
     Registered {
         position: Position,
-        /// See [`crate::chat::Resumed::recovered`].
+        /// See [`ringpost_chat::Resumed::recovered`].
         recovered: Option<bool>,
         /// For an inbox: the user's index has rooms. For a room: members may have changed unseen by the reader.
         checks_members: bool,

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::PeerId;
-use crate::protocol::api::sessions::{SessionAction, SessionOrder};
+use crate::api::sessions::{SessionAction, SessionOrder};
 
 /// Bytes of the orders that are kept. Above it the oldest unsubscribes are dropped, and only without any the oldest others.
 const BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -125,8 +125,9 @@ impl Missed {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_base::id::{Generation, NodeId, SessionId, UserId};
+
     use super::*;
-    use crate::base::id::{Generation, NodeId, SessionId, UserId};
 
     const SECOND: Duration = Duration::from_secs(1);
 

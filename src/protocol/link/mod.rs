@@ -1,6 +1,6 @@
 //! The link to another node: the queue of requests to it, and the bookkeeping of their replies.
 //!
-//! `messages` has the requests and replies, and [`crate::protocol::wire`] their protobuf form. A link repeats nothing: each
+//! `messages` has the requests and replies, and [`crate::wire`] their protobuf form. A link repeats nothing: each
 //! subject repeats what it needs, and `missed` remembers the orders that a lost member did not get.
 //!
 //! A link has two lines. Messages of clients wait while the window is full. All other requests (replication,
@@ -14,10 +14,10 @@
 //! *Invariant:* every context that enters through [`Link::push`] comes out exactly once, through [`Link::reply`],
 //! [`Link::expire`], [`Link::connected`], [`Link::disconnected`] or [`Link::take_unsent`].
 
-pub(crate) mod conversations;
+pub mod conversations;
 mod listeners;
 mod messages;
-pub(crate) mod missed;
+pub mod missed;
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -31,7 +31,7 @@ pub use self::messages::{
     MemberReport, PeerId, PresenceState, Question, Registration, Remove, Reply, Request, Routing,
     Traced,
 };
-use crate::base::error::Outcome;
+use ringpost_base::error::Outcome;
 
 #[derive(Debug)]
 struct Waiting<T> {
@@ -274,8 +274,9 @@ impl<T> Link<T> {
 mod tests {
     use std::time::Duration;
 
+    use ringpost_base::id::{StreamKey, UserId};
+
     use super::*;
-    use crate::base::id::{StreamKey, UserId};
 
     fn ask(name: &str) -> Request {
         Request::Ask(Question::Online(vec![UserId::new(name).unwrap()]))

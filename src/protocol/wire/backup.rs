@@ -1,10 +1,11 @@
 //! The conversions of `backup.proto`: what a backup saves, and the steps of a restore.
 
+use ringpost_chat::{Bookmark, Cursor, Part, SavedEntry, SavedMessage, SavedStream, Skipped};
+
 use super::field::{ensure, number, optional, required};
 use super::proto::{backup_cursor, restore_request};
 use super::{Wire, WireError, proto};
-use crate::chat::{Bookmark, Cursor, Part, SavedEntry, SavedMessage, SavedStream, Skipped};
-use crate::protocol::api::backup::{BackupPage, Block, RestoreReply, RestoreRequest, RestoreStep};
+use crate::api::backup::{BackupPage, Block, RestoreReply, RestoreRequest, RestoreStep};
 
 impl Wire for SavedMessage {
     type Proto = proto::SavedMessage;

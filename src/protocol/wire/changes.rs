@@ -1,16 +1,16 @@
 //! The conversions of the changes of messages in `store.proto`.
 
 use bytes::Bytes;
+use ringpost_base::id::UserId;
+use ringpost_chat::{
+    ChangeKind, ChangeStep, Ending, Entry, Folded, Message, MessageChange, MessageState, Revision,
+};
 
 use super::field::{ensure, list, number, required, text};
 use super::proto::message_change::Kind;
 use super::proto::revision;
 use super::{Wire, WireError, proto};
-use crate::base::id::UserId;
-use crate::chat::{
-    ChangeKind, ChangeStep, Ending, Entry, Folded, Message, MessageChange, MessageState, Revision,
-};
-use crate::protocol::client::is_request_id;
+use crate::client::is_request_id;
 
 impl Wire for MessageState {
     type Proto = i32;

@@ -72,7 +72,7 @@ fn decode_bounded<U: Message + Default>(bytes: Bytes) -> Result<U, WireError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::wire::proto::RequestBatch;
+    use crate::wire::proto::RequestBatch;
 
     fn empty_requests(count: usize) -> Result<usize, WireError> {
         let batch = decode_bounded::<RequestBatch>([0x0a, 0].repeat(count).into());

@@ -1,16 +1,17 @@
 //! The conversions of `conversations.proto`: the steps for the owners of rooms and users, and their results.
 
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{RoomName, UserId};
+use ringpost_chat::{MessageKey, Rights, Version};
+
 use super::field::{ensure, number, optional, required};
 use super::proto::{reply, step, step_answer};
 use super::{Wire, WireError, proto};
-use crate::base::error::Outcome;
-use crate::base::id::{RoomName, UserId};
-use crate::chat::{MessageKey, Rights, Version};
-use crate::protocol::client::StoredMessage;
-use crate::protocol::client::conversation::{
+use crate::client::StoredMessage;
+use crate::client::conversation::{
     ENTRIES_MAX, Member, MemberOptions, MemberPage, MemberUpdate, MembersQuery, Recency,
 };
-use crate::protocol::link::conversations::{
+use crate::link::conversations::{
     IndexWrite, RoomSummary, STEPS_MAX, Step, StepAnswer, StepResult, Steps,
 };
 

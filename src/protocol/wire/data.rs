@@ -1,10 +1,11 @@
 //! The conversions of data, settings and reactions in `store.proto`.
 
+use ringpost_base::id::UserId;
+use ringpost_chat::{Alerts, Data, Prefs, Reaction, Reactions, Stamp, Version, is_reaction_name};
+
 use super::field::{ensure, list};
 use super::proto::reactions::Group;
 use super::{Wire, WireError, proto};
-use crate::base::id::UserId;
-use crate::chat::{Alerts, Data, Prefs, Reaction, Reactions, Stamp, Version, is_reaction_name};
 
 impl Wire for Data {
     type Proto = String;

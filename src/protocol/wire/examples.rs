@@ -1,12 +1,12 @@
 //! Examples of every kind of request, reply and change, for the tests.
 
 mod feed;
-pub(crate) mod map;
+pub mod map;
 
-use crate::base::error::Outcome;
-use crate::base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
-use crate::base::util::trace::TraceContext;
-use crate::chat::{
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::util::trace::TraceContext;
+use ringpost_chat::{
     AgePoint, Alerts, Bookmark, ChangeKind, Chunk, CopyChange, CopyExtent, Count, Cursor, Data,
     Entry, Epoch, EpochId, Eviction, FeedOffsets, Folded, Forgotten, History, JournalRecord,
     KeptOperation, Key, KeyedEntry, MemberDetails, MembershipRecord, Mentions, Message,
@@ -15,36 +15,35 @@ use crate::chat::{
     Resume, Rights, Run, SavedMessage, SavedStream, SendCondition, SentMark, Skipped, SnapshotMeta,
     Stamp, StreamHash, StreamHistory, StreamState, Tally, Timeline, Value, Version, Versioned,
 };
-use crate::cluster::map::MapId;
-use crate::cluster::ring::{Digest, PartitionId};
-use crate::protocol::api::sessions::{
+use ringpost_cluster::map::MapId;
+use ringpost_cluster::ring::{Digest, PartitionId};
+use ringpost_replication::{
+    Follow, IfBehind, Order, OwnerTable, ReplicaMessage, Report, SnapshotChunk, TransferStart,
+};
+
+use crate::api::sessions::{
     CustomClose, ListedRoom, NamePattern, NodeReport, RoomList, Selection, SessionAction,
     SessionOrder, Subscription,
 };
-use crate::protocol::api::user::{InboxReport, UserReport, UserSession};
-use crate::protocol::client::StoredMessage;
-use crate::protocol::client::conversation::{
+use crate::api::user::{InboxReport, UserReport, UserSession};
+use crate::client::StoredMessage;
+use crate::client::conversation::{
     Member, MemberOptions, MemberPage, MemberUpdate, MembersQuery, Recency,
 };
-use crate::protocol::client::presence::JoinPresence;
-use crate::protocol::client::presence::{
-    ClientChanges, ClientEntry, Clients, Profile, ProfileFields,
-};
-use crate::protocol::client::room::RosterPage;
-use crate::protocol::client::{Recipient, Shared, TransientMessages};
-use crate::protocol::inspect::{Inspection, TailRequest};
-use crate::protocol::link::Contents;
-use crate::protocol::link::conversations::{IndexWrite, RoomSummary, Step, StepAnswer, Steps};
-use crate::protocol::link::{
+use crate::client::presence::JoinPresence;
+use crate::client::presence::{ClientChanges, ClientEntry, Clients, Profile, ProfileFields};
+use crate::client::room::RosterPage;
+use crate::client::{Recipient, Shared, TransientMessages};
+use crate::inspect::{Inspection, TailRequest};
+use crate::link::Contents;
+use crate::link::conversations::{IndexWrite, RoomSummary, Step, StepAnswer, Steps};
+use crate::link::{
     Announcement, IndexPage, MemberCheck, MemberEvent, MemberGrant, MemberNews, PageReader,
     UpdateKind,
 };
-use crate::protocol::link::{
+use crate::link::{
     Answer, Append, ClientReport, Delivery, Envelope, Extent, MemberReport, PresenceState,
     Question, Registration, Remove, Reply, Request, Routing, Traced,
-};
-use crate::replication::{
-    Follow, IfBehind, Order, OwnerTable, ReplicaMessage, Report, SnapshotChunk, TransferStart,
 };
 
 const SESSION: SessionId = SessionId(0x0123_4567_89ab_cdef);
@@ -538,7 +537,7 @@ fn owner_table() -> OwnerTable {
         name: u64::MAX,
     };
     OwnerTable {
-        version: crate::cluster::map::Stamp { map, index: 300 },
+        version: ringpost_cluster::map::Stamp { map, index: 300 },
         processes: vec![Process {
             started_ms: 300,
             id: 7,
@@ -667,7 +666,7 @@ fn requests_of_listeners() -> Vec<(&'static str, Request)> {
 fn answers_for_listeners() -> [(&'static str, Answer); 5] {
     let check = |check| Answer::Membership(Box::new(check));
     let member = MemberCheck::Member {
-        changed: crate::protocol::link::ChangedData {
+        changed: crate::link::ChangedData {
             room: Some(data()),
             prefs: Some(prefs()),
         },
@@ -1274,7 +1273,7 @@ fn of_members() -> Vec<Operation> {
         is_restored: false,
         count: Count {
             number: 7,
-            sender: crate::chat::Sender::CaughtUp,
+            sender: ringpost_chat::Sender::CaughtUp,
         },
     });
     let recount = Recount {
@@ -1332,7 +1331,7 @@ fn reaction() -> Message {
 fn message_change() -> Message {
     let meta = Meta {
         state: Some(MessageState::TimedOut),
-        timeout: crate::chat::OpenTimeout::from_seconds(600).expect("a timeout"),
+        timeout: ringpost_chat::OpenTimeout::from_seconds(600).expect("a timeout"),
         is_truncated: true,
         is_silent: true,
         mentions: Some(Mentions("ann\ncy")),
@@ -1381,7 +1380,7 @@ fn snapshot_with_changes() -> ReplicaMessage {
         version: VERSION,
         id: "e1".into(),
     };
-    let step = crate::chat::ChangeStep {
+    let step = ringpost_chat::ChangeStep {
         offset: 21,
         version: VERSION,
         change: message_change(),
@@ -1389,7 +1388,7 @@ fn snapshot_with_changes() -> ReplicaMessage {
     let (mut state, mut chunk) = (stream(), SnapshotChunk::default());
     state.entries[0].set_changes(
         folded,
-        Some(crate::chat::Ending {
+        Some(ringpost_chat::Ending {
             offset: 19,
             version: VERSION,
         }),
@@ -1414,7 +1413,7 @@ fn control() -> Vec<ReplicaMessage> {
         begin,
     };
     let begin = |whole, resume| Some(Box::new(TransferStart { whole, resume }));
-    let resume = crate::chat::ResumePoint {
+    let resume = ringpost_chat::ResumePoint {
         stream: room("lobby"),
         through: 18,
         end: 300,

@@ -2,16 +2,17 @@
 
 use std::sync::Arc;
 
+use ringpost_chat::{
+    Consumer, EventKind, FeedEntry, FeedEvent, FeedTrim, Gap, Key, Message, MessageRecord,
+    Operation, Reported, Rights, UnreadCount,
+};
+
 use super::changes::read_change_message;
 use super::field::{ensure, list, number, optional, required};
 use super::proto::feed_event::Kind;
 use super::proto::{feed_event, message_page};
 use super::{Wire, WireError, proto};
-use crate::chat::{
-    Consumer, EventKind, FeedEntry, FeedEvent, FeedTrim, Gap, Key, Message, MessageRecord,
-    Operation, Reported, Rights, UnreadCount,
-};
-use crate::protocol::client::{Messages, StoredMessage};
+use crate::client::{Messages, StoredMessage};
 
 /// Converts the event that an operation adds to the feed, if it has one.
 pub(super) fn write_feed_change(operation: &Operation) -> Option<Box<proto::FeedChange>> {

@@ -2,26 +2,27 @@
 
 use std::any::type_name;
 
+use ringpost_base::id::{NodeId, RoomName, UserId};
+use ringpost_chat::OFFSET_END;
+use ringpost_cluster::ring::{PartitionId, Partitions};
+
 use super::{Wire, WireError};
-use crate::base::id::{NodeId, RoomName, UserId};
-use crate::chat::OFFSET_END;
-use crate::cluster::ring::{PartitionId, Partitions};
 
 /// Maximum length of a received list.
 const LIST_MAX: usize = 1 << 24;
 
 /// Reads a message field that must be present.
-pub(crate) fn required<T: Wire>(field: Option<T::Proto>) -> Result<T, WireError> {
+pub fn required<T: Wire>(field: Option<T::Proto>) -> Result<T, WireError> {
     T::from_proto(field.ok_or(WireError::Missing(type_name::<T::Proto>()))?)
 }
 
 /// Reads a field that may be absent.
-pub(crate) fn optional<T: Wire>(field: Option<T::Proto>) -> Result<Option<T>, WireError> {
+pub fn optional<T: Wire>(field: Option<T::Proto>) -> Result<Option<T>, WireError> {
     field.map(T::from_proto).transpose()
 }
 
 /// Reads a `uint64` or `uint32`. It must be below 2^53, so that sums do not overflow and JSON readers keep it exact.
-pub(crate) fn number<T: TryFrom<u64>>(field: impl Into<u64>) -> Result<T, WireError> {
+pub fn number<T: TryFrom<u64>>(field: impl Into<u64>) -> Result<T, WireError> {
     match field.into() {
         value @ 0..OFFSET_END => T::try_from(value).map_err(|_| WireError::OutOfBounds),
         _ => Err(WireError::OutOfBounds),
@@ -34,7 +35,7 @@ pub(super) fn text(field: &[u8]) -> Result<&str, WireError> {
 }
 
 /// Fails with [`WireError::Invalid`] for the value named `what`, unless `is_valid`.
-pub(crate) fn ensure(is_valid: bool, what: &'static str) -> Result<(), WireError> {
+pub fn ensure(is_valid: bool, what: &'static str) -> Result<(), WireError> {
     is_valid.then_some(()).ok_or(WireError::Invalid(what))
 }
 
@@ -50,7 +51,7 @@ pub(super) fn list<P, T>(
 }
 
 /// Reads a repeated field with a bound of its own.
-pub(crate) fn at_most<T: Wire>(items: usize, field: Vec<T::Proto>) -> Result<Vec<T>, WireError> {
+pub fn at_most<T: Wire>(items: usize, field: Vec<T::Proto>) -> Result<Vec<T>, WireError> {
     if field.len() > items {
         return Err(WireError::TooLong);
     }

@@ -3,17 +3,18 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use ringpost_base::id::{Generation, NodeId};
+use ringpost_cluster::map::founding::{
+    ANCESTORS_MAX, Answer, Ballot, Head, KnownMap, Lineage, LogPosition, MapSnapshot, Plan, Pledge,
+    Promise, Proposed, Question, Report,
+};
+use ringpost_cluster::map::voters::{Electorate, VOTERS_MAX, Voter};
+use ringpost_cluster::map::{MEMBERS_MAX, TOKENS_MAX};
+
 use super::field::{at_most, ensure, number, optional, required};
 use super::proto::map as proto;
 use super::proto::map::{answer, question};
 use super::{Wire, WireError};
-use crate::base::id::{Generation, NodeId};
-use crate::cluster::map::founding::{
-    ANCESTORS_MAX, Answer, Ballot, Head, KnownMap, Lineage, LogPosition, MapSnapshot, Plan, Pledge,
-    Promise, Proposed, Question, Report,
-};
-use crate::cluster::map::voters::{Electorate, VOTERS_MAX, Voter};
-use crate::cluster::map::{MEMBERS_MAX, TOKENS_MAX};
 
 /// Maximum number of sets of voters. During a change of voters there are two (Raft's joint consensus).
 const SETS_MAX: usize = 8;

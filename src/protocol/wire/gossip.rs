@@ -5,14 +5,14 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut};
 use foca::{Header, State};
 use prost::Message as _;
+use ringpost_base::config::Config;
+use ringpost_base::id::{Generation, NodeId, ZoneName};
+use ringpost_cluster::membership::{Exchange, Identity, Opinion, Record};
+use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, Unsteady};
 
 use super::field::{ensure, number, required};
 use super::proto::gossip_header::{IndirectProbe, Kind};
 use super::{Wire, WireError, proto};
-use crate::base::config::Config;
-use crate::base::id::{Generation, NodeId, ZoneName};
-use crate::cluster::membership::{Exchange, Identity, Opinion, Record};
-use crate::cluster::ring::view::{Disk, DiskState, Member, MemberState, Unsteady};
 
 /// Longest `host:port` or URL of a member, in bytes.
 const ADDRESS_BYTES_MAX: usize = 1024;
@@ -57,14 +57,14 @@ fn read<T: Wire<Proto: prost::Message + Default>>(buffer: impl Buf) -> Result<T,
 
 impl proto::GossipPacket {
     /// Returns the node that the packet claims to come from.
-    pub(crate) fn sender(&self) -> Result<NodeId, WireError> {
+    pub fn sender(&self) -> Result<NodeId, WireError> {
         read(&*self.packet).map(|header: Header<Identity>| header.src.id.clone())
     }
 }
 
 impl proto::MemberList {
     /// Returns the node that the list claims to come from.
-    pub(crate) fn sender(&self) -> Result<NodeId, WireError> {
+    pub fn sender(&self) -> Result<NodeId, WireError> {
         required(self.from.clone()).map(|from: Record| from.id().id.clone())
     }
 }

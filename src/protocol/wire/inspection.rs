@@ -3,7 +3,7 @@
 use super::field::{number, required};
 use super::proto::inspection::{Kind, Rooms, Tail};
 use super::{Wire, WireError, proto};
-use crate::protocol::inspect::{Inspection, TailRequest};
+use crate::inspect::{Inspection, TailRequest};
 
 impl Wire for Inspection {
     type Proto = proto::Inspection;

@@ -1,10 +1,11 @@
 //! The conversions of `journal.proto`: the changes of copies, as they are written to disk.
 
+use ringpost_chat::{CopyChange, JournalRecord, RecordLocation};
+use ringpost_cluster::ring::PartitionId;
+
 use super::field::{list, number, required};
 use super::proto::change::{self, Kind};
 use super::{Wire, WireError, proto};
-use crate::chat::{CopyChange, JournalRecord, RecordLocation};
-use crate::cluster::ring::PartitionId;
 
 impl Wire for JournalRecord {
     type Proto = proto::Changes;

@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
-use super::field::{at_most, ensure, number, required};
-use super::proto::{key, tally, versioned};
-use super::{Wire, WireError, proto};
-use crate::base::id::UserId;
-use crate::chat::{
+use ringpost_base::id::UserId;
+use ringpost_chat::{
     Key, KeyedEntry, MemberDetails, MembershipRecord, MessageName, Milestone, NumberSet, Rights,
     Run, TRAIL_MAX, Tally, Value, Version, Versioned,
 };
-use crate::protocol::client::is_request_id;
+
+use super::field::{at_most, ensure, number, required};
+use super::proto::{key, tally, versioned};
+use super::{Wire, WireError, proto};
+use crate::client::is_request_id;
 
 /// Maximum length of [`Key::Named`], in bytes.
 const NAME_BYTES_MAX: usize = 1024;

@@ -1,31 +1,31 @@
 //! The conversions of `link.proto`: the batches of a link, their requests, and their replies.
 
 use bytes::Bytes;
+use ringpost_base::error::{MessageState, Outcome};
+use ringpost_base::id::StreamKey;
+use ringpost_base::id::{NodeId, RoomName, SessionId, UserId};
+use ringpost_base::util::trace::TraceContext;
+use ringpost_chat::{
+    Eviction, Message, Offset, Position, Resume, SendCondition, SentMark, StreamHistory,
+};
+use ringpost_cluster::map::{MapId, Stamp};
+use ringpost_cluster::ring::{Digest, PartitionId};
+use ringpost_replication::OwnerTable;
 
 use super::field::{ensure, list, number, optional, required, text};
 use super::proto::request::{self, Kind, remove};
 use super::proto::{envelope, question, reply, resume, transient_messages};
 use super::store::{is_rising, read_meta, write_meta};
 use super::{Wire, WireError, proto};
-use crate::base::error::{MessageState, Outcome};
-use crate::base::id::StreamKey;
-use crate::base::id::{NodeId, RoomName, SessionId, UserId};
-use crate::base::util::trace::TraceContext;
-use crate::chat::{
-    Eviction, Message, Offset, Position, Resume, SendCondition, SentMark, StreamHistory,
-};
-use crate::cluster::map::{MapId, Stamp};
-use crate::cluster::ring::{Digest, PartitionId};
-use crate::protocol::api::user::{InboxReport, UserReport, UserSession};
-use crate::protocol::client::is_request_id;
-use crate::protocol::client::room::RosterPage;
-use crate::protocol::client::{Recipient, Shared, TransientMessages};
-use crate::protocol::link::Contents;
-use crate::protocol::link::{
+use crate::api::user::{InboxReport, UserReport, UserSession};
+use crate::client::is_request_id;
+use crate::client::room::RosterPage;
+use crate::client::{Recipient, Shared, TransientMessages};
+use crate::link::Contents;
+use crate::link::{
     Answer, Append, ClientReport, Delivery, Envelope, Extent, MemberReport, PresenceState,
     Question, Registration, Remove, Reply, Request, Routing, Traced,
 };
-use crate::replication::OwnerTable;
 
 /// Maximum number of items in a received batch. Nodes send at most 256.
 const ITEMS_MAX: usize = 1024;

@@ -1,10 +1,11 @@
 //! The conversions of `listeners.proto`: what the sessions of members learn from owners.
 
+use ringpost_chat::{Prefs, Rights, Version};
+
 use super::field::{ensure, list, number, optional, required};
 use super::proto::{member_check, member_event};
 use super::{Wire, WireError, proto};
-use crate::chat::{Prefs, Rights, Version};
-use crate::protocol::link::{
+use crate::link::{
     Announcement, ChangedData, IndexPage, MemberCheck, MemberEvent, MemberGrant, MemberNews,
     PageReader, UpdateKind,
 };

@@ -4,22 +4,23 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringpost_base::id::{Generation, NodeId};
+use ringpost_cluster::map::founding::ANCESTORS_MAX;
+use ringpost_cluster::map::identity::ClusterIdentity;
+use ringpost_cluster::map::{
+    AcceptedLoss, Coverage, DirectoryId, DirectoryToken, Entries, Entry, EntryChange,
+    EntryChangeKind, EntryChanges, ExclusiveResources, FormerReplica, Holder, Join, LOSSES_MAX,
+    MEMBERS_MAX, MapId, MapMember, NamedCopy, Owner, PartitionMap, ProposedCopy, Record, Removal,
+    Stamp, TOKENS_MAX, Token,
+};
+use ringpost_cluster::ring::{PartitionId, Partitions};
+
 use super::field::{at_most, ensure, number, optional, required};
 use super::proto::map as proto;
 use super::proto::map::directory_token::Coverage as WireCoverage;
 use super::proto::map::record::remove::Reason;
 use super::proto::map::record::{self, Kind};
 use super::{Wire, WireError};
-use crate::base::id::{Generation, NodeId};
-use crate::cluster::map::founding::ANCESTORS_MAX;
-use crate::cluster::map::identity::ClusterIdentity;
-use crate::cluster::map::{
-    AcceptedLoss, Coverage, DirectoryId, DirectoryToken, Entries, Entry, EntryChange,
-    EntryChangeKind, EntryChanges, ExclusiveResources, FormerReplica, Holder, Join, LOSSES_MAX,
-    MEMBERS_MAX, MapId, MapMember, NamedCopy, Owner, PartitionMap, ProposedCopy, Record, Removal,
-    Stamp, TOKENS_MAX, Token,
-};
-use crate::cluster::ring::{PartitionId, Partitions};
 
 /// Longest `host:port`. A name in the DNS has at most 253 bytes.
 const PEER_BYTES_MAX: usize = 512;

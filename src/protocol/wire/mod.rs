@@ -10,9 +10,9 @@ mod codec;
 mod conversations;
 mod data;
 #[cfg(test)]
-pub(crate) mod examples;
+pub mod examples;
 mod feed;
-pub(crate) mod field;
+pub mod field;
 mod founding;
 mod gossip;
 mod inspection;

@@ -2,13 +2,12 @@
 
 use std::sync::Arc;
 
+use ringpost_base::id::{SessionId, UserId};
+use ringpost_chat::Meta;
+
 use super::field::{ensure, number, optional, required};
 use super::{Wire, WireError, proto};
-use crate::base::id::{SessionId, UserId};
-use crate::chat::Meta;
-use crate::protocol::client::presence::{
-    ClientChanges, ClientEntry, Clients, Profile, ProfileFields,
-};
+use crate::client::presence::{ClientChanges, ClientEntry, Clients, Profile, ProfileFields};
 
 impl Wire for Profile {
     type Proto = proto::Profile;

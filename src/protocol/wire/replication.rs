@@ -1,12 +1,13 @@
 //! The conversions of `replication.proto`: the messages between the owner of a partition and the other nodes.
 
+use ringpost_chat::{History, KeptOperation};
+use ringpost_replication::{
+    Follow, IfBehind, Order, ReplicaMessage, Report, SnapshotChunk, TransferStart,
+};
+
 use super::field::{ensure, number, optional, required};
 use super::proto::replication::{self, Kind};
 use super::{Wire, WireError};
-use crate::chat::{History, KeptOperation};
-use crate::replication::{
-    Follow, IfBehind, Order, ReplicaMessage, Report, SnapshotChunk, TransferStart,
-};
 
 impl Wire for ReplicaMessage {
     type Proto = Kind;

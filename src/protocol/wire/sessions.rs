@@ -2,19 +2,20 @@
 
 use std::sync::Arc;
 
+use ringpost_base::error::close_code_is_valid;
+use ringpost_base::id::{RoomName, SessionId};
+use ringpost_chat::Meta;
+
 use super::field::{ensure, number, optional};
 use super::proto::room_list;
 use super::proto::session_order::{self, Action};
 use super::{Wire, WireError, proto};
-use crate::base::error::close_code_is_valid;
-use crate::base::id::{RoomName, SessionId};
-use crate::chat::Meta;
-use crate::protocol::api::sessions::{
+use crate::api::sessions::{
     CustomClose, ListedRoom, NamePattern, NodeReport, REASON_BYTES_MAX, RoomList, SPARED_MAX,
     Selection, SessionAction, SessionOrder, Subscription,
 };
-use crate::protocol::client::check_body;
-use crate::protocol::client::presence::JoinPresence;
+use crate::client::check_body;
+use crate::client::presence::JoinPresence;
 
 impl Wire for SessionOrder {
     type Proto = proto::SessionOrder;

@@ -3,6 +3,12 @@
 use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes};
+use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
+use ringpost_chat::{
+    AgePoint, Chunk, CopyExtent, Count, Entry, Epoch, EpochId, Forgotten, History, KeptOperation,
+    Mentions, Message, MessageKey, Meta, Offset, OpenTimeout, Operation, Position, Process,
+    Recount, ResumePoint, Sender, SnapshotMeta, StreamHash, StreamState, Timeline,
+};
 
 use super::changes::{
     read_change, read_change_message, read_revision, write_change, write_revision,
@@ -11,13 +17,7 @@ use super::feed::{read_feed_change, write_feed_change};
 use super::field::{ensure, list, number, optional, required, text};
 use super::proto::{chunk, operation, snapshot_meta, stream_key};
 use super::{Wire, WireError, proto};
-use crate::base::id::{RoomName, SessionId, StreamKey, UserId};
-use crate::chat::{
-    AgePoint, Chunk, CopyExtent, Count, Entry, Epoch, EpochId, Forgotten, History, KeptOperation,
-    Mentions, Message, MessageKey, Meta, Offset, OpenTimeout, Operation, Position, Process,
-    Recount, ResumePoint, Sender, SnapshotMeta, StreamHash, StreamState, Timeline,
-};
-use crate::protocol::client::is_request_id;
+use crate::client::is_request_id;
 
 /// Returns true if these offsets rise strictly, and are between 1 and `end`.
 pub(super) fn is_rising(offsets: impl Iterator<Item = Offset>, end: Offset) -> bool {

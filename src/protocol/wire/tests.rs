@@ -4,6 +4,16 @@ use bytes::{BufMut as _, Bytes};
 use foca::Codec as _;
 use proptest::prelude::*;
 use prost::Message as _;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{Generation, NodeId, SessionId, StreamKey};
+use ringpost_chat::{
+    CopyChange, CopyExtent, Count, Entry, EpochId, JournalRecord, Message, MessageKey, Meta,
+    Operation, SendCondition, SnapshotMeta, StreamHash, StreamState, Version,
+};
+use ringpost_cluster::membership::{Exchange, Identity, Opinion, Record};
+use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, Unsteady};
+use ringpost_cluster::ring::{Digest, PartitionId, Partitions};
+use ringpost_replication::{Follow, ReplicaMessage};
 
 use super::examples::map::{map_records, partition_map};
 use super::examples::{
@@ -11,22 +21,12 @@ use super::examples::{
     replies, requests, saved_stream, stream, user,
 };
 use super::{GossipCodec, Replies, Requests, Wire, WireError, proto};
-use crate::base::error::Outcome;
-use crate::base::id::{Generation, NodeId, SessionId, StreamKey};
-use crate::chat::{
-    CopyChange, CopyExtent, Count, Entry, EpochId, JournalRecord, Message, MessageKey, Meta,
-    Operation, SendCondition, SnapshotMeta, StreamHash, StreamState, Version,
-};
-use crate::cluster::membership::{Exchange, Identity, Opinion, Record};
-use crate::cluster::ring::view::{Disk, DiskState, Member, MemberState, Unsteady};
-use crate::cluster::ring::{Digest, PartitionId, Partitions};
-use crate::protocol::api::backup::Block;
-use crate::protocol::client::presence::{ClientChanges, Profile};
-use crate::protocol::link::Contents;
-use crate::protocol::link::{
+use crate::api::backup::Block;
+use crate::client::presence::{ClientChanges, Profile};
+use crate::link::Contents;
+use crate::link::{
     Answer, Append, ClientReport, Delivery, Envelope, PresenceState, Registration, Reply, Request,
 };
-use crate::replication::{Follow, ReplicaMessage};
 
 fn encoded(value: &(impl Wire<Proto: prost::Message> + Clone)) -> Bytes {
     value.clone().encode_to_vec().into()
@@ -114,7 +114,7 @@ fn the_meta_of_a_message_survives_the_journal_and_a_backup() {
     let (mut journal, mut state) = (changes(), stream());
     state.entries[0].message = message.clone();
     let append = Operation::Append {
-        reactions: crate::chat::Reactions::default(),
+        reactions: ringpost_chat::Reactions::default(),
         stream: inbox("bob"),
         key: MessageKey([1; 16]),
         message: message.clone(),
@@ -308,7 +308,7 @@ fn a_replicated_message_is_little_larger_than_the_message_itself() {
     let message = Message::new(&from, id, &"1".repeat(128), message().ts_ms, true);
     let stream = inbox("user-000000000002");
     let operation = Operation::Append {
-        reactions: crate::chat::Reactions::default(),
+        reactions: ringpost_chat::Reactions::default(),
         key: message.key(&stream),
         stream,
         message,
@@ -407,7 +407,7 @@ fn invalid_names_are_refused() {
         assert!(key(wrong).is_err(), "{wrong:?}");
     }
     let message = |from: &str, id: &str| {
-        let message = Message::joined(from, id, crate::chat::Meta::default(), "1", 7, true);
+        let message = Message::joined(from, id, ringpost_chat::Meta::default(), "1", 7, true);
         decode::<Message>(&encoded(&message))
     };
     assert!(message("alice", "m").is_ok() && message("alice", &"m".repeat(64)).is_ok());
@@ -433,7 +433,7 @@ fn invalid_copies_are_refused() {
     assert!(with(|state| state.through = 19).is_err());
     assert!(with(|state| (state.entries, state.after) = (Vec::new(), 23)).is_err());
     assert!(
-        changed(crate::replication::SnapshotChunk::default(), |chunk| {
+        changed(ringpost_replication::SnapshotChunk::default(), |chunk| {
             chunk.content.ids = vec![(message().key(&stream().key), 1 << 53)];
         })
         .is_err()
@@ -617,7 +617,7 @@ fn invalid_members_are_refused() {
     assert!(with(|member| member.url = "ws://n1\r\nSet-Cookie: a=b".into()).is_err());
     assert!(with(|member| member.peer = "n1:7101\u{1b}[2J".into()).is_err());
     let in_zone =
-        with(|member| member.zone = crate::base::id::ZoneName::new("eu-1a").ok()).unwrap();
+        with(|member| member.zone = ringpost_base::id::ZoneName::new("eu-1a").ok()).unwrap();
     assert_eq!(in_zone.zone.as_ref().unwrap().as_str(), "eu-1a");
     assert!(forged(in_zone, |proto| proto.zone = "eu\n1a".into()).is_err());
     assert!(forged(record(), |proto| proto.liveness = 0).is_err());

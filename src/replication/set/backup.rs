@@ -1,12 +1,13 @@
 //! Saves and restores the streams of a partition.
 
+use ringpost_base::config::millis;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::StreamKey;
+use ringpost_chat::{Cursor, Key, Part, PartitionLog, SavedStream, SentMark, Skipped};
+use ringpost_cluster::ring::PartitionId;
+
 use super::{Effect, PartitionSet, refusal, writable};
-use crate::base::config::millis;
-use crate::base::error::Outcome;
-use crate::base::id::StreamKey;
-use crate::chat::{Cursor, Key, Part, PartitionLog, SavedStream, SentMark, Skipped};
-use crate::cluster::ring::PartitionId;
-use crate::replication::context::Context;
+use crate::context::Context;
 
 impl<T> PartitionSet<T> {
     /// Returns the part of a backup at a cursor.

@@ -3,18 +3,19 @@
 
 use std::collections::BTreeMap;
 
-use super::upkeep::{STEP_BYTES_MAX, UrgentFold};
-use super::{Effect, PartitionSet};
-use crate::base::config::millis;
-use crate::base::error::Outcome;
-use crate::base::id::StreamKey;
-use crate::chat::{
+use ringpost_base::config::millis;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::StreamKey;
+use ringpost_chat::{
     ChangeKind, Message, MessageKey, Offset, Operation, PartitionLog, Stream, Version,
 };
-use crate::cluster::ring::PartitionId;
-use crate::replication::context::Context;
-use crate::replication::machine::Partition;
-use crate::replication::step::Step;
+use ringpost_cluster::ring::PartitionId;
+
+use super::upkeep::{STEP_BYTES_MAX, UrgentFold};
+use super::{Effect, PartitionSet};
+use crate::context::Context;
+use crate::machine::Partition;
+use crate::step::Step;
 
 /// The message that an accepted change is about.
 #[derive(Debug)]

@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use ringpost_chat::{Journal, PartitionLog, Process};
+use ringpost_cluster::ring::PartitionId;
+
 use super::{DiskWait, Effect, PartitionSet};
-use crate::chat::{Journal, PartitionLog, Process};
-use crate::cluster::ring::PartitionId;
-use crate::replication::context::Context;
-use crate::replication::message::ReplicaMessage;
+use crate::context::Context;
+use crate::message::ReplicaMessage;
 
 impl<T> PartitionSet<T> {
-    /// Handles [`crate::replication::Output::Acknowledge`].
+    /// Handles [`crate::Output::Acknowledge`].
     pub(super) fn acknowledge(
         &mut self,
         partition: PartitionId,
@@ -80,7 +81,7 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Handles [`crate::replication::Output::Flush`].
+    /// Handles [`crate::Output::Flush`].
     pub(super) fn flush(
         &mut self,
         ctx: &Context<'_>,
@@ -114,7 +115,7 @@ impl<T> PartitionSet<T> {
     }
 
     /// Keeps all copies on disk from now on. Takes this shard's part of `copies`; see
-    /// [`crate::replication::Partition::attach_journal`].
+    /// [`crate::Partition::attach_journal`].
     pub fn attach_journal(
         &mut self,
         journal: &Arc<Journal>,

@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use super::{Effect, PartitionSet};
-use crate::base::id::StreamKey;
-use crate::chat::{
+use ringpost_base::id::StreamKey;
+use ringpost_chat::{
     Consumer, DroppedEvents, EpochId, FeedEvent, FeedTrim, Lane, Millis, Offset, Operation,
     PartitionLog, Position,
 };
-use crate::cluster::ring::PartitionId;
-use crate::replication::context::Context;
+use ringpost_cluster::ring::PartitionId;
+
+use super::{Effect, PartitionSet};
+use crate::context::Context;
 
 /// Time for which an owner keeps events that it sends nowhere: those for readers, and those for a
 /// consumer that this node has no settings for. It is long enough to change the settings of a

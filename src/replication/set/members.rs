@@ -6,18 +6,19 @@
 
 use std::collections::BTreeSet;
 
-use super::removal::{finish_removal, is_repeat};
-use super::{PartitionSet, refusal, writable};
-use crate::base::error::Outcome;
-use crate::base::id::{RoomName, StreamKey, UserId};
-use crate::chat::{
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_chat::{
     Data, Grant, IndexChange, Key, MessageKey, Offset, PartitionLog, Position, Served, Value,
     Version, size_of_member,
 };
-use crate::cluster::ring::PartitionId;
-use crate::replication::context::Context;
-use crate::replication::conversation::Conversation;
-use crate::replication::machine::Partition;
+use ringpost_cluster::ring::PartitionId;
+
+use super::removal::{finish_removal, is_repeat};
+use super::{PartitionSet, refusal, writable};
+use crate::context::Context;
+use crate::conversation::Conversation;
+use crate::machine::Partition;
 
 /// A backend's change of the members of one room. A user is in at most one of the lists.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

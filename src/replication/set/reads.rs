@@ -1,19 +1,20 @@
 //! Serves readers: finds the offset from which they read on, and builds pages of history.
 
-use super::{PartitionSet, refusal};
-use crate::base::config::millis;
-use crate::base::error::Outcome;
-use crate::base::id::StreamKey;
-use crate::chat::{
+use ringpost_base::config::millis;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::StreamKey;
+use ringpost_chat::{
     MessageName, Position, Resume, Resumed, Served, StreamHistory, Viewer, later_half,
     next_messages,
 };
-use crate::replication::context::Context;
-use crate::replication::machine::Partition;
+
+use super::{PartitionSet, refusal};
+use crate::context::Context;
+use crate::machine::Partition;
 
 impl<T> PartitionSet<T> {
     /// Returns the offset from which a reader of this stream starts; see
-    /// [`crate::chat::PartitionLog::resume`].
+    /// [`ringpost_chat::PartitionLog::resume`].
     pub fn subscribe(
         &self,
         ctx: &Context<'_>,
@@ -27,7 +28,7 @@ impl<T> PartitionSet<T> {
         resumed.ok_or_else(|| refusal(ctx, partition))
     }
 
-    /// See [`crate::replication::Partition::refresh`].
+    /// See [`crate::Partition::refresh`].
     pub fn refresh(&mut self, ctx: &Context<'_>, key: &StreamKey) {
         self.change(ctx, ctx.partition(key), Partition::refresh);
     }

@@ -1,17 +1,18 @@
 //! Sets marks of removal, and applies the node's index of marks about senders.
 
-use super::{Effect, PartitionSet, writable};
-use crate::base::config::millis;
-use crate::base::error::Outcome;
-use crate::base::id::StreamKey;
-use crate::chat::{
+use ringpost_base::config::millis;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::StreamKey;
+use ringpost_chat::{
     Entry, Key, MessageKey, Offset, Operation, PartitionLog, Value, Version, Versioned,
     size_of_entry,
 };
-use crate::cluster::ring::PartitionId;
-use crate::replication::context::Context;
-use crate::replication::machine::Partition;
-use crate::replication::step::Step;
+use ringpost_cluster::ring::PartitionId;
+
+use super::{Effect, PartitionSet, writable};
+use crate::context::Context;
+use crate::machine::Partition;
+use crate::step::Step;
 
 /// Marks about senders may exceed the node's budget by 1/16.
 const SENT_RESERVE: usize = 16;

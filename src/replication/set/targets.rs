@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::error::Outcome;
-use crate::base::id::{StreamKey, UserId};
-use crate::chat::{MessageKey, MessageName, MessageRecord, Millis, Offset};
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{StreamKey, UserId};
+use ringpost_chat::{MessageKey, MessageName, MessageRecord, Millis, Offset};
 
 /// Maximum number of lookups of one shard, under way or answered. Further changes wait.
 const LOOKUPS_MAX: usize = 256;

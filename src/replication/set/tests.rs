@@ -6,21 +6,22 @@ mod shares;
 
 use std::time::Duration;
 
-use super::*;
-use crate::base::config::{MinCopies, Shares};
-use crate::base::id::{Generation, NodeId, ZoneName};
-use crate::chat::{
+use ringpost_base::config::{MinCopies, Shares};
+use ringpost_base::id::{Generation, NodeId, ZoneName};
+use ringpost_chat::{
     Bookmark, Count, Cursor, History, Key, Message, Offset, Resume, SavedStream, SendCondition,
     SentMarks, StreamLimits, Version, Versioned, WhenFull,
 };
-use crate::cluster::map::{PartitionMap, fixture};
-use crate::cluster::ring::Seed;
-use crate::cluster::ring::view::MemberState::{Alive, Down};
-use crate::cluster::ring::view::{Member, MemberState, View};
-use crate::messaging::auth::access::Rules;
-use crate::replication::context::PartitionConfig;
-use crate::replication::placement::{Owners, Placement};
-use crate::replication::{Follow, IfBehind, LocalDisk, Order};
+use ringpost_cluster::map::{PartitionMap, fixture};
+use ringpost_cluster::ring::Seed;
+use ringpost_cluster::ring::view::MemberState::{Alive, Down};
+use ringpost_cluster::ring::view::{Member, MemberState, View};
+use ringpost_messaging::auth::access::Rules;
+
+use super::*;
+use crate::context::PartitionConfig;
+use crate::placement::{Owners, Placement};
+use crate::{Follow, IfBehind, LocalDisk, Order};
 
 const LIMITS: StreamLimits = StreamLimits {
     waiting_max: 100,
@@ -91,7 +92,7 @@ impl World {
             view,
             budget: Arc::new(Budget::new(1 << 20, 100)),
             config: PartitionConfig {
-                feed: crate::replication::FeedConfig::default(),
+                feed: crate::FeedConfig::default(),
                 min_copies: MinCopies::Fixed(1),
                 inboxes: LIMITS,
                 rooms: LIMITS,
@@ -249,7 +250,7 @@ fn without_a_known_live_owner_the_first_node_on_the_ring_counts_as_owner() {
     let without_n3 = view(&[("n1", Alive), ("n2", Alive), ("n3", Down)]);
     let owners = Owners::new(all.partitions);
     let owner = |view: &View, partition| {
-        let owner = Placement::new(view, &crate::cluster::map::Standing::default())
+        let owner = Placement::new(view, &ringpost_cluster::map::Standing::default())
             .owner(view, &owners, partition);
         owner.unwrap().id.clone()
     };
@@ -410,7 +411,7 @@ fn a_replica_whose_disk_is_behind_holds_back_its_acks_and_then_takes_no_operatio
     let message = Message::new(&user, "m", &"1".repeat(1 << 20), 0, false);
     let stream = StreamKey::from(&user);
     let operation = Operation::Append {
-        reactions: crate::chat::Reactions::default(),
+        reactions: ringpost_chat::Reactions::default(),
         key: message.key(&stream),
         stream,
         message,

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::base::id::StreamKey;
-use crate::chat::{Millis, Offset};
+use ringpost_base::id::StreamKey;
+use ringpost_chat::{Millis, Offset};
 
 /// The next scan of one stream.
 #[derive(Debug, Clone, Copy)]

@@ -1,12 +1,13 @@
 //! Adds the event `unread` to the feed when it is due.
 
+use ringpost_base::config::{WebhookEvent, millis};
+use ringpost_base::id::StreamKey;
+use ringpost_chat::{Arrival, Consumer, Millis, NoticeContext, Offset, Overdue, WhenFull};
+use ringpost_cluster::ring::PartitionId;
+
 use super::PartitionSet;
 use super::timers::Timer;
-use crate::base::config::{WebhookEvent, millis};
-use crate::base::id::StreamKey;
-use crate::chat::{Arrival, Consumer, Millis, NoticeContext, Offset, Overdue, WhenFull};
-use crate::cluster::ring::PartitionId;
-use crate::replication::context::Context;
+use crate::context::Context;
 
 /// Minimum time between two scans of a stream, each of which may read all its members.
 const SCAN_MS: Millis = 250;

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::base::id::StreamKey;
-use crate::chat::{Millis, Offset, Operation, PartitionLog, Version};
+use ringpost_base::id::StreamKey;
+use ringpost_chat::{Millis, Offset, Operation, PartitionLog, Version};
 
 /// Maximum memory of a stream's unfolded changes, in bytes. From half of it on, changes are folded
 /// as soon as they are committed. Beyond it their senders wait.

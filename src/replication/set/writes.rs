@@ -1,18 +1,19 @@
 //! Accepts messages and read positions, and drops what is too old or too much.
 
-use super::changes::{self, ChangeTarget};
-use super::targets::{ArchivedTargets, Lookup};
-use super::{Effect, PartitionSet, can_age, check_copies, refusal};
-use crate::base::config::millis;
-use crate::base::error::Outcome;
-use crate::base::id::StreamKey;
-use crate::chat::{
+use ringpost_base::config::millis;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::StreamKey;
+use ringpost_chat::{
     Consumer, Eviction, Journal, Message, MessageKey, Offset, Operation, PartitionLog, Position,
     Reactions, SendCondition, Stream, Sweep, Version,
 };
-use crate::cluster::ring::PartitionId;
-use crate::replication::context::Context;
-use crate::replication::machine::Partition;
+use ringpost_cluster::ring::PartitionId;
+
+use super::changes::{self, ChangeTarget};
+use super::targets::{ArchivedTargets, Lookup};
+use super::{Effect, PartitionSet, can_age, check_copies, refusal};
+use crate::context::Context;
+use crate::machine::Partition;
 
 impl<T> PartitionSet<T> {
     /// Returns the first of these messages that this node has not accepted as the owner of their

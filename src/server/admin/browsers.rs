@@ -4,12 +4,12 @@ use std::net::Ipv4Addr;
 
 use hyper::header::ORIGIN;
 use hyper::{Request, Version};
+use ringpost_base::error::ErrorCode;
+use ringpost_protocol::api::Fault;
+use ringpost_protocol::websocket::handshake::origin::host_and_port;
+use ringpost_protocol::websocket::handshake::single;
 
 use super::rights::OPEN_PATHS;
-use crate::base::error::ErrorCode;
-use crate::protocol::api::Fault;
-use crate::protocol::websocket::handshake::origin::host_and_port;
-use crate::protocol::websocket::handshake::single;
 
 /// Refuses requests with an `Origin`: any web site can make a browser call loopback addresses, and even give them a
 /// name of its own. Backends send no `Origin`.

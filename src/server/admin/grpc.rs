@@ -6,9 +6,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::header::CONTENT_TYPE;
+use ringpost_base::id::StreamKey;
+use ringpost_protocol::api::grpc::api_server::{self, Api, ApiServer};
+use ringpost_protocol::api::grpc::{self as api, SendBatchRequest, SendBatchResponse, SendRequest};
+use ringpost_protocol::api::order::{Item, Refused, check_count, push_for_users, too_large};
+use ringpost_protocol::api::{Fault, bad, body_bytes_max, room_name, user_id};
+use ringpost_protocol::client::json::objects::millis_rounded_up;
+use ringpost_protocol::client::{
+    self, MentionList, Qos, REQUEST_ID_BYTES_MAX, Receipt, Recipient, SendKind, SendMeta,
+    check_body, check_qos, checked_target, is_request_id,
+};
 use tonic::body::Body;
 use tonic::codegen::BoxFuture;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 use tonic_health::ServingStatus;
 use tonic_health::pb::health_server;
 use tonic_health::server::HealthReporter;
@@ -17,17 +27,6 @@ use tower_service::Service;
 use super::Admin;
 use super::request::trace_of;
 use super::sending::IdAndReceipt;
-use crate::base::error::ErrorCode;
-use crate::base::id::StreamKey;
-use crate::protocol::api::order::{Item, Refused, check_count, push_for_users, too_large};
-use crate::protocol::api::{Fault, bad, body_bytes_max, room_name, user_id};
-use crate::protocol::client::json::objects::millis_rounded_up;
-use crate::protocol::client::{
-    self, MentionList, Qos, REQUEST_ID_BYTES_MAX, Receipt, Recipient, SendKind, SendMeta,
-    check_body, check_qos, checked_target, is_request_id,
-};
-use crate::server::api::api_server::{self, Api, ApiServer};
-use crate::server::api::{self, SendBatchRequest, SendBatchResponse, SendRequest};
 
 /// Answers a gRPC call of either service: the API or health.
 pub(super) type Services = Arc<dyn Fn(hyper::Request<axum::body::Body>) -> Answer + Send + Sync>;
@@ -264,7 +263,7 @@ fn receipt_to_wire((id, receipt): IdAndReceipt) -> api::Receipt {
                 retry: code.retry(),
                 retry_after_ms: retry_after.map(millis_rounded_up),
                 state: state
-                    .map_or("", crate::base::error::MessageState::as_str)
+                    .map_or("", ringpost_base::error::MessageState::as_str)
                     .to_owned(),
             }),
             ..receipt_of(api::Status::Failed)
@@ -272,27 +271,10 @@ fn receipt_to_wire((id, receipt): IdAndReceipt) -> api::Receipt {
     }
 }
 
-impl From<Fault> for Status {
-    fn from(fault: Fault) -> Self {
-        let code = match fault.code {
-            ErrorCode::BadRequest | ErrorCode::IdReused => Code::InvalidArgument,
-            ErrorCode::Unsupported => Code::Unimplemented,
-            ErrorCode::Offline | ErrorCode::NotFound => Code::NotFound,
-            ErrorCode::Closed => Code::FailedPrecondition,
-            ErrorCode::Unreachable => Code::Unavailable,
-            ErrorCode::Unknown => Code::DeadlineExceeded,
-            ErrorCode::InboxFull | ErrorCode::TooLarge | ErrorCode::RateLimited => {
-                Code::ResourceExhausted
-            }
-            ErrorCode::NotAllowed => Code::PermissionDenied,
-        };
-        Self::new(code, fault.message)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use ringpost_base::error::ErrorCode;
 
     use super::*;
 
@@ -330,8 +312,12 @@ mod tests {
             let json = format!(
                 r#"{{"from":"shop","to":{{"user":"bob"}},"id":"o1","target":"m",{fields}}}"#
             );
-            let item = client::api::order::Order::One(Ok(item_of(&request, 1000).unwrap()));
-            assert_eq!(client::api::order::parse(json.as_bytes(), 1000), Ok(item));
+            let item =
+                ringpost_protocol::api::order::Order::One(Ok(item_of(&request, 1000).unwrap()));
+            assert_eq!(
+                ringpost_protocol::api::order::parse(json.as_bytes(), 1000),
+                Ok(item)
+            );
         }
     }
 

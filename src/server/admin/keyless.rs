@@ -9,7 +9,7 @@ use hyper::{Response, Version};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use crate::server::net::pre_auth::{Reservation, SharedPreAuthBudget};
+use crate::net::pre_auth::{Reservation, SharedPreAuthBudget};
 
 /// Most HTTP/2 requests of such a connection at a time; with more it is closed. The dashboard has fewer files.
 const REQUESTS_MAX: usize = 16;

@@ -1,20 +1,21 @@
-//! Reads the state of the node and of the process for the metrics that [`crate::base::metrics`] declares.
+//! Reads the state of the node and of the process for the metrics that [`ringpost_base::metrics`] declares.
 
 use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringpost_base::config::millis;
+use ringpost_base::metrics::exposition::Exposition;
+use ringpost_base::metrics::history::STEP;
+use ringpost_base::metrics::readings::{NodeReadings, ProcessReadings};
+use ringpost_base::util::lock::locked;
+use ringpost_chat::Consumer;
+use ringpost_cluster::ring::view::{DiskState, Member, MemberState};
+
 use super::Admin;
-use crate::base::config::millis;
-use crate::base::metrics::exposition::Exposition;
-use crate::base::metrics::history::STEP;
-use crate::base::metrics::readings::{NodeReadings, ProcessReadings};
-use crate::base::util::lock::locked;
-use crate::chat::Consumer;
-use crate::cluster::ring::view::{DiskState, Member, MemberState};
-use crate::server::router::Router;
-use crate::server::runtime::log_queue::dropped_lines;
-use crate::server::service::Readiness;
+use crate::router::Router;
+use crate::runtime::log_queue::dropped_lines;
+use crate::service::Readiness;
 
 impl Admin {
     /// `GET /metrics`: returns all metrics of the node, in the text format of Prometheus.

@@ -47,19 +47,20 @@ use self::browsers::{refuse_browsers, refuse_foreign_hosts};
 pub(crate) use self::centrifugo::CallSlots;
 pub(crate) use self::http::MapWriter;
 pub use self::http::openapi_json;
+use ringpost_base::error::ErrorCode;
+use ringpost_base::metrics::gauges::Gauges;
+use ringpost_base::tls::Socket;
+use ringpost_protocol::api::{Fault, bad, body_bytes_max};
+
 use self::keyless::Keyless;
 use self::request::read_body_up_to;
 use self::response::Answer;
-use crate::base::error::ErrorCode;
-use crate::base::metrics::gauges::Gauges;
-use crate::base::tls::Socket;
-use crate::protocol::api::{Fault, bad, body_bytes_max};
-use crate::server::credentials::{ApiKeys, KeyRights, Reloaded, ServerTls, speaks_plain_http};
-use crate::server::net::accept::accept_all;
-use crate::server::net::pre_auth::SharedPreAuthBudget;
-use crate::server::router::Router;
-use crate::server::runtime::tasks::Tasks;
-use crate::server::service::{BackendService, BackupService, Inspector, Readiness};
+use crate::credentials::{ApiKeys, KeyRights, Reloaded, ServerTls, speaks_plain_http};
+use crate::net::accept::accept_all;
+use crate::net::pre_auth::SharedPreAuthBudget;
+use crate::router::Router;
+use crate::runtime::tasks::Tasks;
+use crate::service::{BackendService, BackupService, Inspector, Readiness};
 
 /// Maximum time for each step of a connection: the TLS handshake, the head of a request, some progress while writing,
 /// and the answer to a ping. HTTP/2 connections that are silent for this time get a ping.

@@ -2,9 +2,9 @@
 
 use axum::response::Response;
 use hyper::Method;
+use ringpost_protocol::websocket::handshake::set_headers;
 
 use super::response::{respond, text};
-use crate::protocol::websocket::handshake::set_headers;
 
 /// Forbids content of other origins, inline scripts and frames around the page.
 const HEADERS: [(&str, &str); 6] = [

@@ -6,11 +6,10 @@ use axum::body::Body;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper::header::{CONTENT_TYPE, HeaderMap};
-
-use crate::base::error::ErrorCode;
-use crate::base::util::trace::TraceContext;
-use crate::protocol::api::{Fault, bad};
-use crate::protocol::websocket::handshake::single;
+use ringpost_base::error::ErrorCode;
+use ringpost_base::util::trace::TraceContext;
+use ringpost_protocol::api::{Fault, bad};
+use ringpost_protocol::websocket::handshake::single;
 
 /// Maximum time for the whole body of a request.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);

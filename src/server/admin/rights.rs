@@ -2,10 +2,10 @@
 
 use hyper::header::AUTHORIZATION;
 use hyper::{Method, Request};
+use ringpost_protocol::websocket::handshake::single;
 
 use super::{Admin, centrifugo, grpc};
-use crate::protocol::websocket::handshake::single;
-use crate::server::credentials::KeyRights;
+use crate::credentials::KeyRights;
 
 /// Probes, which need no key: they reveal nothing about the cluster.
 pub(super) const OPEN_PATHS: [&str; 2] = ["/healthz", "/readyz"];

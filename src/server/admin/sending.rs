@@ -1,12 +1,12 @@
 //! Sends the messages of one call of a backend, for HTTP and gRPC alike.
 
 use futures_util::future::join_all;
+use ringpost_base::error::ErrorCode;
+use ringpost_base::util::trace::TraceContext;
+use ringpost_protocol::api::order::{Item, Refused};
+use ringpost_protocol::client::Receipt;
 
 use super::Admin;
-use crate::base::error::ErrorCode;
-use crate::base::util::trace::TraceContext;
-use crate::protocol::api::order::{Item, Refused};
-use crate::protocol::client::Receipt;
 
 /// The id of a message, if it is valid, and the receipt.
 pub(super) type IdAndReceipt = (Option<String>, Receipt);

@@ -1,6 +1,6 @@
 //! Asks the operator's backend whether a client may do something (`--access-url`).
 //!
-//! [`crate::messaging::auth::access`] builds the questions and remembers answers.
+//! [`ringpost_messaging::auth::access`] builds the questions and remembers answers.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -11,6 +11,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use reqwest::StatusCode;
+use ringpost_base::config::Config;
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::id::UserId;
+use ringpost_base::metrics::counters::Counters;
+use ringpost_base::util::lock::locked;
+use ringpost_messaging::auth::access::{
+    Answer, AnswerError, Answered, Answers, CheckAnswer, Lease, Question,
+};
+use ringpost_messaging::auth::login::LoginAnswer;
+use ringpost_protocol::client::check_body;
 use serde_json::value::RawValue;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinError;
@@ -18,20 +28,10 @@ use tokio::time::{Instant, timeout};
 
 use super::http::{ANSWER_BYTES_MAX, Connections, RequestError, read_at_most};
 use super::signed::{SigningClient, WebhookId};
-use crate::base::config::Config;
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::id::UserId;
-use crate::base::metrics::counters::Counters;
-use crate::base::util::lock::locked;
-use crate::messaging::auth::access::{
-    Answer, AnswerError, Answered, Answers, CheckAnswer, Lease, Question,
-};
-use crate::messaging::auth::login::LoginAnswer;
-use crate::protocol::client::check_body;
-use crate::server::credentials::Trust;
-use crate::server::runtime::log_throttle::LogThrottle;
-use crate::server::session::AccessCache;
-use crate::server::session::{Backend, QUESTIONS_OF_USER_MAX};
+use crate::credentials::Trust;
+use crate::runtime::log_throttle::LogThrottle;
+use crate::session::AccessCache;
+use crate::session::{Backend, QUESTIONS_OF_USER_MAX};
 
 /// Most requests of one kind that a node has at the backend at a time; further ones wait. Questions, calls, checks, renewals and
 /// logins each have this limit. A guess: enough for 6,000 requests a second if each takes 10 ms.

@@ -11,14 +11,14 @@ use std::{io, iter};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Limited};
 use reqwest::{Body, Client, Method, RequestBuilder, Response, redirect};
+use ringpost_base::config::address::authority_of;
+use ringpost_base::tls::{self, Advice, RootCertificates};
 use rustls::RootCertStore;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-use crate::base::config::address::authority_of;
-use crate::base::tls::{self, Advice, RootCertificates};
-use crate::server::credentials::Reloaded;
+use crate::credentials::Reloaded;
 
 const ADVICE: Advice = Advice {
     ca: "--https-ca",

@@ -8,25 +8,25 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{OptionFuture, join, join_all};
 use reqwest::{Method, RequestBuilder, StatusCode, header};
+use ringpost_base::config::address::{is_local_url, without_query};
+use ringpost_base::config::{Config, ConfigError};
+use ringpost_base::metrics::counters::Counters;
+use ringpost_base::metrics::gauges::Gauges;
+use ringpost_base::tls::RootCertificates;
+use ringpost_base::util::json::to_vec;
+use ringpost_messaging::auth::login::KeySet;
+use ringpost_messaging::auth::login::provider::{
+    DocumentError, Issuer, discovery_url, key_set, lifetime,
+};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use super::http::{Connections, HttpClient, RequestError, read_at_most};
-use crate::base::config::address::{is_local_url, without_query};
-use crate::base::config::{Config, ConfigError};
-use crate::base::metrics::counters::Counters;
-use crate::base::metrics::gauges::Gauges;
-use crate::base::tls::RootCertificates;
-use crate::base::util::json::to_vec;
-use crate::messaging::auth::login::KeySet;
-use crate::messaging::auth::login::provider::{
-    DocumentError, Issuer, discovery_url, key_set, lifetime,
-};
-use crate::server::credentials::{KeyStore, Provider, Reloaded, Trust};
-use crate::server::runtime::log_throttle::LogThrottle;
-use crate::server::runtime::supervisor::propagate_panic;
+use crate::credentials::{KeyStore, Provider, Reloaded, Trust};
+use crate::runtime::log_throttle::LogThrottle;
+use crate::runtime::supervisor::propagate_panic;
 
 /// Maximum time of a fetch, with all its requests.
 const TIMEOUT: Duration = Duration::from_secs(10);

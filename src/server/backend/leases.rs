@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use futures_util::future::join;
 use futures_util::{StreamExt as _, stream};
+use ringpost_messaging::auth::access::{Lease, Leased};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::access::AccessBackend;
-use crate::messaging::auth::access::{Lease, Leased};
-use crate::server::router::{Session, TICK};
-use crate::server::runtime::tasks::Tasks;
-use crate::server::session::{QUESTIONS_OF_USER_MAX, Rights};
+use crate::router::{Session, TICK};
+use crate::runtime::tasks::Tasks;
+use crate::session::{QUESTIONS_OF_USER_MAX, Rights};
 
 /// Checks the sessions that are due, until the node stops. It never waits for the backend: renewals have their own
 /// tasks. A lease has one question at a time, but the question about a lease that has ended still waits for its permit.

@@ -15,8 +15,8 @@ use ring::{digest, hmac};
 use tokio::time::Instant;
 
 use super::http::{Connections, HttpClient, RequestError};
-use crate::server::credentials::{Reloaded, Trust};
-use crate::server::runtime::clock::{Clock as _, SystemClock};
+use crate::credentials::{Reloaded, Trust};
+use crate::runtime::clock::{Clock as _, SystemClock};
 
 /// The header `webhook-id`. A receiver may drop a request whose id it has seen, so only a repeat has the same id.
 #[derive(Clone, Copy)]

@@ -9,27 +9,27 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use reqwest::header;
+use ringpost_base::config::{Config, WebhookConfig, WebhookEvent};
+use ringpost_base::id::{NodeId, UserId};
+use ringpost_base::metrics::counters::Counters;
+use ringpost_base::metrics::gauges::Gauges;
+use ringpost_base::util::lock::locked;
+use ringpost_chat::Consumer;
+use ringpost_messaging::feed::{
+    Event, EventQueue, Health, Next, Payload, Pushed, QUEUES, QueueConfig, Response, Settled, body,
+    feed_body,
+};
 use tokio::sync::Notify;
 use tokio::time::timeout_at;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::http::{ANSWER_BYTES_MAX, Connections, RequestError, read_at_most};
 use super::signed::{SigningClient, WebhookId};
-use crate::base::config::{Config, WebhookConfig, WebhookEvent};
-use crate::base::id::{NodeId, UserId};
-use crate::base::metrics::counters::Counters;
-use crate::base::metrics::gauges::Gauges;
-use crate::base::util::lock::locked;
-use crate::chat::Consumer;
-use crate::messaging::feed::{
-    Event, EventQueue, Health, Next, Payload, Pushed, QUEUES, QueueConfig, Response, Settled, body,
-    feed_body,
-};
-use crate::server::credentials::Trust;
-use crate::server::router::{EventSink, FeedReader, Router};
-use crate::server::runtime::clock::{Clock as _, SystemClock};
-use crate::server::runtime::log_throttle::LogThrottle;
-use crate::server::runtime::tasks::wait_until;
+use crate::credentials::Trust;
+use crate::router::{EventSink, FeedReader, Router};
+use crate::runtime::clock::{Clock as _, SystemClock};
+use crate::runtime::log_throttle::LogThrottle;
+use crate::runtime::tasks::wait_until;
 
 /// The feed takes memory while it waits, so its queues find out soon that the receiver is back.
 const FEED_QUEUE: QueueConfig = QueueConfig {

@@ -1,10 +1,11 @@
 //! Which cluster this process belongs to, and the tokens by which the map recognizes its directory.
 
-use crate::cluster::map::founding::Pledge;
-use crate::cluster::map::identity::{ClusterIdentity, directory_in};
-use crate::cluster::map::{DirectoryToken, MapId, PartitionMap, Provenance, Token, tokens_with};
-use crate::server::router::Router;
-use crate::server::storage::map_files::DirectoryIdentity;
+use ringpost_cluster::map::founding::Pledge;
+use ringpost_cluster::map::identity::{ClusterIdentity, directory_in};
+use ringpost_cluster::map::{DirectoryToken, MapId, PartitionMap, Provenance, Token, tokens_with};
+
+use crate::router::Router;
+use crate::storage::map_files::DirectoryIdentity;
 
 /// The state that a process starts afresh when it moves to another cluster.
 #[derive(Debug)]
@@ -13,7 +14,7 @@ pub(super) struct Affiliation {
     pub inherited: Vec<DirectoryToken>,
     /// What the data directory should contain. It has no tokens if there is no directory.
     pub directory: DirectoryIdentity,
-    /// See [`crate::cluster::map::Standing::maps_given_up`].
+    /// See [`ringpost_cluster::map::Standing::maps_given_up`].
     pub maps_given_up: u32,
     /// See [`ClusterIdentity::disowned`].
     pub disowned: Option<MapId>,

@@ -5,19 +5,19 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use ringpost_base::id::NodeId;
+use ringpost_cluster::map::founding::{Answer, Question};
+use ringpost_cluster::map::{MapId, Record, Standing};
+use ringpost_protocol::wire::Wire as _;
+use ringpost_protocol::wire::proto::map as proto;
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::Status;
 
 use super::instance::RaftInstance;
 use super::messages::{Reply, Request};
 use super::network::Network;
-use crate::base::id::NodeId;
-use crate::cluster::map::founding::{Answer, Question};
-use crate::cluster::map::{MapId, Record, Standing};
-use crate::protocol::wire::Wire as _;
-use crate::protocol::wire::proto::map as proto;
-use crate::server::peer::MapService;
-use crate::server::router::Router;
+use crate::peer::MapService;
+use crate::router::Router;
 
 /// Maximum number of records that wait to be sent to the coordinator, or to be written by it.
 pub(super) const SUBMISSIONS_MAX: usize = 1024;

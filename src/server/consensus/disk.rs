@@ -4,13 +4,13 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use ringpost_protocol::wire::proto::map::Saved;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::protocol::wire::proto::map::Saved;
-use crate::server::router::Router;
-use crate::server::runtime::supervisor::propagate_panic;
-use crate::server::storage::SLOW;
-use crate::server::storage::map_files::{DirectoryIdentity, MapFiles};
+use crate::router::Router;
+use crate::runtime::supervisor::propagate_panic;
+use crate::storage::SLOW;
+use crate::storage::map_files::{DirectoryIdentity, MapFiles};
 
 /// Maximum number of queued writes. Further ones wait, which slows Raft down.
 const QUEUE_MAX: usize = 64;

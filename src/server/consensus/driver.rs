@@ -6,8 +6,16 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
+use ringpost_base::id::NodeId;
+use ringpost_base::util::lock::locked;
+use ringpost_cluster::map::founding::{
+    Answer, Environment, Founding, Head, Log, MapSnapshot, Output, Pledge, Question, Succession,
+};
+use ringpost_cluster::map::identity::ClusterIdentity;
+use ringpost_cluster::map::voters::Voter;
+use ringpost_cluster::map::{Obstacles, Record, Standing};
+use ringpost_cluster::ring::view::{DiskState, MemberState, View};
 use tokio::sync::{mpsc, watch};
-
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::affiliation::Affiliation;
@@ -19,18 +27,9 @@ use super::messages::{Reply, Request};
 use super::raft_types::quietly;
 use super::store::Store;
 use super::{election, leader};
-use crate::base::id::NodeId;
-use crate::base::util::lock::locked;
-use crate::cluster::map::founding::{
-    Answer, Environment, Founding, Head, Log, MapSnapshot, Output, Pledge, Question, Succession,
-};
-use crate::cluster::map::identity::ClusterIdentity;
-use crate::cluster::map::voters::Voter;
-use crate::cluster::map::{Obstacles, Record, Standing};
-use crate::cluster::ring::view::{DiskState, MemberState, View};
-use crate::server::peer::SeedAddresses;
-use crate::server::runtime::tasks::Tasks;
-use crate::server::storage::map_files::Condition;
+use crate::peer::SeedAddresses;
+use crate::runtime::tasks::Tasks;
+use crate::storage::map_files::Condition;
 
 /// Longest time between two steps of the founding: without a coordinator, and with one.
 const TICK: Duration = Duration::from_millis(100);

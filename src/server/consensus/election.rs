@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::raft::TransferLeaderRequest;
+use ringpost_base::id::NodeId;
+use ringpost_cluster::ring::view::MemberState;
 use tokio::time::{Instant, sleep};
 
 use super::context::Context;
 use super::instance::{LEADER_STICKINESS, RAFT_LEASE, RaftInstance};
 use super::raft_types::quietly;
-use crate::base::id::NodeId;
-use crate::cluster::ring::view::MemberState;
-use crate::server::router::Router;
+use crate::router::Router;
 
 /// Time between two checks while there is no coordinator.
 const STEP: Duration = Duration::from_millis(50);

@@ -7,6 +7,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{Instant as _, Raft, RaftMetrics, ReadPolicy, ServerState, SnapshotPolicy};
+use ringpost_base::config::millis;
+use ringpost_base::id::NodeId;
+use ringpost_base::util::lock::locked;
+use ringpost_cluster::map::voters::Voter;
+use ringpost_cluster::map::{
+    DirectoryToken, EntriesSummary, LEASE, MEMBERS_MAX, MapChange, MapId, Reason, Record, Token,
+};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
@@ -15,13 +22,6 @@ use super::messages::{LeaseRequest, RaftCall, Reply};
 use super::network::{CALL_TIMEOUT, Network, RaftNetwork};
 use super::raft_types::{Payload, Types, quietly, raft_snapshot};
 use super::store::Store;
-use crate::base::config::millis;
-use crate::base::id::NodeId;
-use crate::base::util::lock::locked;
-use crate::cluster::map::voters::Voter;
-use crate::cluster::map::{
-    DirectoryToken, EntriesSummary, LEASE, MEMBERS_MAX, MapChange, MapId, Reason, Record, Token,
-};
 
 /// Time between two heartbeats to a voter, in milliseconds.
 const HEARTBEAT_MS: u64 = 250;
@@ -77,12 +77,12 @@ pub(super) struct RaftInstance {
     /// The node cannot write its log, so its own voter is paused. It follows the map as an
     /// in-memory learner with a new identity, which never gets a vote.
     pub is_temporary: bool,
-    /// See [`crate::cluster::map::Provenance::voter_tag`]. `None` without a data directory.
+    /// See [`ringpost_cluster::map::Provenance::voter_tag`]. `None` without a data directory.
     pub voter_tag: Option<u64>,
-    /// See [`crate::cluster::map::Applicant`].
+    /// See [`ringpost_cluster::map::Applicant`].
     pub token: Token,
     pub inherited: Vec<DirectoryToken>,
-    /// See [`crate::cluster::map::Standing`].
+    /// See [`ringpost_cluster::map::Standing`].
     pub maps_given_up: u32,
     pub raft: Raft<Types, Store>,
     pub store: Store,

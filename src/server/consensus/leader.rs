@@ -8,18 +8,18 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{ChangeMembers, Instant as _, ServerState};
 use rand::seq::IteratorRandom as _;
+use ringpost_base::id::NodeId;
+use ringpost_cluster::map::founding::MapSnapshot;
+use ringpost_cluster::map::voters::{
+    Candidate, Electorate, Eligibility, Health, Voter, choose_voters,
+};
+use ringpost_cluster::map::{Coordinator, PartitionMap};
+use ringpost_cluster::ring::view::{MemberState, View};
 use tokio::time::{Instant, sleep};
 
 use super::context::{Context, Departure};
 use super::instance::{LeaseClient, RaftInstance};
 use super::raft_types::{Vote, quietly};
-use crate::base::id::NodeId;
-use crate::cluster::map::founding::MapSnapshot;
-use crate::cluster::map::voters::{
-    Candidate, Electorate, Eligibility, Health, Voter, choose_voters,
-};
-use crate::cluster::map::{Coordinator, PartitionMap};
-use crate::cluster::ring::view::{MemberState, View};
 
 /// Longest time between two decisions.
 const TICK: Duration = Duration::from_millis(250);

@@ -5,15 +5,16 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use openraft::EntryPayload;
+use ringpost_cluster::map::MapChange;
+use ringpost_cluster::map::founding::{Head, MapSnapshot, Pledge};
+use ringpost_protocol::wire::field::{ensure, optional, required};
+use ringpost_protocol::wire::proto::map::Saved;
+use ringpost_protocol::wire::proto::map::saved::{Kind, Start};
+use ringpost_protocol::wire::{Wire as _, WireError};
 
+use super::messages::RaftWire as _;
 use super::raft_types::{Entry, LogId, Payload, Vote, electorate, log_id, position};
-use crate::cluster::map::MapChange;
-use crate::cluster::map::founding::{Head, MapSnapshot, Pledge};
-use crate::protocol::wire::field::{ensure, optional, required};
-use crate::protocol::wire::proto::map::Saved;
-use crate::protocol::wire::proto::map::saved::{Kind, Start};
-use crate::protocol::wire::{Wire as _, WireError};
-use crate::server::storage::map_files::{Condition, SavedLog};
+use crate::storage::map_files::{Condition, SavedLog};
 
 #[derive(Debug, Clone)]
 pub(super) struct RaftLog {
@@ -139,10 +140,10 @@ pub(super) fn to_file(pledge: &Pledge, log: Option<&RaftLog>) -> Vec<Saved> {
     let start = Kind::Start(Start {
         pledge: Some(pledge.clone().into_proto()),
         snapshot: log.map(|log| log.snapshot.clone().into_proto()),
-        vote: log.map(|log| log.vote.clone().into_proto()),
+        vote: log.map(|log| log.vote.clone().into_raft_proto()),
     });
     let entries = log.into_iter().flat_map(|log| log.after(&log.snapshot));
-    let entries = entries.map(|entry| Kind::Entry(entry.clone().into_proto()));
+    let entries = entries.map(|entry| Kind::Entry(entry.clone().into_raft_proto()));
     let has_applied = |log: &&RaftLog| log.applied.head.position > log.snapshot.head.position;
     let committed = log.filter(has_applied).map(RaftLog::committed_record);
     let records = [start].into_iter().chain(entries).map(saved);
@@ -185,14 +186,14 @@ impl RecoveredLog {
                 )?;
                 if let Some(snapshot) = snapshot {
                     self.log = Some(RaftLog {
-                        vote: required(start.vote)?,
+                        vote: Vote::required(start.vote)?,
                         ..RaftLog::from_snapshot(snapshot)
                     });
                 }
                 self.pledge = Some(pledge);
             }
             (Kind::Entry(entry), Some(log)) => {
-                let entry = Entry::from_proto(entry)?;
+                let entry = Entry::from_raft_proto(entry)?;
                 log.truncate(entry.log_id.index);
                 if entry.log_id.index > log.purged.index {
                     let last = log.entries.back().map_or(&log.purged, |last| &last.log_id);
@@ -200,7 +201,7 @@ impl RecoveredLog {
                     log.entries.push_back(entry);
                 }
             }
-            (Kind::Vote(vote), Some(log)) => log.vote = Vote::from_proto(vote)?,
+            (Kind::Vote(vote), Some(log)) => log.vote = Vote::from_raft_proto(vote)?,
             (Kind::Truncate(index), Some(log)) => log.truncate(index),
             (Kind::Committed(index), Some(log)) => log.apply_through(index),
             (Kind::Start(_), Some(_)) | (_, None) => return Err(WireError::Invalid("log")),

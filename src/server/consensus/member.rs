@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use ringpost_base::id::NodeId;
+use ringpost_cluster::map::{Applicant, LEASE, PartitionMap, Standing};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Code, Status};
@@ -12,8 +14,6 @@ use tonic::{Code, Status};
 use super::context::{Context, Departure, SUBMISSIONS_MAX, Submission};
 use super::instance::{RAFT_LEASE, RaftInstance};
 use super::messages::{LeaseRequest, RECORDS_MAX, Reply, Request};
-use crate::base::id::NodeId;
-use crate::cluster::map::{Applicant, LEASE, PartitionMap, Standing};
 
 /// Time after which a record about this process is submitted again.
 const REPEAT: Duration = Duration::from_millis(500);

@@ -8,17 +8,17 @@ use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest,
     VoteResponse,
 };
+use ringpost_base::id::Generation;
+use ringpost_cluster::map::founding::{Answer, LogPosition, MapSnapshot, Question};
+use ringpost_cluster::map::voters::{Electorate, Voter};
+use ringpost_cluster::map::{Holder, MapId, Record, Token};
+use ringpost_protocol::wire::field::{at_most, ensure, number, required};
+use ringpost_protocol::wire::proto::map::{self as proto, entry, reply, request};
+use ringpost_protocol::wire::{Wire, WireError};
 
 use super::raft_types::{
     Entry, LogId, Payload, Types, Vote, electorate, log_id, membership, position,
 };
-use crate::base::id::Generation;
-use crate::cluster::map::founding::{Answer, LogPosition, MapSnapshot, Question};
-use crate::cluster::map::voters::{Electorate, Voter};
-use crate::cluster::map::{Holder, MapId, Record, Token};
-use crate::protocol::wire::field::{at_most, ensure, number, optional, required};
-use crate::protocol::wire::proto::map::{self as proto, entry, reply, request};
-use crate::protocol::wire::{Wire, WireError};
 
 /// Maximum number of records in one call.
 pub(super) const RECORDS_MAX: usize = 64;
@@ -76,22 +76,40 @@ pub(super) enum Reply {
     Installed(Vote),
 }
 
-impl Wire for LogId {
+/// [`Wire`] for openraft's types, which the orphan rule keeps from implementing it.
+pub(super) trait RaftWire: Sized {
+    type Proto;
+
+    fn into_raft_proto(self) -> Self::Proto;
+
+    fn from_raft_proto(proto: Self::Proto) -> Result<Self, WireError>;
+
+    fn required(field: Option<Self::Proto>) -> Result<Self, WireError> {
+        let missing = WireError::Missing(std::any::type_name::<Self::Proto>());
+        Self::from_raft_proto(field.ok_or(missing)?)
+    }
+
+    fn optional(field: Option<Self::Proto>) -> Result<Option<Self>, WireError> {
+        field.map(Self::from_raft_proto).transpose()
+    }
+}
+
+impl RaftWire for LogId {
     type Proto = proto::LogPosition;
 
-    fn into_proto(self) -> Self::Proto {
+    fn into_raft_proto(self) -> Self::Proto {
         position(self).into_proto()
     }
 
-    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+    fn from_raft_proto(proto: Self::Proto) -> Result<Self, WireError> {
         LogPosition::from_proto(proto).map(log_id)
     }
 }
 
-impl Wire for Vote {
+impl RaftWire for Vote {
     type Proto = proto::Vote;
 
-    fn into_proto(self) -> Self::Proto {
+    fn into_raft_proto(self) -> Self::Proto {
         proto::Vote {
             term: self.leader_id.term,
             leader: Some(self.leader_id.node_id.into_proto()),
@@ -99,17 +117,17 @@ impl Wire for Vote {
         }
     }
 
-    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+    fn from_raft_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let mut vote = Self::new(number(proto.term)?, required(proto.leader)?);
         vote.committed = proto.is_committed;
         Ok(vote)
     }
 }
 
-impl Wire for Entry {
+impl RaftWire for Entry {
     type Proto = proto::Entry;
 
-    fn into_proto(self) -> Self::Proto {
+    fn into_raft_proto(self) -> Self::Proto {
         let kind = match self.payload {
             EntryPayload::Blank => entry::Kind::Blank(proto::Empty {}),
             EntryPayload::Normal(Payload(record)) => {
@@ -120,12 +138,12 @@ impl Wire for Entry {
             }
         };
         proto::Entry {
-            position: Some(self.log_id.into_proto()),
+            position: Some(self.log_id.into_raft_proto()),
             kind: Some(kind),
         }
     }
 
-    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+    fn from_raft_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let payload = match proto.kind.ok_or(WireError::UnknownKind("entry"))? {
             entry::Kind::Blank(proto::Empty {}) => EntryPayload::Blank,
             entry::Kind::Record(record) => {
@@ -135,29 +153,37 @@ impl Wire for Entry {
                 EntryPayload::Membership(membership(&Electorate::from_proto(electorate)?))
             }
         };
-        let log_id = required(proto.position)?;
+        let log_id = RaftWire::required(proto.position)?;
         Ok(Self { log_id, payload })
     }
 }
 
-impl Wire for AppendEntriesRequest<Types> {
+impl RaftWire for AppendEntriesRequest<Types> {
     type Proto = request::Append;
 
-    fn into_proto(self) -> Self::Proto {
+    fn into_raft_proto(self) -> Self::Proto {
         request::Append {
-            vote: Some(self.vote.into_proto()),
-            previous: self.prev_log_id.map(Wire::into_proto),
-            entries: self.entries.into_proto(),
-            committed: self.leader_commit.map(Wire::into_proto),
+            vote: Some(self.vote.into_raft_proto()),
+            previous: self.prev_log_id.map(RaftWire::into_raft_proto),
+            entries: self
+                .entries
+                .into_iter()
+                .map(RaftWire::into_raft_proto)
+                .collect(),
+            committed: self.leader_commit.map(RaftWire::into_raft_proto),
         }
     }
 
-    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+    fn from_raft_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        if proto.entries.len() > RECORDS_MAX {
+            return Err(WireError::TooLong);
+        }
+        let entries = proto.entries.into_iter().map(Entry::from_raft_proto);
         let append = Self {
-            vote: required(proto.vote)?,
-            prev_log_id: optional(proto.previous)?,
-            entries: at_most(RECORDS_MAX, proto.entries)?,
-            leader_commit: optional(proto.committed)?,
+            vote: RaftWire::required(proto.vote)?,
+            prev_log_id: RaftWire::optional(proto.previous)?,
+            entries: entries.collect::<Result<_, _>>()?,
+            leader_commit: RaftWire::optional(proto.committed)?,
         };
         // Raft assumes that a leader's entries are in order and not from a later term, so check
         // that here.
@@ -173,22 +199,22 @@ impl Wire for AppendEntriesRequest<Types> {
     }
 }
 
-impl Wire for VoteRequest<Types> {
+impl RaftWire for VoteRequest<Types> {
     type Proto = request::Campaign;
 
-    fn into_proto(self) -> Self::Proto {
+    fn into_raft_proto(self) -> Self::Proto {
         request::Campaign {
-            vote: Some(self.vote.into_proto()),
-            last: self.last_log_id.map(Wire::into_proto),
-            transfer_from: self.leadership_transfer_from.map(Wire::into_proto),
+            vote: Some(self.vote.into_raft_proto()),
+            last: self.last_log_id.map(RaftWire::into_raft_proto),
+            transfer_from: self.leadership_transfer_from.map(RaftWire::into_raft_proto),
         }
     }
 
-    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+    fn from_raft_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(Self {
-            vote: required(proto.vote)?,
-            last_log_id: optional(proto.last)?,
-            leadership_transfer_from: optional(proto.transfer_from)?,
+            vote: RaftWire::required(proto.vote)?,
+            last_log_id: RaftWire::optional(proto.last)?,
+            leadership_transfer_from: RaftWire::optional(proto.transfer_from)?,
         })
     }
 }
@@ -197,17 +223,20 @@ impl RaftCall {
     fn into_kind(self) -> request::Kind {
         use request::Kind;
         match self {
-            Self::Append(append) => Kind::Append(append.into_proto()),
-            Self::Campaign(campaign) => Kind::Campaign(campaign.into_proto()),
-            Self::PreVote(campaign) => Kind::PreVote(campaign.into_proto()),
+            Self::Append(append) => Kind::Append(append.into_raft_proto()),
+            Self::Campaign(campaign) => Kind::Campaign(campaign.into_raft_proto()),
+            Self::PreVote(campaign) => Kind::PreVote(campaign.into_raft_proto()),
             Self::Install(vote, snapshot) => Kind::Install(request::Install {
-                vote: Some(vote.into_proto()),
+                vote: Some(vote.into_raft_proto()),
                 snapshot: Some(snapshot.into_proto()),
             }),
             Self::Transfer(transfer) => Kind::Transfer(request::Transfer {
-                from: Some(transfer.from_leader().clone().into_proto()),
+                from: Some(transfer.from_leader().clone().into_raft_proto()),
                 to: Some(transfer.to_node_id().clone().into_proto()),
-                last: transfer.last_log_id().cloned().map(Wire::into_proto),
+                last: transfer
+                    .last_log_id()
+                    .cloned()
+                    .map(RaftWire::into_raft_proto),
             }),
         }
     }
@@ -273,18 +302,18 @@ impl Wire for Request {
             Kind::Submit(submit) => {
                 return Ok(Self::Submit(map?, at_most(RECORDS_MAX, submit.records)?));
             }
-            Kind::Append(append) => RaftCall::Append(Wire::from_proto(append)?),
-            Kind::Campaign(campaign) => RaftCall::Campaign(Wire::from_proto(campaign)?),
-            Kind::PreVote(campaign) => RaftCall::PreVote(Wire::from_proto(campaign)?),
+            Kind::Append(append) => RaftCall::Append(RaftWire::from_raft_proto(append)?),
+            Kind::Campaign(campaign) => RaftCall::Campaign(RaftWire::from_raft_proto(campaign)?),
+            Kind::PreVote(campaign) => RaftCall::PreVote(RaftWire::from_raft_proto(campaign)?),
             Kind::Install(install) => {
                 let snapshot: MapSnapshot = required(install.snapshot)?;
                 ensure(snapshot.map.stamp.map == map?, "snapshot")?;
-                RaftCall::Install(required(install.vote)?, snapshot)
+                RaftCall::Install(RaftWire::required(install.vote)?, snapshot)
             }
             Kind::Transfer(transfer) => RaftCall::Transfer(TransferLeaderRequest::new(
-                required(transfer.from)?,
+                RaftWire::required(transfer.from)?,
                 required(transfer.to)?,
-                optional(transfer.last)?,
+                RaftWire::optional(transfer.last)?,
             )),
         };
         let (map, voter) = (map?, required(proto.voter)?);
@@ -292,22 +321,27 @@ impl Wire for Request {
     }
 }
 
-impl Wire for AppendResult<Types> {
+impl RaftWire for AppendResult<Types> {
     type Proto = reply::Appended;
 
-    fn into_proto(self) -> Self::Proto {
+    fn into_raft_proto(self) -> Self::Proto {
         let mut proto = reply::Appended::default();
         match self {
-            Ok(matched) => proto.matched = matched.map(Wire::into_proto),
-            Err(AppendError::Conflict { log_id, .. }) => proto.conflict = Some(log_id.into_proto()),
-            Err(AppendError::HigherVote(vote)) => proto.higher_vote = Some(vote.into_proto()),
+            Ok(matched) => proto.matched = matched.map(RaftWire::into_raft_proto),
+            Err(AppendError::Conflict { log_id, .. }) => {
+                proto.conflict = Some(log_id.into_raft_proto())
+            }
+            Err(AppendError::HigherVote(vote)) => proto.higher_vote = Some(vote.into_raft_proto()),
         }
         proto
     }
 
-    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        let (conflict, higher_vote) = (optional(proto.conflict)?, optional(proto.higher_vote)?);
-        match (optional(proto.matched)?, conflict, higher_vote) {
+    fn from_raft_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let (conflict, higher_vote) = (
+            RaftWire::optional(proto.conflict)?,
+            RaftWire::optional(proto.higher_vote)?,
+        );
+        match (RaftWire::optional(proto.matched)?, conflict, higher_vote) {
             (matched, None, None) => Ok(Ok(matched)),
             (None, Some(log_id), None) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
             (None, None, Some(vote)) => Ok(Err(AppendError::HigherVote(vote))),
@@ -325,13 +359,13 @@ impl Wire for Reply {
             Self::Founding(answer) => Kind::Founding(answer.into_proto()),
             Self::Lease { has_lease } => Kind::Attended(has_lease),
             Self::Taken => Kind::Taken(proto::Empty {}),
-            Self::Appended(result) => Kind::Appended(result.into_proto()),
+            Self::Appended(result) => Kind::Appended(result.into_raft_proto()),
             Self::Voted(voted) => Kind::Voted(reply::Voted {
-                vote: Some(voted.vote.into_proto()),
+                vote: Some(voted.vote.into_raft_proto()),
                 is_granted: voted.vote_granted,
-                last: voted.last_log_id.map(Wire::into_proto),
+                last: voted.last_log_id.map(RaftWire::into_raft_proto),
             }),
-            Self::Installed(vote) => Kind::Installed(vote.into_proto()),
+            Self::Installed(vote) => Kind::Installed(vote.into_raft_proto()),
         };
         proto::Reply { kind: Some(kind) }
     }
@@ -342,13 +376,13 @@ impl Wire for Reply {
             Kind::Founding(answer) => Self::Founding(Answer::from_proto(answer)?),
             Kind::Attended(has_lease) => Self::Lease { has_lease },
             Kind::Taken(proto::Empty {}) => Self::Taken,
-            Kind::Appended(result) => Self::Appended(Wire::from_proto(result)?),
+            Kind::Appended(result) => Self::Appended(RaftWire::from_raft_proto(result)?),
             Kind::Voted(voted) => Self::Voted(VoteResponse {
-                vote: required(voted.vote)?,
+                vote: RaftWire::required(voted.vote)?,
                 vote_granted: voted.is_granted,
-                last_log_id: optional(voted.last)?,
+                last_log_id: RaftWire::optional(voted.last)?,
             }),
-            Kind::Installed(vote) => Self::Installed(Vote::from_proto(vote)?),
+            Kind::Installed(vote) => Self::Installed(RaftWire::from_raft_proto(vote)?),
         })
     }
 }

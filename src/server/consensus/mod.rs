@@ -39,6 +39,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringpost_base::id::NodeId;
+use ringpost_cluster::map::{Applicant, Coverage, ExclusiveResources, Record, Standing};
+use ringpost_cluster::ring::view::{MemberState, View};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -49,13 +52,10 @@ use self::driver::Driver;
 use self::log::RecoveredLog;
 use self::member::MemberTask;
 use self::network::Network;
-use crate::base::id::NodeId;
-use crate::cluster::map::{Applicant, Coverage, ExclusiveResources, Record, Standing};
-use crate::cluster::ring::view::{MemberState, View};
-use crate::server::peer::{MapCalls, MapService, PeerGate, SeedAddresses};
-use crate::server::router::Router;
-use crate::server::runtime::tasks::Tasks;
-use crate::server::storage::map_files::{Condition, MapFiles};
+use crate::peer::{MapCalls, MapService, PeerGate, SeedAddresses};
+use crate::router::Router;
+use crate::runtime::tasks::Tasks;
+use crate::storage::map_files::{Condition, MapFiles};
 
 /// Maximum number of questions and answers of the founding that wait for the driver.
 const COMMANDS_MAX: usize = 256;

@@ -10,19 +10,19 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
+use ringpost_base::id::NodeId;
+use ringpost_cluster::map::voters::Voter;
+use ringpost_cluster::map::{MapId, PartitionMap};
+use ringpost_cluster::ring::view::View;
+use ringpost_protocol::wire::Wire as _;
 use tokio::sync::watch;
 use tonic::Status;
 
 use super::messages::{RaftCall, Reply, Request};
 use super::raft_types::{Snapshot, Types, Vote, map_snapshot};
 use super::store::Store;
-use crate::base::id::NodeId;
-use crate::cluster::map::voters::Voter;
-use crate::cluster::map::{MapId, PartitionMap};
-use crate::cluster::ring::view::View;
-use crate::protocol::wire::Wire as _;
-use crate::server::peer::MapCalls;
-use crate::server::runtime::supervisor::propagate_panic;
+use crate::peer::MapCalls;
+use crate::runtime::supervisor::propagate_panic;
 
 /// Maximum time for a call. After a timeout the connection is opened anew, so this allows for a
 /// busy machine.

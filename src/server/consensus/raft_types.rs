@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
+use ringpost_cluster::map::founding::{Head, LogPosition, MapSnapshot};
+use ringpost_cluster::map::voters::{Electorate, Voter};
+use ringpost_cluster::map::{MapChange, PartitionMap, Record};
 use tracing::instrument::{WithDispatch, WithSubscriber as _};
-
-use crate::cluster::map::founding::{Head, LogPosition, MapSnapshot};
-use crate::cluster::map::voters::{Electorate, Voter};
-use crate::cluster::map::{MapChange, PartitionMap, Record};
 
 openraft::declare_raft_types!(
     /// Raft knows no addresses: gossip has them.

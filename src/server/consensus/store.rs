@@ -9,20 +9,20 @@ use std::sync::{Arc, Mutex};
 use futures_util::{Stream, TryStreamExt as _};
 use openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::{LogState, OptionalSend, RaftLogReader, RaftSnapshotBuilder};
+use ringpost_base::metrics::counters::Counters;
+use ringpost_base::util::lock::locked;
+use ringpost_cluster::map::founding::{MapSnapshot, Pledge};
+use ringpost_cluster::map::{MapChange, PartitionMap};
+use ringpost_protocol::wire::proto::map::saved::Kind;
 use tokio::sync::watch;
 
 use super::disk::{Disk, Job, Write};
 use super::log::{self, RaftLog, saved, to_file};
+use super::messages::RaftWire as _;
 use super::raft_types::{
     Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, Types, Vote, map_snapshot,
     raft_snapshot, snapshot_meta,
 };
-use crate::base::metrics::counters::Counters;
-use crate::base::util::lock::locked;
-use crate::cluster::map::founding::{MapSnapshot, Pledge};
-use crate::cluster::map::{MapChange, PartitionMap};
-use crate::protocol::wire::Wire as _;
-use crate::protocol::wire::proto::map::saved::Kind;
 
 /// The storage of one run of Raft. Its clones share it.
 #[derive(Debug, Clone)]
@@ -150,7 +150,7 @@ impl RaftLogStorage<Types> for Store {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let describe =
-            |_: &RaftLog| Write::Append(vec![saved(Kind::Vote(vote.clone().into_proto()))]);
+            |_: &RaftLog| Write::Append(vec![saved(Kind::Vote(vote.clone().into_raft_proto()))]);
         (self.change_durably(|log| log.vote = vote.clone(), describe)).await
     }
 
@@ -160,7 +160,7 @@ impl RaftLogStorage<Types> for Store {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        let record = |entry: &Entry| saved(Kind::Entry(entry.clone().into_proto()));
+        let record = |entry: &Entry| saved(Kind::Entry(entry.clone().into_raft_proto()));
         self.change(
             |log| log.entries.extend(entries.iter().cloned()),
             |_| Write::Append(entries.iter().map(record).collect()),

@@ -6,22 +6,23 @@ use openraft::raft::{
     AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use prost::Message as _;
-
-use super::log::{RaftLog, RecoveredLog, saved, to_file};
-use super::messages::{LeaseRequest, RaftCall, Reply, Request};
-use super::raft_types::{Entry, LogId, Payload, Types, Vote, log_id, membership};
-use crate::base::id::Generation;
-use crate::cluster::map::founding::{
+use ringpost_base::id::Generation;
+use ringpost_cluster::map::fixture::node;
+use ringpost_cluster::map::founding::{
     Answer, Ballot, Head, KnownMap, Lineage, LogPosition, MapSnapshot, Plan, Pledge, Promise,
     Proposed, Question, Report,
 };
-use crate::cluster::map::tests::node;
-use crate::cluster::map::voters::{Electorate, Voter};
-use crate::cluster::map::{Holder, MapId, PartitionMap, Record, Token, tokens_with};
-use crate::protocol::wire::Wire;
-use crate::protocol::wire::proto::map::saved::Kind;
-use crate::protocol::wire::proto::map::{self as proto, Saved};
-use crate::server::storage::map_files::{Condition, SavedLog};
+use ringpost_cluster::map::voters::{Electorate, Voter};
+use ringpost_cluster::map::{Holder, MapId, PartitionMap, Record, Token, tokens_with};
+use ringpost_protocol::wire::Wire;
+use ringpost_protocol::wire::proto::map::saved::Kind;
+use ringpost_protocol::wire::proto::map::{self as proto, Saved};
+
+use super::log::{RaftLog, RecoveredLog, saved, to_file};
+use super::messages::RaftWire as _;
+use super::messages::{LeaseRequest, RaftCall, Reply, Request};
+use super::raft_types::{Entry, LogId, Payload, Types, Vote, log_id, membership};
+use crate::storage::map_files::{Condition, SavedLog};
 
 const MAP: MapId = MapId {
     generation: 1,
@@ -216,7 +217,7 @@ fn replies() -> Vec<Reply> {
 fn file() -> Vec<Saved> {
     let mut log = RaftLog::from_snapshot(snapshot());
     log.entries = entries().into();
-    let changes = [Kind::Vote(vote().into_proto()), Kind::Truncate(7)];
+    let changes = [Kind::Vote(vote().into_raft_proto()), Kind::Truncate(7)];
     [to_file(&pledge(), Some(&log)), changes.map(saved).into()].concat()
 }
 
@@ -260,17 +261,17 @@ fn entries_that_raft_cannot_take_are_refused() {
     }
     let forgeries: [fn(&mut proto::request::Append); 7] = [
         |append| drop(append.entries.remove(1)),
-        |append| append.previous = Some(id(3, 4).into_proto()),
-        |append| append.vote = Some(Vote::new_committed(1, voter("a")).into_proto()),
-        |append| append.vote = Some(Vote::new(3, voter("a")).into_proto()),
+        |append| append.previous = Some(id(3, 4).into_raft_proto()),
+        |append| append.vote = Some(Vote::new_committed(1, voter("a")).into_raft_proto()),
+        |append| append.vote = Some(Vote::new(3, voter("a")).into_raft_proto()),
         |append| electorate(append).sets.clear(),
         |append| electorate(append).sets[0].voters.clear(),
         |append| electorate(append).learners.push(voter("a").into_proto()),
     ];
     for forgery in forgeries {
-        let mut proto = append().into_proto();
+        let mut proto = append().into_raft_proto();
         forgery(&mut proto);
-        assert!(AppendEntriesRequest::<Types>::from_proto(proto).is_err());
+        assert!(AppendEntriesRequest::<Types>::from_raft_proto(proto).is_err());
     }
 }
 

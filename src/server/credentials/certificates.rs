@@ -4,11 +4,10 @@
 
 use std::path::Path;
 
+use ringpost_base::config::{Config, ConfigError, read_file};
+use ringpost_base::tls::certificates;
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use webpki::{EndEntityCert, Error, KeyUsage};
-
-use crate::base::config::{Config, ConfigError, read_file};
-use crate::base::tls::certificates;
 
 /// Refuses a certificate outside of its validity period, and a `--peer-cert` that `--peer-ca` does not verify. Ignores
 /// files that cannot be loaded, which [`super::Trust::load`] refuses.

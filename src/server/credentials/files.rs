@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use futures_util::future::join_all;
+use ringpost_base::config::{ConfigError, FileError, read_file};
+use ringpost_base::metrics::counters::Counters;
+use ringpost_base::metrics::gauges::Gauges;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
-use crate::base::config::{ConfigError, FileError, read_file};
-use crate::base::metrics::counters::Counters;
-use crate::base::metrics::gauges::Gauges;
-use crate::server::runtime::supervisor::propagate_panic;
+use crate::runtime::supervisor::propagate_panic;
 
 /// The setting with the rules for clients. When they change, the rights of all sessions are checked again.
 pub(super) const RULES: &str = "access";

@@ -22,10 +22,11 @@ pub(crate) use self::postgres::PostgresLogin;
 pub(crate) use self::tls::{ServerTls, speaks_plain_http};
 pub(crate) use self::tokens::{KeyStore, Provider, TokenKeys};
 
+use ringpost_base::config::{Config, ConfigError};
+use ringpost_base::tls::RootCertificates;
+use ringpost_messaging::auth::access::{Access, Rules};
+
 use self::files::Loaded;
-use crate::base::config::{Config, ConfigError};
-use crate::base::tls::RootCertificates;
-use crate::messaging::auth::access::{Access, Rules};
 
 /// All that a node reads from files to authenticate others and itself.
 pub(crate) struct Trust {

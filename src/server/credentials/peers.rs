@@ -16,6 +16,9 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     PKCS_ED25519, SerialNumber,
 };
+use ringpost_base::config::{Config, ConfigError, PeerTrust};
+use ringpost_base::id::NodeId;
+use ringpost_base::tls::{certificates, private_key};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls13_signature};
@@ -34,9 +37,6 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer as _;
 
 use super::files::{Files, Loaded, LoadedFile, Reloaded, SecretsError, secrets};
-use crate::base::config::{Config, ConfigError, PeerTrust};
-use crate::base::id::NodeId;
-use crate::base::tls::{certificates, private_key};
 
 const ALPN: &[u8] = b"h2";
 /// Minimum length of a secret, in characters. Secrets must be random, because anyone who can connect to a peer port

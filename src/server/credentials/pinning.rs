@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use ringpost_base::tls::certificates;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::ring;
@@ -13,8 +14,6 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::time::ASN1Time;
-
-use crate::base::tls::certificates;
 
 /// Verifies servers against the certificates of one file.
 #[derive(Debug)]

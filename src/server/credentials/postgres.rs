@@ -3,13 +3,13 @@
 use std::error::Error as _;
 use std::sync::Arc;
 
+use ringpost_base::config::{ConfigError, PostgresConfig};
+use ringpost_base::tls::RootCertificates;
 use rustls::ClientConfig;
 use tokio_postgres::config::SslMode;
 
 use super::files::{Files, Reloaded};
 use super::pinning::PinningVerifier;
-use crate::base::config::{ConfigError, PostgresConfig};
-use crate::base::tls::RootCertificates;
 
 /// All that a connection to the database needs.
 pub(crate) struct PostgresLogin {

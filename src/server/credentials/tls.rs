@@ -4,6 +4,8 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use ringpost_base::config::ConfigError;
+use ringpost_base::tls::{certificates, private_key};
 use rustls::ServerConfig;
 use rustls::crypto::ring;
 use rustls::server::NoServerSessionStorage;
@@ -12,8 +14,6 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::files::{Files, Reloaded};
-use crate::base::config::ConfigError;
-use crate::base::tls::{certificates, private_key};
 
 /// The certificate of a listener and its key.
 pub(crate) struct ServerTls(Arc<Reloaded<ServerConfig>>);

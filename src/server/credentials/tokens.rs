@@ -7,15 +7,15 @@ use std::sync::{Arc, Mutex};
 use arc_swap::ArcSwap;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use ringpost_base::config::{ConfigError, UserTrust};
+use ringpost_base::util::lock::locked;
+use ringpost_messaging::auth::login::provider::{Schedule, WAIT_MAX};
+use ringpost_messaging::auth::login::{KeySet, Keyring, MissingKey, SignedClaims, TokenError};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Duration, Instant, timeout, timeout_at};
 
 use super::files::{Files, Reloaded};
-use crate::base::config::{ConfigError, UserTrust};
-use crate::base::util::lock::locked;
-use crate::messaging::auth::login::provider::{Schedule, WAIT_MAX};
-use crate::messaging::auth::login::{KeySet, Keyring, MissingKey, SignedClaims, TokenError};
-use crate::server::session::KeySource;
+use crate::session::KeySource;
 
 /// Maximum number of tokens that wait for keys, each of at most 16 KiB. Further ones get a temporary refusal at once.
 const WAITING_MAX: usize = 1024;
@@ -246,10 +246,10 @@ mod tests {
     use base64::engine::general_purpose::URL_SAFE_NO_PAD;
     use futures_util::FutureExt as _;
     use ring::hmac;
+    use ringpost_messaging::auth::login::provider::key_set;
     use serde_json::json;
 
     use super::*;
-    use crate::messaging::auth::login::provider::key_set;
 
     const LIFETIME: Option<Duration> = Some(Duration::from_secs(60));
 

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use hyper::HeaderMap;
 use hyper::header::USER_AGENT;
+use ringpost_base::util::lock::locked;
+use ringpost_base::util::networks::is_in;
+use ringpost_messaging::limits::admission::{Admission, AdmissionVerdict, Limit};
+use ringpost_protocol::inspect::{ClientInfo, cut};
+use ringpost_protocol::websocket::handshake::{Rejection, forwarded};
 
 use super::server::Server;
-use crate::base::util::lock::locked;
-use crate::base::util::networks::is_in;
-use crate::messaging::limits::admission::{Admission, AdmissionVerdict, Limit};
-use crate::protocol::inspect::{ClientInfo, cut};
-use crate::protocol::websocket::handshake::{Rejection, forwarded};
 
 /// A longer `User-Agent` is cut, because each session keeps its own. Those of browsers fit.
 const USER_AGENT_BYTES_MAX: usize = 160;

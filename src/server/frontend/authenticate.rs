@@ -1,16 +1,16 @@
 //! Finds out who a client is. All protocols and transports do that with [`Admitted::authenticate`].
 
 use hyper::HeaderMap;
-
-use super::admitted::Admitted;
-use crate::base::error::ErrorCode;
-use crate::base::id::UserId;
-use crate::messaging::auth::login::{
+use ringpost_base::error::ErrorCode;
+use ringpost_base::id::UserId;
+use ringpost_messaging::auth::login::{
     BadTicket, ConnectionToken, LoginDetails, LoginHeaders, Principal, TokenError,
 };
-use crate::protocol::inspect::Observation;
-use crate::protocol::websocket::handshake::Rejection;
-use crate::server::session::KeySource as _;
+use ringpost_protocol::inspect::Observation;
+use ringpost_protocol::websocket::handshake::Rejection;
+
+use super::admitted::Admitted;
+use crate::session::KeySource as _;
 
 /// What a client has shown, wherever its protocol puts it. It does not implement [`std::fmt::Debug`], so that no log can
 /// show it.

@@ -3,13 +3,13 @@
 use hyper::header::ORIGIN;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Response};
+use ringpost_base::id::{Quoted, UserId};
+use ringpost_base::util::lock::locked;
+use ringpost_protocol::websocket::handshake::{self, Rejection, origin, set_headers};
 
 use super::admitted::Admitted;
 use super::response::{Body, preflight, rejected};
-use crate::base::id::{Quoted, UserId};
-use crate::base::util::lock::locked;
-use crate::protocol::websocket::handshake::{self, Rejection, origin, set_headers};
-use crate::server::router::Slot;
+use crate::router::Slot;
 
 /// The reason why a node that has not found its cluster serves no client.
 pub(super) const STARTING: &str =

@@ -18,6 +18,10 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use ringpost_base::error::{CloseCode, ErrorCode};
+use ringpost_messaging::subsystem::SessionHandle as _;
+use ringpost_protocol::client::{ClientProtocol, Decoded, Input, Outgoing, RawMessage};
+use ringpost_protocol::websocket::frame::{Deflate, Deflated, Event, Violation};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 use super::admitted::Admitted;
@@ -25,13 +29,9 @@ use super::heartbeat::{Heartbeat, HeartbeatAction};
 use super::server::Server;
 use super::transport::Transport;
 use super::writer::Writer;
-use crate::base::error::{CloseCode, ErrorCode};
-use crate::messaging::subsystem::SessionHandle as _;
-use crate::protocol::client::{ClientProtocol, Decoded, Input, Outgoing, RawMessage};
-use crate::protocol::websocket::frame::{Deflate, Deflated, Event, Violation};
-use crate::server::handler::Connection;
-use crate::server::router::{Session, SessionConfig, Slot};
-use crate::server::session::{BACKPRESSURE_BYTES, ClientSession, welcome_delay};
+use crate::handler::Connection;
+use crate::router::{Session, SessionConfig, Slot};
+use crate::session::{BACKPRESSURE_BYTES, ClientSession, welcome_delay};
 
 /// Time to write the end of a session. It waits behind earlier bytes, which the client may never read.
 const CLOSE_WRITE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,17 +6,17 @@ use bytes::Bytes;
 use hyper::Response;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
+use ringpost_base::config::Compression;
+use ringpost_protocol::websocket::frame::Deflate;
+use ringpost_protocol::websocket::handshake::{self, Upgrade};
 
 use super::admitted::Admitted;
 use super::driver::NewSession;
 use super::login::Login;
 use super::response::{Body, response};
-use crate::base::config::Compression;
-use crate::protocol::websocket::frame::Deflate;
-use crate::protocol::websocket::handshake::{self, Upgrade};
 
 /// The HTTP paths of one client protocol. An endpoint checks a handshake, and chooses the
-/// [`ClientProtocol`](crate::protocol::client::ClientProtocol) of the session.
+/// [`ClientProtocol`](ringpost_protocol::client::ClientProtocol) of the session.
 #[async_trait::async_trait]
 pub(super) trait Endpoint: Sync {
     /// Returns the paths of the client address that belong to this endpoint.

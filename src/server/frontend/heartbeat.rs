@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use ringpost_base::config::Limits;
 use tokio::time::Instant;
 
-use crate::base::config::Limits;
-use crate::server::runtime::random;
+use crate::runtime::random;
 
 /// The heartbeat of one connection. Any sign of life counts as the answer to a ping.
 #[derive(Debug)]
@@ -65,9 +65,10 @@ fn interval(limits: &Limits) -> Duration {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_base::config::Config;
+    use ringpost_base::id::NodeId;
+
     use super::*;
-    use crate::base::config::Config;
-    use crate::base::id::NodeId;
 
     #[test]
     fn only_a_client_without_a_sign_of_life_after_a_ping_is_given_up() {

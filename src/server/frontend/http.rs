@@ -14,6 +14,10 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use ringpost_base::config::address;
+use ringpost_base::util::lock::locked;
+use ringpost_protocol::websocket::frame::Decoder;
+use ringpost_protocol::websocket::handshake::{Rejection, set_headers};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::admitted::Admitted;
@@ -23,10 +27,6 @@ use super::response::{TEXT, rejected, response};
 use super::socket::{self, Stream, WebSocket};
 use super::unfinished::REFUSED_FRAMES;
 use super::{driver, login, native};
-use crate::base::config::address;
-use crate::base::util::lock::locked;
-use crate::protocol::websocket::frame::Decoder;
-use crate::protocol::websocket::handshake::{Rejection, set_headers};
 
 /// The endpoints of all client protocols. A new protocol adds its own here.
 const ENDPOINTS: &[&dyn Endpoint] = &[&native::Native, &super::centrifugo::Centrifugo];

@@ -11,6 +11,8 @@ use std::time::Duration;
 use http_body_util::{BodyExt as _, Either, StreamBody};
 use hyper::Response;
 use hyper::body::Frame;
+use ringpost_protocol::websocket::frame::{Event, Events, FrameLimits};
+use ringpost_protocol::websocket::handshake::set_headers;
 use tokio::io::{AsyncRead as _, AsyncWriteExt as _, DuplexStream, ReadBuf, duplex};
 use tokio_io_timeout::TimeoutWriter;
 use tokio_stream::StreamExt as _;
@@ -19,9 +21,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::response::Body;
 use super::transport::Transport;
-use crate::protocol::websocket::frame::{Event, Events, FrameLimits};
-use crate::protocol::websocket::handshake::set_headers;
-use crate::server::session::Commands;
+use crate::session::Commands;
 
 /// Size of the pipe to the response, in bytes.
 const PIPE_BYTES: usize = 16 * 1024;
@@ -121,8 +121,8 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::server::router::tests::doubtful;
-    use crate::server::session::{CommandRelay, RelayError};
+    use crate::router::tests::doubtful;
+    use crate::session::{CommandRelay, RelayError};
 
     const LIMITS: FrameLimits = FrameLimits {
         message_bytes_max: 100,

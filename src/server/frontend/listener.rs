@@ -6,6 +6,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use proxy_header::{Error as BadHeader, ParseConfig, ProxyHeader};
+use ringpost_base::util::lock::locked;
+use ringpost_base::util::networks::is_in;
+use ringpost_messaging::limits::admission::AdmissionVerdict;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, timeout_at};
@@ -14,11 +17,8 @@ use super::admitted::Admitted;
 use super::server::Server;
 use super::socket::Stream;
 use super::{http, socket};
-use crate::base::util::lock::locked;
-use crate::base::util::networks::is_in;
-use crate::messaging::limits::admission::AdmissionVerdict;
-use crate::server::credentials::speaks_plain_http;
-use crate::server::net::accept::accept_all;
+use crate::credentials::speaks_plain_http;
+use crate::net::accept::accept_all;
 
 const PLAIN_HTTP: &str = "this port speaks TLS: use wss:// or https://";
 const UNTRUSTED: &str = "a PROXY header is only taken from addresses in --trusted-proxies";

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use ringpost_base::error::CloseCode;
+use ringpost_protocol::websocket::frame::{Decoder, Deflate, Event, FrameLimits};
 use tokio::time::timeout;
 use tokio_util::io::InspectReader;
 
@@ -10,8 +12,6 @@ use super::admitted::Admitted;
 use super::driver::{self, NewSession};
 use super::socket::{self, Stream, WebSocket};
 use super::unfinished::{EVICTED, REFUSED_FRAMES, UnfinishedRequest};
-use crate::base::error::CloseCode;
-use crate::protocol::websocket::frame::{Decoder, Deflate, Event, FrameLimits};
 
 /// A protocol's part in the login of one client.
 #[async_trait::async_trait]

@@ -1,4 +1,4 @@
-//! The client side of a node: everything between a client's socket and its [`session`](crate::server::session).
+//! The client side of a node: everything between a client's socket and its [`session`](crate::session).
 //!
 //! | | |
 //! | --- | --- |
@@ -12,7 +12,7 @@
 //! | `transport`, `socket`, `http_stream` | what carries a session: a WebSocket, or a streaming response, which lasts as long as the session |
 //!
 //! A new protocol is a folder with an [`Endpoint`](endpoint::Endpoint) and a
-//! [`ClientProtocol`](crate::protocol::client::ClientProtocol), and an entry in `ENDPOINTS` in `http.rs`.
+//! [`ClientProtocol`](ringpost_protocol::client::ClientProtocol), and an entry in `ENDPOINTS` in `http.rs`.
 
 mod admitted;
 mod authenticate;

@@ -6,9 +6,8 @@ use bytes::Bytes;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{Either, Full};
 use hyper::{Response, StatusCode};
-
-use crate::base::upgrade::CLOSE_CODE_HEADER;
-use crate::protocol::websocket::handshake::{self, Rejection, set_headers};
+use ringpost_base::upgrade::CLOSE_CODE_HEADER;
+use ringpost_protocol::websocket::handshake::{self, Rejection, set_headers};
 
 /// The header of a response in plain text.
 pub(super) const TEXT: (&str, &str) = ("content-type", "text/plain; charset=utf-8");

@@ -2,22 +2,22 @@
 
 use std::sync::{Arc, Mutex, Once};
 
+use ringpost_base::config::Config;
+use ringpost_messaging::limits::admission::Admission;
+use ringpost_messaging::limits::anonymous::AnonymousIds;
+use ringpost_messaging::limits::rate::Bucket;
+use ringpost_protocol::websocket::frame::{Compressor, FrameLimits};
+use ringpost_protocol::websocket::handshake::origin::AllowedOrigin;
 use tokio::time::Instant;
 
-use crate::base::config::Config;
-use crate::messaging::limits::admission::Admission;
-use crate::messaging::limits::anonymous::AnonymousIds;
-use crate::messaging::limits::rate::Bucket;
-use crate::protocol::websocket::frame::{Compressor, FrameLimits};
-use crate::protocol::websocket::handshake::origin::AllowedOrigin;
-use crate::server::credentials::{ServerTls, TokenKeys};
-use crate::server::handler::{Handle, Program};
-use crate::server::net::pre_auth::SharedPreAuthBudget;
-use crate::server::router::Router;
-use crate::server::runtime::log_throttle::LogThrottle;
-use crate::server::runtime::tasks::Tasks;
-use crate::server::service::Readiness;
-use crate::server::session::{CommandRelay, SessionContext};
+use crate::credentials::{ServerTls, TokenKeys};
+use crate::handler::{Handle, Program};
+use crate::net::pre_auth::SharedPreAuthBudget;
+use crate::router::Router;
+use crate::runtime::log_throttle::LogThrottle;
+use crate::runtime::tasks::Tasks;
+use crate::service::Readiness;
+use crate::session::{CommandRelay, SessionContext};
 
 /// State shared by all client connections of a node.
 pub(crate) struct Server {

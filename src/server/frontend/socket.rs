@@ -10,11 +10,11 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use ringpost_protocol::websocket::frame::{Decoder, Deflate, Event, Events, FrameLimits};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::time::timeout;
 
 use super::transport::Transport;
-use crate::protocol::websocket::frame::{Decoder, Deflate, Event, Events, FrameLimits};
 
 /// Most bytes that one read returns.
 const READ_BYTES: usize = 64 * 1024;

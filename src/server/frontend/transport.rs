@@ -3,9 +3,8 @@
 use std::io;
 use std::task::{Context, Poll};
 
+use ringpost_protocol::websocket::frame::{Events, FrameLimits};
 use tokio::io::AsyncWrite;
-
-use crate::protocol::websocket::frame::{Events, FrameLimits};
 
 /// The two directions of a client's connection. The bytes that are written are those of its protocol, with their framing.
 pub(super) trait Transport: Send + 'static {

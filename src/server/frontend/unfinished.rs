@@ -6,12 +6,12 @@
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
+use ringpost_protocol::websocket::frame::FrameLimits;
+use ringpost_protocol::websocket::handshake::Rejection;
 use tokio::time::timeout;
 
 use super::admitted::Admitted;
-use crate::protocol::websocket::frame::FrameLimits;
-use crate::protocol::websocket::handshake::Rejection;
-use crate::server::net::pre_auth::{Reservation, SharedPreAuthBudget};
+use crate::net::pre_auth::{Reservation, SharedPreAuthBudget};
 
 /// Bytes that each connection may hold outside the budget. Usual tokens and commands are smaller.
 const FREE_BYTES: usize = 4096;

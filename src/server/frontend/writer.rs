@@ -6,14 +6,14 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, Bytes};
+use ringpost_base::tls::poll_write_parts;
+use ringpost_protocol::client::ClientProtocol;
+use ringpost_protocol::websocket::frame::{self, Compressor, Deflate};
 use tokio::io::AsyncWrite;
 use tokio::time::Instant;
 
-use crate::base::tls::poll_write_parts;
-use crate::protocol::client::ClientProtocol;
-use crate::protocol::websocket::frame::{self, Compressor, Deflate};
-use crate::server::router::{OutboxState, PACED_BYTES, Router, Session, Taken};
-use crate::server::session::BACKPRESSURE_BYTES;
+use crate::router::{OutboxState, PACED_BYTES, Router, Session, Taken};
+use crate::session::BACKPRESSURE_BYTES;
 
 /// Maximum number of buffers in one write.
 const WRITE_BUFFERS: usize = 64;
@@ -257,17 +257,17 @@ mod tests {
     use std::time::Duration;
 
     use hyper::HeaderMap;
-
-    use super::*;
-    use crate::base::id::UserId;
-    use crate::chat::Meta;
-    use crate::protocol::client::json::{self, JsonProtocol};
-    use crate::protocol::client::{
+    use ringpost_base::id::UserId;
+    use ringpost_chat::Meta;
+    use ringpost_protocol::client::json::{self, JsonProtocol};
+    use ringpost_protocol::client::{
         Abort, Decoded, Outgoing, RawMessage, Recipient, Reply, RequestLimits, Shared,
         TransientMessages,
     };
-    use crate::protocol::websocket::handshake::agree_compression;
-    use crate::server::router::tests::{CPU_PER_READING, doubtful, session};
+    use ringpost_protocol::websocket::handshake::agree_compression;
+
+    use super::*;
+    use crate::router::tests::{CPU_PER_READING, doubtful, session};
 
     /// A protocol that can hold its bytes back.
     #[derive(Default)]

@@ -4,26 +4,26 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures_util::TryFutureExt as _;
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
+use ringpost_chat::{Addition, Data, OpenTimeout, Prefs, PrefsPatch};
+use ringpost_protocol::api::query::ROOM_USERS_MAX;
+use ringpost_protocol::api::user::{Removal, UserSession};
+use ringpost_protocol::client::conversation::{
+    Conversations, MemberOptions, MemberPage, MemberUpdate, MembersQuery, RoomsQuery,
+};
+use ringpost_protocol::client::room::RosterPage;
+use ringpost_protocol::client::{
+    MentionList, Messages, Page, Qos, Receipt, Recipient, SendKind, SendMeta, SendRequest,
+    check_qos, checked_reaction, checked_target, checked_timeout, is_request_id,
+};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use super::Body;
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::id::{NodeId, RoomName, StreamKey, UserId};
-use crate::chat::{Addition, Data, OpenTimeout, Prefs, PrefsPatch};
-use crate::protocol::api::query::ROOM_USERS_MAX;
-use crate::protocol::api::user::{Removal, UserSession};
-use crate::protocol::client::conversation::{
-    Conversations, MemberOptions, MemberPage, MemberUpdate, MembersQuery, RoomsQuery,
-};
-use crate::protocol::client::room::RosterPage;
-use crate::protocol::client::{
-    MentionList, Messages, Page, Qos, Receipt, Recipient, SendKind, SendMeta, SendRequest,
-    check_qos, checked_reaction, checked_target, checked_timeout, is_request_id,
-};
-use crate::server::router::{BackendReceipt, Router};
-use crate::server::service::BackendService;
-use crate::server::session::Rights;
+use crate::router::{BackendReceipt, Router};
+use crate::service::BackendService;
+use crate::session::Rights;
 
 /// Sends messages and asks for users and rooms. Cheap to clone. After the end of its node, every call fails with
 /// `unreachable` or `unknown`.

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use ringpost_base::error::Refusal;
+use ringpost_base::id::RoomName;
+use ringpost_protocol::client::{RawMessage, SendRequest};
+
 use super::session::{Connection, RawSession, Session};
 use super::traits::{Handler, RawHandler};
 use super::verdict::{Body, Incoming, SessionError, Verdict};
-use crate::base::error::Refusal;
-use crate::base::id::RoomName;
-use crate::protocol::client::{RawMessage, SendRequest};
-use crate::server::session::{Decision, Hooks};
+use crate::session::{Decision, Hooks};
 
 /// The handler of a node.
 pub(crate) enum Program {

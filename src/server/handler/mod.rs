@@ -5,6 +5,7 @@
 //! rooms, inboxes, receipts and resuming work as usual:
 //!
 //! ```no_run
+//! # mod ringpost { pub use {async_trait::async_trait, ringpost_server::handler::*}; }
 //! use ringpost::{Handler, Incoming, Session, Verdict};
 //!
 //! struct Polite;
@@ -48,16 +49,16 @@ pub(crate) use self::hooks::Program;
 pub use self::session::{Claims, Connection, RawSession, Session};
 pub use self::traits::{Handler, RawHandler};
 pub use self::verdict::{Body, Incoming, InvalidBody, Refusal, SendKind, SessionError, Verdict};
-pub use crate::chat::{
+pub use ringpost_chat::{
     Alerts, Data, EpochId as EpochNumber, Message as MessageContent, MessageName, Position, Prefs,
     PrefsPatch, Rights,
 };
-pub use crate::protocol::api::user::UserSession;
-pub use crate::protocol::client::conversation::{
+pub use ringpost_protocol::api::user::UserSession;
+pub use ringpost_protocol::client::conversation::{
     Conversation, Conversations, Member, MemberOptions, MemberPage, MemberUpdate, MembersQuery,
     RoomCursor, RoomsQuery,
 };
-pub use crate::protocol::client::room::RosterPage;
-pub use crate::protocol::client::{
+pub use ringpost_protocol::client::room::RosterPage;
+pub use ringpost_protocol::client::{
     Messages, Page, Qos, RawMessage as Message, Receipt, Recipient, StoredMessage,
 };

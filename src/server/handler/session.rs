@@ -8,17 +8,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use hyper::http::Extensions;
+use ringpost_base::error::{CloseCode, ErrorCode};
+use ringpost_base::id::{RoomName, SessionId, UserId};
+use ringpost_base::util::lock::locked_ignoring_poison;
 
 use super::handle::Handle;
 use super::handle::new_id;
 use super::verdict::Body;
-use crate::base::error::{CloseCode, ErrorCode};
-use crate::base::id::{RoomName, SessionId, UserId};
-use crate::base::util::lock::locked_ignoring_poison;
-pub use crate::messaging::auth::login::Claims;
-use crate::messaging::subsystem::SessionHandle as _;
-use crate::protocol::client::{Close, Outgoing, RawMessage as Message};
-use crate::server::router;
+pub use ringpost_messaging::auth::login::Claims;
+use ringpost_messaging::subsystem::SessionHandle as _;
+use ringpost_protocol::client::{Close, Outgoing, RawMessage as Message};
+
+use crate::router;
 
 /// A client's connection, the common part of [`Session`] and [`RawSession`]. Clones share the
 /// connection. A program may keep one after the connection has ended; it then does nothing.

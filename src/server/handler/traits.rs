@@ -1,9 +1,10 @@
 //! The traits that a program implements.
 
+use ringpost_base::id::RoomName;
+use ringpost_protocol::client::RawMessage as Message;
+
 use super::session::{RawSession, Session};
 use super::verdict::{Body, Incoming, Refusal, SessionError, Verdict};
-use crate::base::id::RoomName;
-use crate::protocol::client::RawMessage as Message;
 
 /// A program's logic for the sessions of its node; see [the module](super). The default methods change nothing.
 #[allow(unused_variables, reason = "default methods")]

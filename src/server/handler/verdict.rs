@@ -7,10 +7,10 @@ use clap::ValueEnum as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-pub use crate::base::error::Refusal;
-use crate::base::error::{CloseCode, ErrorCode};
-pub use crate::protocol::client::SendKind;
-use crate::protocol::client::{Qos, Recipient, SendRequest, check_body};
+pub use ringpost_base::error::Refusal;
+use ringpost_base::error::{CloseCode, ErrorCode};
+pub use ringpost_protocol::client::SendKind;
+use ringpost_protocol::client::{Qos, Recipient, SendRequest, check_body};
 
 /// A JSON value as text. A `&str` or a `String` becomes a JSON string.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

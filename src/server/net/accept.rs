@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use ringpost_base::metrics::counters::Counters;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-use crate::base::metrics::counters::Counters;
-use crate::server::runtime::log_throttle::LogThrottle;
+use crate::runtime::log_throttle::LogThrottle;
 
 /// Delay after a failed `accept`. The usual cause is a lack of file descriptors.
 const PAUSE: Duration = Duration::from_millis(50);

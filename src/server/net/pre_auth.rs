@@ -3,10 +3,9 @@
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
+use ringpost_base::util::lock::locked;
+use ringpost_messaging::limits::pre_auth::PreAuthBudget;
 use tokio_util::sync::{CancellationToken, DropGuard};
-
-use crate::base::util::lock::locked;
-use crate::messaging::limits::pre_auth::PreAuthBudget;
 
 /// The budget of one listening address.
 #[derive(Clone)]

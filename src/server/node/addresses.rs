@@ -3,12 +3,12 @@
 use std::io;
 use std::net::SocketAddr;
 
+use ringpost_base::config::Config;
+use ringpost_base::id::NodeId;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime;
 
 use super::error::StartError;
-use crate::base::config::Config;
-use crate::base::id::NodeId;
 
 /// Most connections that wait to be accepted, if the system allows so many. A client that finds the queue full waits a
 /// second for its next try, and after a failure thousands connect at once.

@@ -3,17 +3,17 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use ringpost_base::config::ConfigError;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
 use super::parts::Parts;
-use crate::base::config::ConfigError;
-use crate::server::backend::leases;
-use crate::server::credentials::Trust;
-use crate::server::frontend::Server;
-use crate::server::router::Router;
-use crate::server::runtime::supervisor::Supervisor;
-use crate::server::runtime::tasks::Tasks;
+use crate::backend::leases;
+use crate::credentials::Trust;
+use crate::frontend::Server;
+use crate::router::Router;
+use crate::runtime::supervisor::Supervisor;
+use crate::runtime::tasks::Tasks;
 
 /// Handshakes, logins, sessions and their rights, in all client protocols, around a router that the caller drives.
 ///

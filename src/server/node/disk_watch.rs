@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
+use ringpost_cluster::membership::Input;
+use ringpost_cluster::ring::view::DiskState;
 use tokio::sync::mpsc;
 
-use crate::cluster::membership::Input;
-use crate::cluster::ring::view::DiskState;
-use crate::server::peer::Command;
-use crate::server::router::Router;
+use crate::peer::Command;
+use crate::router::Router;
 
 /// The probation after the first failure. It doubles with each further failure, up to the
 /// maximum. It is reset when the disk has worked for the maximum time beyond its probation.
@@ -104,9 +104,10 @@ impl DiskWatch {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_cluster::ring::view::DiskState::{Refusing, Working};
+
     use super::*;
-    use crate::cluster::ring::view::DiskState::{Refusing, Working};
-    use crate::server::router::TICK;
+    use crate::router::TICK;
 
     /// Lets the disk fail for a moment at `at` seconds. Returns the seconds until it is announced to work.
     fn wait_after_failure(probation: &mut Probation, at: u64) -> u64 {

@@ -4,8 +4,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use crate::base::config::ConfigError;
-use crate::server::storage;
+use ringpost_base::config::ConfigError;
+
+use crate::storage;
 
 /// Why a node could not start. Nothing keeps running.
 #[derive(Debug, thiserror::Error)]

@@ -5,9 +5,10 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::Mutex;
 use std::thread::{self, JoinHandle};
 
+use ringpost_base::id::NodeId;
+use ringpost_base::util::lock::{POISONED, locked};
+
 use super::*;
-use crate::base::id::NodeId;
-use crate::base::util::lock::{POISONED, locked};
 
 /// Deadline for every condition. Long enough for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -84,7 +85,7 @@ async fn a_panic_in_an_essential_task_or_its_helper_stops_the_node() {
     let node = start("n1", 1, None).await;
     node.tasks.spawn_essential("test", async {
         let helper = tokio::task::spawn_blocking(|| panic!("on purpose"));
-        let _: Result<(), _> = crate::server::runtime::supervisor::propagate_panic(helper.await);
+        let _: Result<(), _> = crate::runtime::supervisor::propagate_panic(helper.await);
     });
     assert_eq!(failure_of(&node).await, ("test", "on purpose".to_owned()));
 }

@@ -20,6 +20,17 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures_util::future::{FutureExt as _, OptionFuture};
+use ringpost_base::config::{Config, ConfigError};
+use ringpost_base::error::RunError;
+use ringpost_base::id::{Generation, NodeId};
+use ringpost_chat::Consumer;
+use ringpost_cluster::map::{Record, Standing};
+use ringpost_cluster::membership::{Identity, Input, Membership};
+use ringpost_cluster::ring::view::{Disk, DiskState, Member, MemberState, View};
+use ringpost_cluster::ring::{Partitions, Seed};
+use ringpost_messaging::feed::QUEUES;
+use ringpost_protocol::websocket::handshake::AllowedOrigin;
+use ringpost_protocol::wire::GossipCodec;
 use tokio::net::TcpListener;
 use tokio::runtime;
 use tokio::sync::{mpsc, watch};
@@ -30,31 +41,20 @@ use self::addresses::BoundSocket;
 use self::drain::Drain;
 use self::parts::Parts;
 use self::threads::Threads;
-use crate::base::config::{Config, ConfigError};
-use crate::base::error::RunError;
-use crate::base::id::{Generation, NodeId};
-use crate::chat::Consumer;
-use crate::cluster::map::{Record, Standing};
-use crate::cluster::membership::{Identity, Input, Membership};
-use crate::cluster::ring::view::{Disk, DiskState, Member, MemberState, View};
-use crate::cluster::ring::{Partitions, Seed};
-use crate::messaging::feed::QUEUES;
-use crate::protocol::websocket::handshake::AllowedOrigin;
-use crate::protocol::wire::GossipCodec;
-use crate::server::admin::{Admin, CallSlots, MapWriter};
-use crate::server::backend::keys::KeyFetcher;
-use crate::server::backend::leases;
-use crate::server::consensus::{self, Directory, MapHandle};
-use crate::server::credentials::{self, ApiKeys, Reloaded, ServerTls, Trust};
-use crate::server::handler::{Handle, Handler, Program, RawHandler};
-use crate::server::peer::{self, Command, GossipDriver, PeerGate};
-use crate::server::router::{ProgramControls, Router, TICK};
-use crate::server::runtime::clock::{Clock as _, SystemClock};
-use crate::server::runtime::supervisor::Supervisor;
-use crate::server::runtime::tasks::{Tasks, wait_until};
-use crate::server::service::{BackupService, Inspector};
-use crate::server::storage;
-use crate::server::storage::keys::KeyFiles;
+use crate::admin::{Admin, CallSlots, MapWriter};
+use crate::backend::keys::KeyFetcher;
+use crate::backend::leases;
+use crate::consensus::{self, Directory, MapHandle};
+use crate::credentials::{self, ApiKeys, Reloaded, ServerTls, Trust};
+use crate::handler::{Handle, Handler, Program, RawHandler};
+use crate::peer::{self, Command, GossipDriver, PeerGate};
+use crate::router::{ProgramControls, Router, TICK};
+use crate::runtime::clock::{Clock as _, SystemClock};
+use crate::runtime::supervisor::Supervisor;
+use crate::runtime::tasks::{Tasks, wait_until};
+use crate::service::{BackupService, Inspector};
+use crate::storage;
+use crate::storage::keys::KeyFiles;
 
 pub use self::addresses::Ready;
 pub use self::client_side::ClientSide;
@@ -284,7 +284,7 @@ impl Node {
             api_keys,
             tls,
             message_bytes_max: parts.router.config.node.limits.message_bytes_max,
-            client_paths: crate::server::frontend::client_paths(),
+            client_paths: crate::frontend::client_paths(),
             tasks: self.tasks.clone(),
         };
         // On the threads of the admin address, and apart from the ticks, which may take long while calls are served.
@@ -348,9 +348,9 @@ impl Node {
     /// Writes and reads the archive, and sends the messages of the outbox table, on the present runtime.
     #[cfg(feature = "postgres")]
     fn use_database(&self, login: Option<Arc<Reloaded<credentials::PostgresLogin>>>) {
-        use crate::base::util::lock::locked;
-        use crate::server::backend::postgres::{Archive, Database, OutboxRelay};
-        use crate::server::storage::archive::ArchiveFile;
+        use crate::backend::postgres::{Archive, Database, OutboxRelay};
+        use crate::storage::archive::ArchiveFile;
+        use ringpost_base::util::lock::locked;
         let Some(login) = login else { return };
         let router = &self.parts.router;
         let database = Arc::new(Database::new(login, Arc::clone(router)));

@@ -2,29 +2,29 @@
 
 use std::sync::{Arc, Mutex, Once};
 
+use ringpost_base::config::Config;
+use ringpost_base::metrics::gauges::Gauges;
+use ringpost_cluster::ring::view::View;
+use ringpost_messaging::auth::login::TicketKey;
+use ringpost_messaging::limits::admission::Admission;
+use ringpost_messaging::limits::anonymous::AnonymousIds;
+use ringpost_protocol::websocket::frame::{Compressor, FrameLimits};
+use ringpost_protocol::websocket::handshake::AllowedOrigin;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::error::StartError;
-use crate::base::config::Config;
-use crate::base::metrics::gauges::Gauges;
-use crate::cluster::ring::view::View;
-use crate::messaging::auth::login::TicketKey;
-use crate::messaging::limits::admission::Admission;
-use crate::messaging::limits::anonymous::AnonymousIds;
-use crate::protocol::websocket::frame::{Compressor, FrameLimits};
-use crate::protocol::websocket::handshake::AllowedOrigin;
-use crate::server::backend::access::AccessBackend;
-use crate::server::backend::webhook::Webhooks;
-use crate::server::credentials::{ServerTls, TokenKeys, Trust};
-use crate::server::frontend;
-use crate::server::handler::{Handle, Program};
-use crate::server::router::{ArchiveRequest, Hooks, Router, RouterConfig};
-use crate::server::runtime::clock::SystemClock;
-use crate::server::runtime::tasks::Tasks;
-use crate::server::service::{BackendService, Readiness};
-use crate::server::session::{CommandRelay, Orders, Rights, SessionContext};
-use crate::server::storage::{self, JournalWriter};
+use crate::backend::access::AccessBackend;
+use crate::backend::webhook::Webhooks;
+use crate::credentials::{ServerTls, TokenKeys, Trust};
+use crate::frontend;
+use crate::handler::{Handle, Program};
+use crate::router::{ArchiveRequest, Hooks, Router, RouterConfig};
+use crate::runtime::clock::SystemClock;
+use crate::runtime::tasks::Tasks;
+use crate::service::{BackendService, Readiness};
+use crate::session::{CommandRelay, Orders, Rights, SessionContext};
+use crate::storage::{self, JournalWriter};
 
 /// The state that the listeners and the tasks of a node share. Each of them gets only the parts that it needs.
 #[derive(Debug)]

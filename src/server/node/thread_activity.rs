@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use crate::base::util::lock::locked;
+use ringpost_base::util::lock::locked;
 
 /// The running threads of a runtime.
 #[derive(Debug, Default)]

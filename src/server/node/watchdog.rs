@@ -5,19 +5,19 @@
 //! the threads move again, it returns as after a network partition.
 //!
 //! The watchdog counts its own samples, not time. So it does not react to a pause of the whole process. The router
-//! notices that by the gap between two [beats](crate::server::router::Router::beat).
+//! notices that by the gap between two [beats](crate::router::Router::beat).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use ringpost_base::id::NodeId;
+use ringpost_base::metrics::counters::Counters;
 use tokio::runtime::Handle;
 
 use super::thread_activity::ThreadActivity;
-use crate::base::id::NodeId;
-use crate::base::metrics::counters::Counters;
-use crate::server::runtime::tasks::Tasks;
-use crate::server::service::Liveness;
+use crate::runtime::tasks::Tasks;
+use crate::service::Liveness;
 
 /// Time between two samples.
 const INTERVAL: Duration = Duration::from_millis(500);

@@ -9,6 +9,10 @@ use std::time::Duration;
 
 use hyper::Uri;
 use hyper_util::rt::TokioIo;
+use ringpost_base::id::NodeId;
+use ringpost_base::tls::poll_write_parts;
+use ringpost_base::util::lock::locked;
+use ringpost_base::util::networks::permits;
 use rustls::pki_types::ServerName;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
@@ -23,11 +27,7 @@ use tower_service::Service;
 
 use super::PeerGate;
 use super::silence::WatchedSocket;
-use crate::base::id::NodeId;
-use crate::base::tls::poll_write_parts;
-use crate::base::util::lock::locked;
-use crate::base::util::networks::permits;
-use crate::server::credentials::Admitted;
+use crate::credentials::Admitted;
 
 /// Maximum time to open a connection, including its TLS handshake. Without it an
 /// attempt would go on after its caller has given up.

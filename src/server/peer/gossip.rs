@@ -11,6 +11,18 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::stream::{self, StreamExt as _};
+use ringpost_base::error::RunError;
+use ringpost_base::id::NodeId;
+use ringpost_base::util::lock::locked;
+use ringpost_cluster::membership::seeds::Failure;
+use ringpost_cluster::membership::{
+    Exchange, Identity, Input, Membership, Output, Target, clocks_differ,
+};
+use ringpost_cluster::ring::uneven::UnevenZones;
+use ringpost_cluster::ring::view::{MemberState, View};
+use ringpost_protocol::wire::GossipCodec;
+use ringpost_protocol::wire::proto::peer_client::PeerClient;
+use ringpost_protocol::wire::proto::{GossipPacket, MemberList};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -20,21 +32,9 @@ use super::channel::Channel;
 use super::connection::Connector;
 use super::seed_addresses::{SeedAddress, SeedAddresses};
 use super::{MESSAGE_BYTES_MAX, PeerGate, endpoint};
-use crate::base::error::RunError;
-use crate::base::id::NodeId;
-use crate::base::util::lock::locked;
-use crate::cluster::membership::seeds::Failure;
-use crate::cluster::membership::{
-    Exchange, Identity, Input, Membership, Output, Target, clocks_differ,
-};
-use crate::cluster::ring::uneven::UnevenZones;
-use crate::cluster::ring::view::{MemberState, View};
-use crate::protocol::wire::GossipCodec;
-use crate::protocol::wire::proto::peer_client::PeerClient;
-use crate::protocol::wire::proto::{GossipPacket, MemberList};
-use crate::server::runtime::clock::{Clock as _, SystemClock};
-use crate::server::runtime::log_throttle::LogThrottle;
-use crate::server::service::Readiness;
+use crate::runtime::clock::{Clock as _, SystemClock};
+use crate::runtime::log_throttle::LogThrottle;
+use crate::service::Readiness;
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time that a node gets to send its last packets before it ends.

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringpost_base::util::networks::permits;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
@@ -12,8 +13,7 @@ use tokio_rustls::TlsAcceptor;
 use super::connection::{PeerInfo, PeerStream, Socket, Transport};
 use super::server::Server;
 use super::slots::{Slot, Slots};
-use crate::base::util::networks::permits;
-use crate::server::net::accept::accept_all;
+use crate::net::accept::accept_all;
 
 /// Time from an accepted connection to the end of its HTTP/2 preface.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);

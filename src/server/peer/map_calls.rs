@@ -8,6 +8,11 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
+use ringpost_base::id::{Generation, NodeId};
+use ringpost_base::util::lock::locked;
+use ringpost_cluster::ring::view::Member;
+use ringpost_protocol::wire::proto::map as proto;
+use ringpost_protocol::wire::proto::map::consensus_client::ConsensusClient;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::{Request, Status};
@@ -17,11 +22,6 @@ use super::connection::Connector;
 use super::path::{Paths, in_time};
 use super::subtasks::Subtasks;
 use super::{PeerGate, endpoint, metadata, tunnel};
-use crate::base::id::{Generation, NodeId};
-use crate::base::util::lock::locked;
-use crate::cluster::ring::view::Member;
-use crate::protocol::wire::proto::map as proto;
-use crate::protocol::wire::proto::map::consensus_client::ConsensusClient;
 
 /// Maximum size of a call or a reply. It is far above the largest ones: a promise
 /// with two whole maps, and a batch of large records.

@@ -2,9 +2,8 @@
 
 use bytes::Bytes;
 use prost::Message as _;
+use ringpost_protocol::wire::proto::Caller;
 use tonic::metadata::{BinaryMetadataValue, MetadataMap};
-
-use crate::protocol::wire::proto::Caller;
 
 /// In every call: the calling node.
 const CALLER: &str = "caller-bin";

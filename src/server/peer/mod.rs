@@ -42,19 +42,20 @@ pub(crate) use self::listener::serve;
 pub(crate) use self::map_calls::{MapCalls, MapService};
 pub(crate) use self::seed_addresses::SeedAddresses;
 pub(crate) use self::server::Server;
-use crate::base::config::Config;
-use crate::base::id::{Generation, NodeId, Quoted};
-use crate::base::util::lock::locked;
-use crate::cluster::map::identity::{Contact, Rejection, Relation};
-use crate::cluster::ring::Partitions;
-use crate::cluster::ring::view::MemberState;
-use crate::protocol::link::PeerId;
-use crate::protocol::wire::field::optional;
-use crate::protocol::wire::proto::Caller;
-use crate::protocol::wire::{PROTOCOL_VERSION, Wire};
-use crate::server::credentials::PeerTls;
-use crate::server::router::Router;
-use crate::server::runtime::log_throttle::LogThrottle;
+use ringpost_base::config::Config;
+use ringpost_base::id::{Generation, NodeId, Quoted};
+use ringpost_base::util::lock::locked;
+use ringpost_cluster::map::identity::{Contact, Rejection, Relation};
+use ringpost_cluster::ring::Partitions;
+use ringpost_cluster::ring::view::MemberState;
+use ringpost_protocol::link::PeerId;
+use ringpost_protocol::wire::field::optional;
+use ringpost_protocol::wire::proto::Caller;
+use ringpost_protocol::wire::{PROTOCOL_VERSION, Wire};
+
+use crate::credentials::PeerTls;
+use crate::router::Router;
+use crate::runtime::log_throttle::LogThrottle;
 
 /// Maximum number of characters of a peer's text in the log.
 const REASON_CHARS_MAX: usize = 300;
@@ -221,7 +222,7 @@ impl PeerGate {
     /// Counts a failed TLS handshake. Returns the error with a reason that names the settings.
     fn tls_failed(&self, peer: impl Display, error: &io::Error) -> io::Error {
         self.router.counters().peer_tls_errors.add();
-        let reason = crate::server::credentials::reason(error);
+        let reason = crate::credentials::reason(error);
         if locked(&self.failed).allow().is_some() {
             tracing::warn!(%peer, reason, "a TLS handshake with a peer failed");
         }

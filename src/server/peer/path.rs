@@ -5,6 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
+use ringpost_base::id::NodeId;
+use ringpost_protocol::wire::proto::RawBytes;
+use ringpost_protocol::wire::proto::links_client::LinksClient;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, Status};
 
@@ -13,10 +16,7 @@ use super::connection::Connector;
 use super::route::{Route, rank_relays};
 use super::subtasks::Subtasks;
 use super::{MESSAGE_BYTES_MAX, PeerGate, endpoint, metadata, tunnel};
-use crate::base::id::NodeId;
-use crate::protocol::wire::proto::RawBytes;
-use crate::protocol::wire::proto::links_client::LinksClient;
-use crate::server::router::PeerLink;
+use crate::router::PeerLink;
 
 /// Maximum time to open a connection and get the first answer on it. Opening a tunnel may take the same time again.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(2);

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use rand::Rng;
 use rand::seq::SliceRandom as _;
-
-use crate::base::id::NodeId;
-use crate::cluster::ring::view::{Member, MemberState};
+use ringpost_base::id::NodeId;
+use ringpost_cluster::ring::view::{Member, MemberState};
 
 /// Number of relays that are tried in one round. Nobody can reach a dead peer, and
 /// finding that out should not cost a handshake with each member.
@@ -104,9 +103,10 @@ pub(super) fn rank_relays(
 
 #[cfg(test)]
 mod tests {
+    use ringpost_base::id::ZoneName;
+
     use super::*;
-    use crate::base::id::ZoneName;
-    use crate::server::router::tests::view;
+    use crate::router::tests::view;
 
     const SECOND: Duration = Duration::from_secs(1);
 

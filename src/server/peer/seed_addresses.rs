@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use crate::base::id::NodeId;
-use crate::cluster::ring::view::View;
+use ringpost_base::id::NodeId;
+use ringpost_cluster::ring::view::View;
 
 /// One resolved address of a seed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,7 +76,7 @@ impl SeedAddresses {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::router::tests::view;
+    use crate::router::tests::view;
 
     #[test]
     fn a_name_counts_once_for_each_address_of_one_family() {

@@ -11,6 +11,15 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use ringpost_base::id::NodeId;
+use ringpost_cluster::membership::Input;
+use ringpost_protocol::link::PeerId;
+use ringpost_protocol::wire::proto::links_server::{Links, LinksServer};
+use ringpost_protocol::wire::proto::map::consensus_server::{Consensus, ConsensusServer};
+use ringpost_protocol::wire::proto::peer_server::{Peer, PeerServer};
+use ringpost_protocol::wire::proto::{
+    Caller, GossipEnd, GossipPacket, MemberList, RawBytes, RequestBatch, map,
+};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::server::NamedService as _;
@@ -25,16 +34,7 @@ use super::{
     CONNECTION_WINDOW, Command, FRAME_BYTES_MAX, HEADERS_BYTES_MAX, KEEPALIVE_INTERVAL,
     KEEPALIVE_TIMEOUT, MESSAGE_BYTES_MAX, PeerGate, STREAM_WINDOW, links, metadata, path, tunnel,
 };
-use crate::base::id::NodeId;
-use crate::cluster::membership::Input;
-use crate::protocol::link::PeerId;
-use crate::protocol::wire::proto::links_server::{Links, LinksServer};
-use crate::protocol::wire::proto::map::consensus_server::{Consensus, ConsensusServer};
-use crate::protocol::wire::proto::peer_server::{Peer, PeerServer};
-use crate::protocol::wire::proto::{
-    Caller, GossipEnd, GossipPacket, MemberList, RawBytes, RequestBatch, map,
-};
-use crate::server::runtime::tasks::Tasks;
+use crate::runtime::tasks::Tasks;
 
 /// Most calls on one connection at the same time.
 const CALLS_MAX: u32 = 256;

@@ -7,10 +7,10 @@
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
+use ringpost_messaging::limits::admission::address_key;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::messaging::limits::admission::address_key;
-use crate::server::net::pre_auth::{Reservation, SharedPreAuthBudget};
+use crate::net::pre_auth::{Reservation, SharedPreAuthBudget};
 
 /// Maximum number of pending connections. Each holds at most 64 KiB of a TLS handshake.
 const PENDING_MAX: usize = 1024;

@@ -13,6 +13,10 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::stream::{BoxStream, Stream, StreamExt as _};
+use ringpost_base::id::NodeId;
+use ringpost_protocol::link::PeerId;
+use ringpost_protocol::wire::proto::RawBytes;
+use ringpost_protocol::wire::proto::links_client::LinksClient;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, DuplexStream};
 use tokio_util::io::ReaderStream;
 use tonic::metadata::MetadataMap;
@@ -22,11 +26,7 @@ use super::channel::Channel;
 use super::connection::{Connector, connect_tcp};
 use super::subtasks::Spawner;
 use super::{PeerGate, endpoint, metadata};
-use crate::base::id::NodeId;
-use crate::protocol::link::PeerId;
-use crate::protocol::wire::proto::RawBytes;
-use crate::protocol::wire::proto::links_client::LinksClient;
-use crate::server::router::PeerLink;
+use crate::router::PeerLink;
 
 /// Maximum number of tunnels that a node carries. More are refused, and their callers try other nodes. For scale:
 /// if a hundred nodes are in three zones and two zones lose each other, each node of the third one carries 66.

@@ -1,9 +1,10 @@
 //! The requests of owners that need the archive. Another task reads that, and no lock is held meanwhile.
 
+use ringpost_base::id::UserId;
+use ringpost_chat::{ArchivePage, Coverage};
+use ringpost_replication::Lookup;
+
 use super::continuation::Continuation;
-use crate::base::id::UserId;
-use crate::chat::{ArchivePage, Coverage};
-use crate::replication::Lookup;
 
 /// Maximum number of requests that the archive has not begun. Beyond it pages do without the archive, and changes wait.
 pub(super) const REQUESTS_MAX: usize = 1024;

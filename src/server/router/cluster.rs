@@ -5,6 +5,21 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
+use ringpost_base::config::MinCopies;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::NodeId;
+use ringpost_base::metrics::counters::Counters;
+use ringpost_base::util::lock::locked;
+use ringpost_cluster::map::identity::PeerFilter;
+use ringpost_cluster::map::{EntryChange, EntryChanges, Record, Standing};
+use ringpost_cluster::ring::Digest;
+use ringpost_cluster::ring::view::{Member, MemberState, View};
+use ringpost_messaging::feed::LostNodes;
+use ringpost_messaging::subsystem::{Links as _, PeerRequest};
+use ringpost_protocol::api::sessions::{SessionAction, SessionOrder};
+use ringpost_protocol::link::missed::Missed;
+use ringpost_protocol::link::{HOPS_MAX, Link, PeerId, Request, Routing};
+use ringpost_replication::{OwnerTable, Owners, Registered, Shortfall};
 
 use super::config::RouterConfig;
 use super::continuation::{Continuation, Waiter};
@@ -14,22 +29,7 @@ use super::proposals::Proposals;
 use super::reports::{ReplicationReports, UnderReplicated};
 use super::takeover::Takeover;
 use super::topology::Topology;
-use crate::base::config::MinCopies;
-use crate::base::error::Outcome;
-use crate::base::id::NodeId;
-use crate::base::metrics::counters::Counters;
-use crate::base::util::lock::locked;
-use crate::cluster::map::identity::PeerFilter;
-use crate::cluster::map::{EntryChange, EntryChanges, Record, Standing};
-use crate::cluster::ring::Digest;
-use crate::cluster::ring::view::{Member, MemberState, View};
-use crate::messaging::feed::LostNodes;
-use crate::messaging::subsystem::{Links as _, PeerRequest};
-use crate::protocol::api::sessions::{SessionAction, SessionOrder};
-use crate::protocol::link::missed::Missed;
-use crate::protocol::link::{HOPS_MAX, Link, PeerId, Request, Routing};
-use crate::replication::{OwnerTable, Owners, Registered, Shortfall};
-use crate::server::runtime::clock::NodeClock;
+use crate::runtime::clock::NodeClock;
 
 /// What this node knows of its cluster. No method takes the lock of a shard, so each may be called under one.
 #[derive(Debug)]

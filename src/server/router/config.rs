@@ -4,13 +4,12 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-
-use crate::base::config::{Config, millis};
-use crate::chat::{FeedFilter, StreamLimits, WhenFull, share};
-use crate::messaging::auth::access::Access;
-use crate::messaging::auth::login::TicketKey;
-use crate::messaging::delivery::FAN_OUT_WORK;
-use crate::replication::{FeedConfig, PartitionConfig};
+use ringpost_base::config::{Config, millis};
+use ringpost_chat::{FeedFilter, StreamLimits, WhenFull, share};
+use ringpost_messaging::auth::access::Access;
+use ringpost_messaging::auth::login::TicketKey;
+use ringpost_messaging::delivery::FAN_OUT_WORK;
+use ringpost_replication::{FeedConfig, PartitionConfig};
 
 /// The settings of a router. Simulations change some that a node's configuration does not have.
 #[derive(Debug, Clone)]

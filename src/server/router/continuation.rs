@@ -3,16 +3,17 @@
 //! Whoever makes a request, or waits for the commit of an operation, leaves a [`Continuation`] with it. That is plain data. It waits
 //! in a link, in a partition or in a subject, and comes back to [`Router::resume`](super::Router::resume) with the response.
 
+use ringpost_base::id::StreamKey;
+use ringpost_chat::Skipped;
+use ringpost_messaging::delivery::{inboxes, member_sessions, rooms, subscribers, transients};
+use ringpost_messaging::feed::InboxWatch;
+use ringpost_messaging::limits::cpu::CpuCounter;
+use ringpost_messaging::{conversations, presence, sending};
+use ringpost_protocol::link::{PeerId, Question};
+
 use super::replies::ReplyTo;
 use super::senders::{Path, TransientSender};
 use super::session::Session;
-use crate::base::id::StreamKey;
-use crate::chat::Skipped;
-use crate::messaging::delivery::{inboxes, member_sessions, rooms, subscribers, transients};
-use crate::messaging::feed::InboxWatch;
-use crate::messaging::limits::cpu::CpuCounter;
-use crate::messaging::{conversations, presence, sending};
-use crate::protocol::link::{PeerId, Question};
 
 /// Who waits for a response.
 #[derive(Debug)]

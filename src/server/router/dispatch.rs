@@ -6,6 +6,48 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use arc_swap::Guard;
+use ringpost_base::config::millis;
+use ringpost_base::error::{ErrorCode, Outcome, Refusal};
+use ringpost_base::id::{Generation, NodeId, Quoted, RoomName, StreamKey, UserId};
+use ringpost_base::metrics::counters::Counters;
+use ringpost_base::metrics::timings::Timings;
+use ringpost_base::util::lock::locked;
+use ringpost_base::util::span;
+use ringpost_base::util::trace::TraceContext;
+use ringpost_chat::{
+    Budget, Consumer, Journal, JournalRecord, Message, MessageKey, MessageRecord, Meta, Millis,
+    PART_BYTES, PartitionLog, Position, Process, Replay, Resume, SendCondition, SentMarks, Served,
+};
+use ringpost_cluster::map;
+use ringpost_cluster::ring::PartitionId;
+use ringpost_cluster::ring::view::{DiskState, View};
+use ringpost_messaging::conversations::{self, Call, Conversations, NextRound, Task, WALK_STEP};
+use ringpost_messaging::delivery::member_sessions::Hints;
+use ringpost_messaging::delivery::rooms::NewConversation;
+use ringpost_messaging::delivery::{CatchUpBudget, CatchUpQueue, MemberListeners, pages};
+use ringpost_messaging::feed::Payload;
+use ringpost_messaging::limits::cpu::CpuCounter;
+use ringpost_messaging::limits::work;
+use ringpost_messaging::presence::{Queries, Query};
+use ringpost_messaging::sending::{
+    BatchStart, Batches, Held, HeldMessages, Source, TransientBatch,
+};
+use ringpost_messaging::subsystem::{
+    Caller, Context, PeerRequest, Queued, Response, SessionHandle, Subscriptions,
+};
+use ringpost_protocol::client::presence::ProfileFields;
+use ringpost_protocol::client::{
+    self, Byline, Join, JoinRoom, Page, Qos, Receipt, Recipient, RequestId, SendRequest, Shared,
+    TransientMessages,
+};
+use ringpost_protocol::inspect::{ActivityKind, Observation};
+use ringpost_protocol::link::{
+    Answer, Contents, Envelope, MemberGrant, PageReader, PeerId, PresenceState, Question, Reply,
+    Request, Traced,
+};
+use ringpost_replication::{
+    LocalDisk, Partition, PartitionSet, ReplicaMessage, Shortfall, Transfers,
+};
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::archive::{self, ArchiveRequest};
@@ -36,49 +78,9 @@ use super::standstill::Standstills;
 use super::stats::Stats;
 use super::topology::Topology;
 use super::user_work::UserWork;
-use crate::base::config::millis;
-use crate::base::error::{ErrorCode, Outcome, Refusal};
-use crate::base::id::{Generation, NodeId, Quoted, RoomName, StreamKey, UserId};
-use crate::base::metrics::counters::Counters;
-use crate::base::metrics::timings::Timings;
-use crate::base::util::lock::locked;
-use crate::base::util::span;
-use crate::base::util::trace::TraceContext;
-use crate::chat::{
-    Budget, Consumer, Journal, JournalRecord, Message, MessageKey, MessageRecord, Meta, Millis,
-    PART_BYTES, PartitionLog, Position, Process, Replay, Resume, SendCondition, SentMarks, Served,
-};
-use crate::cluster::map;
-use crate::cluster::ring::PartitionId;
-use crate::cluster::ring::view::{DiskState, View};
-use crate::messaging::conversations::{self, Call, Conversations, NextRound, Task, WALK_STEP};
-use crate::messaging::delivery::member_sessions::Hints;
-use crate::messaging::delivery::rooms::NewConversation;
-use crate::messaging::delivery::{CatchUpBudget, CatchUpQueue, MemberListeners, pages};
-use crate::messaging::feed::Payload;
-use crate::messaging::limits::cpu::CpuCounter;
-use crate::messaging::limits::work;
-use crate::messaging::presence::{Queries, Query};
-use crate::messaging::sending::{BatchStart, Batches, Held, HeldMessages, Source, TransientBatch};
-use crate::messaging::subsystem::{
-    Caller, Context, PeerRequest, Queued, Response, SessionHandle, Subscriptions,
-};
-use crate::protocol::client::presence::ProfileFields;
-use crate::protocol::client::{
-    self, Byline, Join, JoinRoom, Page, Qos, Receipt, Recipient, RequestId, SendRequest, Shared,
-    TransientMessages,
-};
-use crate::protocol::inspect::{ActivityKind, Observation};
-use crate::protocol::link::{
-    Answer, Contents, Envelope, MemberGrant, PageReader, PeerId, PresenceState, Question, Reply,
-    Request, Traced,
-};
-use crate::replication::{
-    self, LocalDisk, Partition, PartitionSet, ReplicaMessage, Shortfall, Transfers,
-};
-use crate::server::runtime::clock::{Clock, NodeClock};
-use crate::server::runtime::log_throttle::LogThrottle;
-use crate::server::runtime::random;
+use crate::runtime::clock::{Clock, NodeClock};
+use crate::runtime::log_throttle::LogThrottle;
+use crate::runtime::random;
 
 /// Interval between calls of [`Router::tick`].
 pub const TICK: Duration = Duration::from_millis(50);
@@ -589,7 +591,7 @@ impl Router {
     }
 
     /// Notes that a message of a session, or else of a backend, was refused because its sender is too fast; see
-    /// [`Sending::note_over_rate`](crate::messaging::sending::Sending::note_over_rate).
+    /// [`Sending::note_over_rate`](ringpost_messaging::sending::Sending::note_over_rate).
     pub(crate) fn note_over_rate(
         &self,
         from: &UserId,
@@ -1811,7 +1813,7 @@ impl Router {
         );
         let has_majority = self.cluster.has_majority_in(&topology, now);
         let ctx = Context {
-            cluster: replication::Context {
+            cluster: ringpost_replication::Context {
                 now,
                 unix_us: self.clock.unix_us(),
                 map: &topology.standing.map,

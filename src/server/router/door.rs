@@ -1,4 +1,4 @@
-//! The place where a node refuses new messages that it could not finish in time. [`crate::messaging::limits::overload`] has the rule.
+//! The place where a node refuses new messages that it could not finish in time. [`ringpost_messaging::limits::overload`] has the rule.
 //!
 //! A stored message counts in its owner's backlog while it is in flight to that owner. So the
 //! backlog grows whether the link, the owner or a replica is the bottleneck, and senders to other
@@ -9,21 +9,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use ringpost_base::id::{NodeId, StreamKey};
+use ringpost_base::metrics::counters::Counters;
+use ringpost_base::util::lock::locked;
+use ringpost_messaging::limits::overload::{
+    self, MessageBacklog, RecentWork, Tolerance, TypicalSender,
+};
+use ringpost_messaging::limits::work;
+use ringpost_messaging::subsystem::SessionHandle as _;
+use ringpost_protocol::client::{Qos, SendRequest};
 use tokio::sync::Notify;
 
 use super::session::Session;
 use super::topology::Topology;
-use crate::base::id::{NodeId, StreamKey};
-use crate::base::metrics::counters::Counters;
-use crate::base::util::lock::locked;
-use crate::messaging::limits::overload::{
-    self, MessageBacklog, RecentWork, Tolerance, TypicalSender,
-};
-use crate::messaging::limits::work;
-use crate::messaging::subsystem::SessionHandle as _;
-use crate::protocol::client::{Qos, SendRequest};
-use crate::server::runtime::clock::NodeClock;
-use crate::server::runtime::log_throttle::LogThrottle;
+use crate::runtime::clock::NodeClock;
+use crate::runtime::log_throttle::LogThrottle;
 
 /// So many messages may always wait, for all owners together. A node with a quarter of a processor finishes them in 0.2 s.
 const WAITING_MIN: usize = 192;

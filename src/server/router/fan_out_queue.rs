@@ -3,10 +3,9 @@
 use std::collections::VecDeque;
 use std::sync::Mutex;
 
+use ringpost_base::id::RoomName;
+use ringpost_base::util::lock::locked;
 use tokio::sync::Notify;
-
-use crate::base::id::RoomName;
-use crate::base::util::lock::locked;
 
 /// Rooms whose listeners have not got all messages yet. Each room is here at most once, which bounds the queue.
 #[derive(Debug, Default)]

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use ringpost_base::id::StreamKey;
+use ringpost_chat::{Consumer, FeedEvent};
+use ringpost_messaging::feed::reader::{Reader, Shards};
+use ringpost_messaging::feed::{Health, QueueConfig, Response, Settled};
+use ringpost_replication::{Context, PartitionSet};
+
 use super::continuation::Continuation;
 use super::dispatch::Router;
-use crate::base::id::StreamKey;
-use crate::chat::{Consumer, FeedEvent};
-use crate::messaging::feed::reader::{Reader, Shards};
-use crate::messaging::feed::{Health, QueueConfig, Response, Settled};
-use crate::replication::{Context, PartitionSet};
 
 /// Reads a part of a node's feed for one consumer, with one batch at a time.
 #[derive(Debug)]

@@ -4,9 +4,10 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
+use ringpost_base::util::lock::locked;
+use ringpost_messaging::limits::rate::{Bucket, Rate};
+
 use super::session::Session;
-use crate::base::util::lock::locked;
-use crate::messaging::limits::rate::{Bucket, Rate};
 
 /// Minimum time that a guest stays where it is. Until then some nodes may not know the user's current owner yet.
 pub const GUEST_TIME: Duration = Duration::from_secs(2);

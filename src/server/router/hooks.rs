@@ -4,14 +4,14 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use ringpost_base::config::WebhookEvent;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{RoomName, UserId};
+use ringpost_messaging::feed::Payload;
+use ringpost_protocol::api::sessions::SessionOrder;
 
 use super::replies::ReplyTo;
 use super::session::Session;
-use crate::base::config::WebhookEvent;
-use crate::base::error::Outcome;
-use crate::base::id::{RoomName, UserId};
-use crate::messaging::feed::Payload;
-use crate::protocol::api::sessions::SessionOrder;
 
 /// The listeners of a router. Their methods must neither block nor call the router, which may hold a shard's lock.
 #[derive(Debug, Default)]

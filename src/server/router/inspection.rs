@@ -4,6 +4,15 @@ use std::collections::HashSet;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
+use ringpost_base::id::{RoomName, StreamKey};
+use ringpost_base::metrics::history::History;
+use ringpost_base::util::json::to_vec;
+use ringpost_base::util::lock::locked;
+use ringpost_cluster::ring::view::View;
+use ringpost_messaging::subsystem::SessionHandle as _;
+use ringpost_protocol::inspect::{
+    Inspection, RoomRanking, RoomState, RoomSummary, SessionDetails, SubjectReport,
+};
 use tokio::sync::watch;
 
 use super::hooks::ProgramControls;
@@ -11,16 +20,7 @@ use super::observer::Observer;
 use super::session::Session;
 use super::shard::Shard;
 use super::shards::Shards;
-use crate::base::id::{RoomName, StreamKey};
-use crate::base::metrics::history::History;
-use crate::base::util::json::to_vec;
-use crate::base::util::lock::locked;
-use crate::cluster::ring::view::View;
-use crate::messaging::subsystem::SessionHandle as _;
-use crate::protocol::inspect::{
-    Inspection, RoomRanking, RoomState, RoomSummary, SessionDetails, SubjectReport,
-};
-use crate::server::runtime::clock::NodeClock;
+use crate::runtime::clock::NodeClock;
 
 /// Maximum number of a user's sessions that a node describes.
 const SESSIONS_MAX: usize = 100;

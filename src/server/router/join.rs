@@ -4,21 +4,21 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::vec;
 
+use ringpost_base::error::{CloseCode, ErrorCode, Outcome, Refusal};
+use ringpost_base::id::RoomName;
+use ringpost_base::util::lock::locked;
+use ringpost_chat::{Position, StreamHistory};
+use ringpost_messaging::delivery;
+use ringpost_messaging::subsystem::SessionHandle as _;
+use ringpost_protocol::api::sessions::Subscription;
+use ringpost_protocol::client::JoinedRoom;
+use ringpost_protocol::client::presence::{ClientChanges, JoinPresence};
+use ringpost_protocol::client::room::Start;
+use ringpost_protocol::client::{Event, Join, JoinRoom, Reply, Shared, StoredMessage, Subscribed};
 use tokio::sync::oneshot;
 
 use super::order_answer::OrderAnswer;
 use super::session::Session;
-use crate::base::error::{CloseCode, ErrorCode, Outcome, Refusal};
-use crate::base::id::RoomName;
-use crate::base::util::lock::locked;
-use crate::chat::{Position, StreamHistory};
-use crate::messaging::delivery;
-use crate::messaging::subsystem::SessionHandle as _;
-use crate::protocol::api::sessions::Subscription;
-use crate::protocol::client::JoinedRoom;
-use crate::protocol::client::presence::{ClientChanges, JoinPresence};
-use crate::protocol::client::room::Start;
-use crate::protocol::client::{Event, Join, JoinRoom, Reply, Shared, StoredMessage, Subscribed};
 
 /// The rooms of a `join` that are still to be joined. See [`Router::join_next`](super::Router::join_next).
 #[derive(Debug)]

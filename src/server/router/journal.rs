@@ -3,14 +3,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use ringpost_base::error::Outcome;
+use ringpost_chat::Journal;
+use ringpost_cluster::ring::view::DiskState;
+use ringpost_messaging::subsystem::Response;
+use ringpost_protocol::link::Answer;
+use ringpost_replication::LocalDisk;
 use tokio::sync::Notify;
-
-use crate::base::error::Outcome;
-use crate::chat::Journal;
-use crate::cluster::ring::view::DiskState;
-use crate::messaging::subsystem::Response;
-use crate::protocol::link::Answer;
-use crate::replication::LocalDisk;
 
 /// The journal in which the shards record their changes, and the way to wake its writer.
 #[derive(Debug)]

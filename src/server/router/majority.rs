@@ -4,8 +4,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::base::config::millis;
-use crate::base::util::lock::locked;
+use ringpost_base::config::millis;
+use ringpost_base::util::lock::locked;
 
 /// Time without a majority after which a node counts as cut off. Shorter ones occur when voters change, or the node wakes up.
 const PATIENCE: Duration = Duration::from_secs(3);

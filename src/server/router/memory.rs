@@ -1,14 +1,15 @@
-//! Keeps the copies of a node, and the feed in them, within their memory. The choice of what goes is in [`crate::chat`]; this
+//! Keeps the copies of a node, and the feed in them, within their memory. The choice of what goes is in [`ringpost_chat`]; this
 //! shows it the shards. Only the owner of a partition may remove something, so the results are requests.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use ringpost_base::util::lock::locked;
+use ringpost_chat::{Budget, Eviction, Evictor, FeedSurvey, Millis};
+use ringpost_cluster::ring::PartitionId;
+use ringpost_protocol::link::Request;
+
 use super::shards::Shards;
-use crate::base::util::lock::locked;
-use crate::chat::{Budget, Eviction, Evictor, FeedSurvey, Millis};
-use crate::cluster::ring::PartitionId;
-use crate::protocol::link::Request;
 
 /// A survey of the feed is followed by a pause of a millisecond for so many events, which is about five times as long as it took.
 const SURVEY_EVENTS_PER_MS: u64 = 1000;

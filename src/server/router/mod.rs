@@ -1,7 +1,7 @@
 //! The router connects the sessions of this node with streams, rooms and the other nodes. It opens no socket, so a
 //! simulation can drive it.
 //!
-//! The rules are in the [subjects](crate::messaging::subsystem), which are pure. This folder has the locks and the clock around them. To follow
+//! The rules are in the [subjects](ringpost_messaging::subsystem), which are pure. This folder has the locks and the clock around them. To follow
 //! a request, read the first three files in this order.
 //!
 //! | files | subject |
@@ -78,10 +78,10 @@ pub use self::session::{Session, SessionConfig};
 pub(crate) use self::slots::{Slot, SlotUse};
 pub use self::topology::Topology;
 // These are part of what a session is.
-pub(crate) use crate::messaging::delivery::PACED_BYTES;
-pub(crate) use crate::messaging::sending::Batches;
-pub use crate::messaging::subsystem::{MemberStatus, Recovery};
-pub(crate) use crate::protocol::link::DELAY_MAX;
+pub(crate) use ringpost_messaging::delivery::PACED_BYTES;
+pub(crate) use ringpost_messaging::sending::Batches;
+pub use ringpost_messaging::subsystem::{MemberStatus, Recovery};
+pub(crate) use ringpost_protocol::link::DELAY_MAX;
 
 #[cfg(test)]
 pub(crate) mod tests;

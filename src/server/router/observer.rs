@@ -8,18 +8,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use arc_swap::ArcSwap;
-
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::id::{NodeId, RoomName, StreamKey, UserId};
-use crate::base::metrics::counters::Counters;
-use crate::base::util::lock::locked;
-use crate::protocol::client::{
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
+use ringpost_base::metrics::counters::Counters;
+use ringpost_base::util::lock::locked;
+use ringpost_protocol::client::{
     Event, Message, Outgoing, Receipt, Reply, StoredMessage, TransientMessages,
 };
-use crate::protocol::inspect::{
+use ringpost_protocol::inspect::{
     Activity, ActivityKind, Observation, RecentActivity, TailBatch, TailRequest, Tails,
 };
-use crate::server::runtime::clock::NodeClock;
+
+use crate::runtime::clock::NodeClock;
 
 /// The activity of one node. The router and all its sessions share it.
 #[derive(Debug)]

@@ -3,11 +3,12 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use ringpost_base::error::Outcome;
+use ringpost_base::util::lock::locked;
+use ringpost_messaging::subsystem::Response;
+use ringpost_protocol::link::Answer;
+
 use super::replies::ReplyTo;
-use crate::base::error::Outcome;
-use crate::base::util::lock::locked;
-use crate::messaging::subsystem::Response;
-use crate::protocol::link::Answer;
 
 /// The answer to an order, shared by all the work for it. The last part drops this, and so sends the answer: the number of
 /// closed sessions, with `Done`, with `TooMany` if a session would be in too many rooms, or with `Unreachable` if one could

@@ -5,15 +5,15 @@ use std::sync::{Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use ringpost_base::error::CloseCode;
+use ringpost_base::id::UserId;
+use ringpost_base::util::lock::locked;
+use ringpost_chat::Message;
+use ringpost_messaging::delivery::PACED_BYTES;
+use ringpost_messaging::subsystem::Queued;
+use ringpost_protocol::client::{Close, Event, Outgoing};
 
 use super::backlog::{Backlog, Kind};
-use crate::base::error::CloseCode;
-use crate::base::id::UserId;
-use crate::base::util::lock::locked;
-use crate::chat::Message;
-use crate::messaging::delivery::PACED_BYTES;
-use crate::messaging::subsystem::Queued;
-use crate::protocol::client::{Close, Event, Outgoing};
 
 /// Maximum number of entries in a batch. More would not fit into one `writev`. An entry has one message or several.
 const BATCH_ENTRIES: usize = 64;
@@ -412,8 +412,9 @@ impl Inner {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_protocol::client::{RawMessage, Recipient, Shared, TransientMessages, json};
+
     use super::*;
-    use crate::protocol::client::{RawMessage, Recipient, Shared, TransientMessages, json};
 
     fn text(text: &str) -> Outgoing {
         Outgoing::Raw(RawMessage::Text(text.to_owned().into()))

@@ -8,16 +8,16 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use ringpost_base::error::Outcome;
+use ringpost_base::id::NodeId;
+use ringpost_base::util::lock::locked;
+use ringpost_messaging::subsystem::Links as _;
+use ringpost_protocol::link::Answer;
+use ringpost_replication::OwnerTable;
 use tokio::sync::oneshot::Receiver;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::cluster::Cluster;
-use crate::base::error::Outcome;
-use crate::base::id::NodeId;
-use crate::base::util::lock::locked;
-use crate::messaging::subsystem::Links as _;
-use crate::protocol::link::Answer;
-use crate::replication::OwnerTable;
 
 /// Shorter than the 4 s that a partition waits for its readers. Each fetch restarts that wait, so
 /// it cannot expire while a connected peer is ahead.

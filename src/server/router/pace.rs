@@ -5,7 +5,7 @@
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
-use crate::base::config::millis;
+use ringpost_base::config::millis;
 
 /// Number of ticks that follow each change, 1.5 s. That is longer than the pause before any retry.
 pub const AWAKE_TICKS: u8 = 30;

@@ -6,17 +6,17 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use futures_util::task::AtomicWaker;
+use ringpost_base::id::NodeId;
+use ringpost_base::metrics::counters::Counters;
+use ringpost_base::util::lock::locked;
+use ringpost_cluster::ring::view::Member;
+use ringpost_messaging::auth::login::TicketKey;
+use ringpost_messaging::limits::overload::MessageBacklog;
+use ringpost_protocol::link::{Link, PeerId, Request};
 use tokio_util::sync::CancellationToken;
 
 use super::continuation::Continuation;
 use super::replies::unless_empty;
-use crate::base::id::NodeId;
-use crate::base::metrics::counters::Counters;
-use crate::base::util::lock::locked;
-use crate::cluster::ring::view::Member;
-use crate::messaging::auth::login::TicketKey;
-use crate::messaging::limits::overload::MessageBacklog;
-use crate::protocol::link::{Link, PeerId, Request};
 
 /// The link to one peer. A peer that restarts gets a new link.
 #[derive(Debug)]

@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
+use ringpost_base::util::lock::locked;
+use ringpost_cluster::map::EntryChange;
+use ringpost_cluster::ring::PartitionId;
 use tokio::sync::Notify;
-
-use crate::base::util::lock::locked;
-use crate::cluster::map::EntryChange;
-use crate::cluster::ring::PartitionId;
 
 /// Collects proposals, so that one record serves many partitions. No other lock is taken under its own.
 #[derive(Debug, Default)]

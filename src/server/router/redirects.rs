@@ -4,15 +4,16 @@ use std::iter;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use ringpost_base::config::Redirect;
+use ringpost_base::id::NodeId;
+use ringpost_base::util::lock::locked;
+use ringpost_cluster::ring::view::{Member, View};
+use ringpost_messaging::auth::login::ticket::TICKET_MS;
+use ringpost_messaging::auth::login::{BadTicket, Principal, SpentTickets, TicketKey};
+use ringpost_protocol::client::redirect;
+
 use super::topology::Topology;
-use crate::base::config::Redirect;
-use crate::base::id::NodeId;
-use crate::base::util::lock::locked;
-use crate::cluster::ring::view::{Member, View};
-use crate::messaging::auth::login::ticket::TICKET_MS;
-use crate::messaging::auth::login::{BadTicket, Principal, SpentTickets, TicketKey};
-use crate::protocol::client::redirect;
-use crate::server::runtime::clock::NodeClock;
+use crate::runtime::clock::NodeClock;
 
 /// Makes the URLs of redirects, for handshakes and for open sessions, and redeems the tickets in them.
 #[derive(Debug)]

@@ -5,6 +5,15 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use ringpost_base::config::millis;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::StreamKey;
+use ringpost_chat::{Key, PartitionLog, SearchStep, SentMark, SentMarks, Version};
+use ringpost_cluster::ring::PartitionId;
+use ringpost_messaging::subsystem::{Caller, Context, Response};
+use ringpost_protocol::link::{Answer, Remove, Request};
+use ringpost_replication::{MarkScope, PartitionSet};
+
 use super::continuation::Continuation;
 use super::observer::Observer;
 use super::peer_link::PeerLink;
@@ -12,15 +21,7 @@ use super::replies::ReplyTo;
 use super::shard::REPLICA_TIMEOUT;
 use super::shards::Shards;
 use super::topology::Topology;
-use crate::base::config::millis;
-use crate::base::error::Outcome;
-use crate::base::id::StreamKey;
-use crate::chat::{Key, PartitionLog, SearchStep, SentMark, SentMarks, Version};
-use crate::cluster::ring::PartitionId;
-use crate::messaging::subsystem::{Caller, Context, Response};
-use crate::protocol::link::{Answer, Remove, Request};
-use crate::replication::{MarkScope, PartitionSet};
-use crate::server::runtime::clock::NodeClock;
+use crate::runtime::clock::NodeClock;
 
 /// Maximum time of one search for the messages of one sender. Sessions on the same thread wait for so long.
 const SEARCH_TIME: Duration = Duration::from_millis(1);

@@ -4,11 +4,10 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use futures_util::task::AtomicWaker;
-
-use crate::base::util::lock::locked;
-use crate::messaging::limits::cpu::CpuCounter;
-use crate::messaging::subsystem::{Caller, Response};
-use crate::protocol::link::Reply;
+use ringpost_base::util::lock::locked;
+use ringpost_messaging::limits::cpu::CpuCounter;
+use ringpost_messaging::subsystem::{Caller, Response};
+use ringpost_protocol::link::Reply;
 
 /// Someone outside the router who waits for a response. It may be answered under any lock.
 #[derive(Debug)]

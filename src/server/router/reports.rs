@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use crate::base::id::NodeId;
-use crate::base::util::lock::locked;
-use crate::cluster::map::Stamp;
-use crate::cluster::ring::Digest;
-use crate::protocol::link::Routing;
-use crate::replication::Registered;
+use ringpost_base::id::NodeId;
+use ringpost_base::util::lock::locked;
+use ringpost_cluster::map::Stamp;
+use ringpost_cluster::ring::Digest;
+use ringpost_protocol::link::Routing;
+use ringpost_replication::Registered;
 
 /// Interval between reports if the number has not changed.
 const REPORT_EVERY: Duration = Duration::from_secs(2);

@@ -3,24 +3,24 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use ringpost_base::error::{ErrorCode, Outcome, Refusal};
+use ringpost_base::id::{NodeId, Quoted, StreamKey};
+use ringpost_base::metrics::counters::Counters;
+use ringpost_base::metrics::timings::Timings;
+use ringpost_base::util::lock::locked;
+use ringpost_chat::Position;
+use ringpost_messaging::limits::cpu::CpuCounter;
+use ringpost_messaging::sending::receipts::refusal_of_transient;
+use ringpost_messaging::sending::{self, Receipts, SenderHandle, SentMessage};
+use ringpost_messaging::subsystem::SessionHandle as _;
+use ringpost_protocol::client::{Receipt, Reply, RequestIds, Shared, TransientMessages};
+use ringpost_protocol::inspect::Observation;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::observer::Observer;
 use super::session::Session;
-use crate::base::error::{ErrorCode, Outcome, Refusal};
-use crate::base::id::{NodeId, Quoted, StreamKey};
-use crate::base::metrics::counters::Counters;
-use crate::base::metrics::timings::Timings;
-use crate::base::util::lock::locked;
-use crate::chat::Position;
-use crate::messaging::limits::cpu::CpuCounter;
-use crate::messaging::sending::receipts::refusal_of_transient;
-use crate::messaging::sending::{self, Receipts, SenderHandle, SentMessage};
-use crate::messaging::subsystem::SessionHandle as _;
-use crate::protocol::client::{Receipt, Reply, RequestIds, Shared, TransientMessages};
-use crate::protocol::inspect::Observation;
-use crate::server::runtime::clock::NodeClock;
-use crate::server::runtime::log_throttle::LogThrottle;
+use crate::runtime::clock::NodeClock;
+use crate::runtime::log_throttle::LogThrottle;
 
 /// The sender of a stored message.
 #[derive(Debug)]

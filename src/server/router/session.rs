@@ -6,32 +6,32 @@ use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use ringpost_base::error::{CloseCode, ErrorCode, Refusal};
+use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::metrics::counters::Counters;
+use ringpost_base::util::lock::locked;
+use ringpost_base::util::map::{Set, secret_hash};
+use ringpost_chat::{Position, Resume};
+use ringpost_messaging::auth::access::{Access, Action, Lease, Leased, Question, Subject};
+use ringpost_messaging::auth::login::{Principal, SessionClaims};
+use ringpost_messaging::delivery::PACED_BYTES;
+use ringpost_messaging::limits::cpu::CpuCounter;
+use ringpost_messaging::limits::user_work::UserBudget;
+use ringpost_messaging::subsystem::{
+    MemberStatus, ProtocolNeeds, Queued, Recovery, SessionHandle, Subscriptions,
+};
+use ringpost_protocol::client::centrifugo::INBOX;
+use ringpost_protocol::client::room::PAGE_BYTES;
+use ringpost_protocol::client::{
+    Close, Event, JoinRoom, Outgoing, Receipt, Reply, SendRequest, Shared,
+};
+use ringpost_protocol::inspect::{ActivityKind, ClientInfo, Observation};
+use ringpost_protocol::link::Contents;
 
 use super::backlog::Kind;
 use super::observer::Observer;
 use super::outbox::Outbox;
 use super::user_work::UserWork;
-use crate::base::error::{CloseCode, ErrorCode, Refusal};
-use crate::base::id::{RoomName, SessionId, StreamKey, UserId};
-use crate::base::metrics::counters::Counters;
-use crate::base::util::lock::locked;
-use crate::base::util::map::{Set, secret_hash};
-use crate::chat::{Position, Resume};
-use crate::messaging::auth::access::{Access, Action, Lease, Leased, Question, Subject};
-use crate::messaging::auth::login::{Principal, SessionClaims};
-use crate::messaging::delivery::PACED_BYTES;
-use crate::messaging::limits::cpu::CpuCounter;
-use crate::messaging::limits::user_work::UserBudget;
-use crate::messaging::subsystem::{
-    MemberStatus, ProtocolNeeds, Queued, Recovery, SessionHandle, Subscriptions,
-};
-use crate::protocol::client::centrifugo::INBOX;
-use crate::protocol::client::room::PAGE_BYTES;
-use crate::protocol::client::{
-    Close, Event, JoinRoom, Outgoing, Receipt, Reply, SendRequest, Shared,
-};
-use crate::protocol::inspect::{ActivityKind, ClientInfo, Observation};
-use crate::protocol::link::Contents;
 
 /// Recent sends that are remembered, to detect one id for two recipients. A guess at a client's sends in flight.
 const RECENT_MAX: usize = 64;
@@ -104,7 +104,7 @@ pub struct SessionConfig {
     pub onward: Box<str>,
     /// The program's handler has a protocol of its own, so the session has no inbox and gets no messages of others.
     pub is_raw: bool,
-    /// The session is told which clients join and leave, not which users; see [`crate::protocol::client::presence`].
+    /// The session is told which clients join and leave, not which users; see [`ringpost_protocol::client::presence`].
     pub sees_clients: bool,
     /// The session's protocol knows only subscriptions, so it gets one for each room of which its user is a member.
     pub needs_subscriptions: bool,
@@ -394,7 +394,7 @@ impl Session {
     /// joins them. From now on the router joins those that are confirmed later.
     ///
     /// Only a session whose protocol knows nothing but subscriptions has conversations. A membership itself brings it no
-    /// messages, but a subscription on [`Basis::Conversation`](crate::messaging::auth::access::Basis::Conversation), which is like any other.
+    /// messages, but a subscription on [`Basis::Conversation`](ringpost_messaging::auth::access::Basis::Conversation), which is like any other.
     pub(crate) fn first_conversations(&self) -> Vec<JoinRoom> {
         if !self.needs.needs_subscriptions {
             return Vec::new();

@@ -3,23 +3,24 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use ringpost_base::error::{CloseCode, ErrorCode, Refusal};
+use ringpost_base::id::{RoomName, SessionId, StreamKey};
+use ringpost_base::util::lock::locked;
+use ringpost_chat::share;
+use ringpost_messaging::limits::anonymous::AnonymousSessions;
+use ringpost_messaging::limits::user_work::UserBudget;
+use ringpost_messaging::subsystem::{SessionHandle as _, SubscriptionCount, Subscriptions};
+use ringpost_protocol::client::{Event, JoinRoom, Reason};
+use ringpost_protocol::inspect::Observation;
+
 use super::cluster::Cluster;
 use super::config::RouterConfig;
 use super::guests::GuestQueue;
 use super::redirects::Redirects;
 use super::session::{Session, SessionConfig, SessionServices};
 use super::topology::Topology;
-use crate::base::error::{CloseCode, ErrorCode, Refusal};
-use crate::base::id::{RoomName, SessionId, StreamKey};
-use crate::base::util::lock::locked;
-use crate::chat::share;
-use crate::messaging::limits::anonymous::AnonymousSessions;
-use crate::messaging::limits::user_work::UserBudget;
-use crate::messaging::subsystem::{SessionHandle as _, SubscriptionCount, Subscriptions};
-use crate::protocol::client::{Event, JoinRoom, Reason};
-use crate::protocol::inspect::Observation;
-use crate::server::runtime::clock::NodeClock;
-use crate::server::runtime::random;
+use crate::runtime::clock::NodeClock;
+use crate::runtime::random;
 
 /// Maximum number of presence subscriptions of one session. A guess at the size of a few requests.
 const WATCHED_MAX: usize = 1024;
@@ -35,7 +36,7 @@ pub(crate) struct Sessions {
     clock: NodeClock,
     services: Arc<SessionServices>,
     next_id: AtomicU64,
-    /// Anonymous clients have the limits of [`crate::messaging::limits::anonymous`].
+    /// Anonymous clients have the limits of [`ringpost_messaging::limits::anonymous`].
     anonymous: Mutex<AnonymousSessions>,
     pub redirects: Redirects,
     pub(super) guests: GuestQueue,

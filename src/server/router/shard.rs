@@ -7,40 +7,41 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringpost_base::config::WebhookEvent;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
+use ringpost_base::util::span;
+use ringpost_chat::{Consumer, Coverage, Offset, Process, SentMark};
+use ringpost_cluster::map::EntryChange;
+use ringpost_cluster::ring::PartitionId;
+use ringpost_messaging::conversations::owner::{self, Propagation};
+use ringpost_messaging::delivery::member_sessions::{self, Hints};
+use ringpost_messaging::delivery::rooms::{self, NewConversation};
+use ringpost_messaging::delivery::transients::{self, Recipients};
+use ringpost_messaging::delivery::{
+    CatchUpBudget, Inboxes, MemberListeners, MemberSessions, Rooms, Subscribers, Transients,
+    inboxes, pages, subscribers,
+};
+use ringpost_messaging::feed::{InboxWatch, Payload};
+use ringpost_messaging::limits::cpu::CpuCounter;
+use ringpost_messaging::limits::user_work::UserBudgets;
+use ringpost_messaging::presence::{self, Confirmed, Presence};
+use ringpost_messaging::sending::{self, Receipts, Sending};
+use ringpost_messaging::subsystem::{
+    Context, Effects, PeerRequest, Response, SessionHandle, SubscriptionCount, Subscriptions,
+};
+use ringpost_protocol::client::presence::{ClientEntry, Profile};
+use ringpost_protocol::client::{JoinRoom, Shared, TransientMessages};
+use ringpost_protocol::link::conversations::{IndexWrite, Step};
+use ringpost_protocol::link::{Answer, Append, Contents, Envelope, PeerId, Question, Request};
+use ringpost_replication::{ChunkPriority, PartitionSet, Registered, ReplicaMessage};
+
 use super::archive::ArchiveRequest;
 use super::continuation::{Continuation, InShard, Waiter};
 use super::join::JoinTicket;
 use super::senders::{Path, Sender};
 use super::session::Session;
-use crate::base::config::WebhookEvent;
-use crate::base::error::Outcome;
-use crate::base::id::{NodeId, RoomName, StreamKey, UserId};
-use crate::base::util::span;
-use crate::chat::{Consumer, Coverage, Offset, Process, SentMark};
-use crate::cluster::map::EntryChange;
-use crate::cluster::ring::PartitionId;
-use crate::messaging::conversations::owner::{self, Propagation};
-use crate::messaging::delivery::member_sessions::{self, Hints};
-use crate::messaging::delivery::rooms::{self, NewConversation};
-use crate::messaging::delivery::transients::{self, Recipients};
-use crate::messaging::delivery::{
-    CatchUpBudget, Inboxes, MemberListeners, MemberSessions, Rooms, Subscribers, Transients,
-    inboxes, pages, subscribers,
-};
-use crate::messaging::feed::{InboxWatch, Payload};
-use crate::messaging::limits::cpu::CpuCounter;
-use crate::messaging::limits::user_work::UserBudgets;
-use crate::messaging::presence::{self, Confirmed, Presence, Readership};
-use crate::messaging::sending::{self, Receipts, Sending};
-use crate::messaging::subsystem::{
-    Context, Effects, PeerRequest, Response, SessionHandle, SubscriptionCount, Subscriptions,
-};
-use crate::protocol::client::presence::{ClientEntry, Profile};
-use crate::protocol::client::{JoinRoom, Shared, TransientMessages};
-use crate::protocol::link::conversations::{IndexWrite, Step};
-use crate::protocol::link::{Answer, Append, Contents, Envelope, PeerId, Question, Request};
-use crate::replication::{self, ChunkPriority, PartitionSet, Registered, ReplicaMessage};
-use crate::server::runtime::clock::NodeClock;
+use crate::runtime::clock::NodeClock;
 
 /// The state of the users and rooms of some partitions.
 #[derive(Debug)]
@@ -137,16 +138,6 @@ pub(super) enum Job {
 
 /// Maximum time of a replication message in a link's queue. The replication protocol has timeouts of its own.
 pub(super) const REPLICA_TIMEOUT: Duration = Duration::from_secs(60);
-
-impl<C> Readership for Subscribers<C> {
-    fn is_online(&self, inbox: &StreamKey) -> bool {
-        self.is_read(inbox)
-    }
-
-    fn other_nodes(&self, room: &StreamKey) -> Vec<NodeId> {
-        Subscribers::other_nodes(self, room)
-    }
-}
 
 impl Shard {
     /// Creates the shard with this index, without any session.
@@ -674,7 +665,7 @@ impl Shard {
         !(self.streams.is_settled()
             && !self
                 .streams
-                .has_due_timers(crate::base::config::millis(now))
+                .has_due_timers(ringpost_base::config::millis(now))
             && self.sending.is_idle()
             && self.subscribers.is_idle()
             && self.rooms.is_idle()
@@ -840,8 +831,12 @@ impl Shard {
         }
     }
 
-    fn after_streams(&mut self, ctx: &Context<'_>, effect: replication::Effect<Continuation>) {
-        use replication::Effect;
+    fn after_streams(
+        &mut self,
+        ctx: &Context<'_>,
+        effect: ringpost_replication::Effect<Continuation>,
+    ) {
+        use ringpost_replication::Effect;
         let counters = ctx.counters;
         match effect {
             Effect::Send(to, partition, message) => {

@@ -2,10 +2,11 @@
 
 use std::sync::{Mutex, MutexGuard};
 
+use ringpost_base::util::lock::locked;
+use ringpost_cluster::ring::PartitionId;
+
 use super::pace::Paced;
 use super::shard::Shard;
-use crate::base::util::lock::locked;
-use crate::cluster::ring::PartitionId;
 
 /// A shard while it is locked. Whoever calls a subject through it has to carry out the effects, so most code uses
 /// `Router::with_shard` instead.

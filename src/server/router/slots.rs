@@ -7,14 +7,14 @@
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use ringpost_base::id::{NodeId, UserId};
+use ringpost_base::util::lock::locked;
+use ringpost_base::util::map::Map;
+use ringpost_messaging::limits::overload::RETRY_AFTER;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::base::id::{NodeId, UserId};
-use crate::base::util::lock::locked;
-use crate::base::util::map::Map;
-use crate::messaging::limits::overload::RETRY_AFTER;
-use crate::server::runtime::clock::NodeClock;
-use crate::server::runtime::log_throttle::LogThrottle;
+use crate::runtime::clock::NodeClock;
+use crate::runtime::log_throttle::LogThrottle;
 
 /// Slots for each network thread. The logins of so many members of 50 rooms take about 60 ms of a processor.
 const SLOTS_PER_THREAD: usize = 8;
@@ -204,7 +204,7 @@ mod tests {
 
     use super::SlotUse::AllRooms;
     use super::*;
-    use crate::server::runtime::clock::SystemClock;
+    use crate::runtime::clock::SystemClock;
 
     fn user(number: usize) -> UserId {
         UserId::new(&format!("u{number}")).unwrap()

@@ -7,11 +7,12 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::base::id::NodeId;
-use crate::base::metrics::counters::Counters;
-use crate::base::util::lock::locked;
-use crate::protocol::link::DELAY_MAX;
-use crate::server::runtime::clock::NodeClock;
+use ringpost_base::id::NodeId;
+use ringpost_base::metrics::counters::Counters;
+use ringpost_base::util::lock::locked;
+use ringpost_protocol::link::DELAY_MAX;
+
+use crate::runtime::clock::NodeClock;
 
 /// Time between two calls of [`Standstills::beat`] in the backlog of a standstill.
 pub const BEAT: Duration = Duration::from_millis(50);

@@ -3,15 +3,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use ringpost_base::id::{NodeId, RoomName, SessionId, UserId};
+use ringpost_base::metrics::counters::Counters;
+use ringpost_chat::{Budget, Consumer, Usage};
+use ringpost_messaging::delivery::MemberListeners;
+use ringpost_protocol::api::sessions::{ListedRoom, NamePattern, NodeReport, RoomList};
+use ringpost_protocol::client::presence::{Clients, LIST_BYTES_MAX};
+use ringpost_replication::StreamCounts;
+
 use super::shard::Shard;
 use super::shards::Shards;
-use crate::base::id::{NodeId, RoomName, SessionId, UserId};
-use crate::base::metrics::counters::Counters;
-use crate::chat::{Budget, Consumer, Usage};
-use crate::messaging::delivery::MemberListeners;
-use crate::protocol::api::sessions::{ListedRoom, NamePattern, NodeReport, RoomList};
-use crate::protocol::client::presence::{Clients, LIST_BYTES_MAX};
-use crate::replication::StreamCounts;
 
 /// Maximum number of rooms in one part of a list. With the longest names they take about 500 KB.
 const LISTED_ROOMS_MAX: usize = 2000;

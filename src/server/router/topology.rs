@@ -3,14 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
+use ringpost_base::id::NodeId;
+use ringpost_cluster::map::{Entry, Standing};
+use ringpost_cluster::ring::PartitionId;
+use ringpost_cluster::ring::view::{Member, MemberState, View};
+use ringpost_messaging::subsystem::Links;
+use ringpost_protocol::link::Routing;
+use ringpost_replication::{Availability, OwnerTable, Owners, Placement};
+
 use super::peer_link::PeerLink;
-use crate::base::id::NodeId;
-use crate::cluster::map::{Entry, Standing};
-use crate::cluster::ring::PartitionId;
-use crate::cluster::ring::view::{Member, MemberState, View};
-use crate::messaging::subsystem::Links;
-use crate::protocol::link::Routing;
-use crate::replication::{Availability, OwnerTable, Owners, Placement};
 
 /// A view with the link to each of its members.
 #[derive(Debug)]

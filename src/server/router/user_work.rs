@@ -1,12 +1,13 @@
-//! Charges work to the user of a session. See [`crate::messaging::limits::user_work`].
+//! Charges work to the user of a session. See [`ringpost_messaging::limits::user_work`].
 
 use std::time::Duration;
 
-use crate::base::config::Config;
-use crate::base::id::UserId;
-use crate::messaging::limits::rate::Rate;
-use crate::messaging::limits::user_work::{self, AnonymousBudget, UserBudget};
-use crate::server::runtime::clock::NodeClock;
+use ringpost_base::config::Config;
+use ringpost_base::id::UserId;
+use ringpost_messaging::limits::rate::Rate;
+use ringpost_messaging::limits::user_work::{self, AnonymousBudget, UserBudget};
+
+use crate::runtime::clock::NodeClock;
 
 /// The limit for the work that each user may cause on this node. The budgets are in the sessions.
 #[derive(Debug)]

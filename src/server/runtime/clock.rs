@@ -7,9 +7,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use ringpost_base::config::millis;
+use ringpost_messaging::limits::cpu::CpuCounter;
+
 use super::cpu_time;
-use crate::base::config::millis;
-use crate::messaging::limits::cpu::CpuCounter;
 
 thread_local! {
     /// The sum of this thread's finished measurements, which enclosing measurements exclude.

@@ -9,7 +9,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::base::util::lock::locked_ignoring_poison;
+use ringpost_base::util::lock::locked_ignoring_poison;
 
 /// Most bytes that wait for the writer, beside those that it has taken. Further lines are dropped and counted.
 const BYTES_MAX: usize = 512 * 1024;

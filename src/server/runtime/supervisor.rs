@@ -7,12 +7,11 @@
 use std::any::Any;
 use std::sync::{Arc, OnceLock};
 
+use ringpost_base::error::RunError;
+use ringpost_base::id::NodeId;
+use ringpost_base::metrics::counters::Counters;
+use ringpost_base::util::lock::POISONED;
 use tokio_util::sync::CancellationToken;
-
-use crate::base::error::RunError;
-use crate::base::id::NodeId;
-use crate::base::metrics::counters::Counters;
-use crate::base::util::lock::POISONED;
 
 /// The payload of a panic.
 pub(crate) type Payload = Box<dyn Any + Send>;

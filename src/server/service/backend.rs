@@ -6,25 +6,25 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{join_all, try_join_all};
+use ringpost_base::config::millis;
+use ringpost_base::error::{ErrorCode, Outcome, Refusal};
+use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
+use ringpost_base::util::trace::TraceContext;
+use ringpost_chat::{Key, MessageKey, SentMark, Version};
+use ringpost_messaging::limits::overload;
+use ringpost_messaging::presence::Query;
+use ringpost_messaging::subsystem::Caller;
+use ringpost_protocol::api::sessions::{ListedRoom, NamePattern, NodeReport, SessionOrder};
+use ringpost_protocol::api::user::{IdempotencyKey, Removal, UserReport};
+use ringpost_protocol::client::checked_around;
+use ringpost_protocol::client::presence::{Clients, LIST_BYTES_MAX};
+use ringpost_protocol::client::room::RosterPage;
+use ringpost_protocol::client::{Messages, Page, SendRequest};
+use ringpost_protocol::inspect::Observation;
+use ringpost_protocol::link::{Answer, Question, Remove, Request};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use crate::base::config::millis;
-use crate::base::error::{ErrorCode, Outcome, Refusal};
-use crate::base::id::{NodeId, RoomName, StreamKey, UserId};
-use crate::base::util::trace::TraceContext;
-use crate::chat::{Key, MessageKey, SentMark, Version};
-use crate::messaging::limits::overload;
-use crate::messaging::presence::Query;
-use crate::messaging::subsystem::Caller;
-use crate::protocol::api::sessions::{ListedRoom, NamePattern, NodeReport, SessionOrder};
-use crate::protocol::api::user::{IdempotencyKey, Removal, UserReport};
-use crate::protocol::client::checked_around;
-use crate::protocol::client::presence::{Clients, LIST_BYTES_MAX};
-use crate::protocol::client::room::RosterPage;
-use crate::protocol::client::{Messages, Page, SendRequest};
-use crate::protocol::inspect::Observation;
-use crate::protocol::link::{Answer, Question, Remove, Request};
-use crate::server::router::{BackendReceipt, DELAY_MAX, PendingReceipt, Router};
+use crate::router::{BackendReceipt, DELAY_MAX, PendingReceipt, Router};
 
 /// Maximum bytes of messages from backends without a receipt on one node, a guess. Above it they get `rate_limited`.
 const PENDING_BYTES_MAX: usize = 64 * 1024 * 1024;

@@ -12,22 +12,24 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, stream};
-
-use super::readiness::{NotReady, Readiness};
-use crate::base::error::{ErrorCode, Outcome};
-use crate::base::id::{RoomName, StreamKey};
-use crate::chat::{
+use ringpost_base::error::{ErrorCode, Outcome};
+use ringpost_base::id::{RoomName, StreamKey};
+use ringpost_chat::{
     Bookmark, Cursor, Key, Message, Part, SAVED_BYTES, SavedEntry, SavedStream, Skipped, Value,
     Version, Versioned,
 };
-use crate::cluster::ring::PartitionId;
-use crate::protocol::api::Fault;
-use crate::protocol::api::backup::{BackupPage, Block, RestoreReply, RestoreRequest, RestoreStep};
-use crate::protocol::link::Answer;
-use crate::protocol::link::Request;
-use crate::protocol::wire::Wire as _;
-use crate::server::router::Router;
+use ringpost_cluster::ring::PartitionId;
+use ringpost_protocol::api::Fault;
+use ringpost_protocol::api::backup::{
+    BackupPage, Block, RestoreReply, RestoreRequest, RestoreStep,
+};
+use ringpost_protocol::link::Answer;
+use ringpost_protocol::link::Request;
+use ringpost_protocol::wire::Wire as _;
 use tokio::sync::oneshot;
+
+use super::readiness::{NotReady, Readiness};
+use crate::router::Router;
 
 /// Size at which a page is full, in bytes.
 const PAGE_BYTES: usize = 1024 * 1024;
@@ -427,8 +429,9 @@ fn progress_in(saved: &SavedStream) -> impl Iterator<Item = &SavedEntry> {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_chat::Meta;
+
     use super::*;
-    use crate::chat::Meta;
 
     #[test]
     fn the_body_the_infos_and_the_tags_of_a_restored_message_are_checked() {

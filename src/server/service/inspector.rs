@@ -7,19 +7,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use serde::de::DeserializeOwned;
-use tokio::sync::Semaphore;
-
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::id::{NodeId, StreamKey};
-use crate::cluster::ring::view::MemberState;
-use crate::messaging::subsystem::Links as _;
-use crate::protocol::inspect::{
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::id::{NodeId, StreamKey};
+use ringpost_cluster::ring::view::MemberState;
+use ringpost_messaging::subsystem::Links as _;
+use ringpost_protocol::inspect::{
     Activity, Inspection, RoomRanking, SubjectReport, TAILS_MAX, TailBatch, TailCursor,
     TailRequest, keep_latest,
 };
-use crate::protocol::link::{Answer, Request};
-use crate::server::router::Router;
+use ringpost_protocol::link::{Answer, Request};
+use serde::de::DeserializeOwned;
+use tokio::sync::Semaphore;
+
+use crate::router::Router;
 
 /// Time for a node to answer. It is well below the lease of a tail, which one silent node must not end on the others.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);

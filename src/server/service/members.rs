@@ -2,19 +2,19 @@
 
 use std::sync::Arc;
 
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_chat::{Data, Prefs, PrefsPatch};
+use ringpost_messaging::conversations::Call;
+use ringpost_messaging::subsystem::Caller;
+use ringpost_protocol::api::user::{IdempotencyKey, Removal};
+use ringpost_protocol::client::conversation::{
+    Conversations, ENTRIES_MAX, MemberPage, MemberUpdate, MembersQuery, RoomsQuery,
+};
+use ringpost_protocol::client::{Receipt, SendKind, SendRequest};
 use tokio::sync::oneshot;
 
 use super::backend::BackendService;
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::id::{RoomName, StreamKey, UserId};
-use crate::chat::{Data, Prefs, PrefsPatch};
-use crate::messaging::conversations::Call;
-use crate::messaging::subsystem::Caller;
-use crate::protocol::api::user::{IdempotencyKey, Removal};
-use crate::protocol::client::conversation::{
-    Conversations, ENTRIES_MAX, MemberPage, MemberUpdate, MembersQuery, RoomsQuery,
-};
-use crate::protocol::client::{Receipt, SendKind, SendRequest};
 
 /// The capacity, counted in users, that a call takes if it may involve any number of rooms or members.
 const LARGE_CALL_WEIGHT: usize = ENTRIES_MAX as usize / 4;

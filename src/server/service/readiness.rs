@@ -2,11 +2,12 @@
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use ringpost_base::util::lock::locked;
+use ringpost_cluster::membership::seeds::FailedSeeds;
+use ringpost_cluster::ring::view::DiskState;
+
 use super::liveness::Liveness;
-use crate::base::util::lock::locked;
-use crate::cluster::membership::seeds::FailedSeeds;
-use crate::cluster::ring::view::DiskState;
-use crate::server::router::Router;
+use crate::router::Router;
 
 /// Why a node is not ready for clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

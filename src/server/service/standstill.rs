@@ -9,12 +9,13 @@ use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
+use ringpost_base::error::{ErrorCode, Refusal};
+
 use super::backend::BackendService;
-use crate::base::error::{ErrorCode, Refusal};
 
 impl BackendService {
     /// Runs a call that changes something, and that the node has read at `read_at`, for as long as it is not
-    /// [stale](crate::server::router::Router::is_stale). The router checks the same for the steps and messages that it repeats by itself.
+    /// [stale](crate::router::Router::is_stale). The router checks the same for the steps and messages that it repeats by itself.
     ///
     /// Fails with [`ErrorCode::Unreachable`] if the call has not begun, and with [`ErrorCode::Unknown`] if it has.
     pub async fn unless_stale<T>(

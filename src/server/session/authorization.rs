@@ -10,19 +10,19 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_chat::{Rights, SendCondition};
+use ringpost_messaging::auth::access::{
+    Access, AccessVerdict, Action, Basis, Change, Decision, Lease, Question, Subject,
+};
+use ringpost_messaging::subsystem::SessionHandle as _;
+use ringpost_protocol::client::{JoinRoom, Reply};
 use tokio::time::Instant;
 
 use super::context::{Backend, QUESTIONS_OF_USER_MAX};
 use super::membership::{AssumedMembership, OWNER_TIMEOUT};
 use super::state::ClientSession;
-use crate::base::error::{ErrorCode, Refusal};
-use crate::chat::{Rights, SendCondition};
-use crate::messaging::auth::access::{
-    Access, AccessVerdict, Action, Basis, Change, Decision, Lease, Question, Subject,
-};
-use crate::messaging::subsystem::SessionHandle as _;
-use crate::protocol::client::{JoinRoom, Reply};
-use crate::server::router::MemberStatus;
+use crate::router::MemberStatus;
 
 /// Why an action is not allowed yet.
 #[derive(Debug)]

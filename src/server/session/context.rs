@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use ringpost_base::config::{Config, UserTrust};
+use ringpost_base::error::Refusal;
+use ringpost_messaging::auth::access::{CheckAnswer, Lease, Question};
+use ringpost_messaging::auth::login::{LoginAnswer, SignedClaims, TokenError};
+use ringpost_messaging::limits::rate::Rate;
+use ringpost_protocol::client::RequestLimits;
 use tokio::time::Instant;
 
 use super::rights::Rights;
-use crate::base::config::{Config, UserTrust};
-use crate::base::error::Refusal;
-use crate::messaging::auth::access::{CheckAnswer, Lease, Question};
-use crate::messaging::auth::login::{LoginAnswer, SignedClaims, TokenError};
-use crate::messaging::limits::rate::Rate;
-use crate::protocol::client::RequestLimits;
-use crate::server::router::Router;
+use crate::router::Router;
 
 /// Maximum number of questions about one user that the backend has at a time, so that no user can block the others.
 pub(crate) const QUESTIONS_OF_USER_MAX: usize = 16;

@@ -1,8 +1,8 @@
 //! The points at which a program's handler takes part in a session.
 
-use crate::base::error::Refusal;
-use crate::base::id::RoomName;
-use crate::protocol::client::{RawMessage, Recipient, SendRequest};
+use ringpost_base::error::Refusal;
+use ringpost_base::id::RoomName;
+use ringpost_protocol::client::{RawMessage, Recipient, SendRequest};
 
 /// A program's handler, bound to one session. Its calls never overlap. The default methods change nothing.
 #[async_trait::async_trait]

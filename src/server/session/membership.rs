@@ -5,13 +5,13 @@
 
 use std::time::Duration;
 
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{RoomName, UserId};
+use ringpost_chat::{Rights, Version};
+use ringpost_protocol::link::{Answer, MemberCheck, Question, Request};
 use tokio::time::{sleep, timeout};
 
-use crate::base::error::Outcome;
-use crate::base::id::{RoomName, UserId};
-use crate::chat::{Rights, Version};
-use crate::protocol::link::{Answer, MemberCheck, Question, Request};
-use crate::server::router::{Router, TICK};
+use crate::router::{Router, TICK};
 
 /// Maximum wait for a room's owner. The session's later requests wait, too.
 pub(super) const OWNER_TIMEOUT: Duration = Duration::from_secs(1);

@@ -9,14 +9,14 @@
 //! 5. asks the handler of the program that embeds the node, if there is one (`hooks`);
 //! 6. has the router carry it out (`requests`).
 //!
-//! Replies and messages return through the outbox of [`crate::server::router::Session`], which is the router's handle of the same
+//! Replies and messages return through the outbox of [`crate::router::Session`], which is the router's handle of the same
 //! client. Two parts serve all sessions of a node: `rights` ends tokens and leases on time, and `relay` passes on the commands
 //! of clients without a WebSocket.
 //!
 //! Some words that these files use:
 //!
 //! - A *turn* is what a session's task does before it yields. A session gets no further turn while
-//!   its user is over the [CPU budget](crate::messaging::limits::user_work).
+//!   its user is over the [CPU budget](ringpost_messaging::limits::user_work).
 //! - A *lease* records why a session may be in a room or watch presence, and until when.
 //! - A *slot* is the permission to have a login, a list or a page under way. A node has a limited number.
 //! - A *page* is one part of a long answer, such as history or the members of a room.

@@ -2,11 +2,12 @@
 //!
 //! Nothing is read from the client meanwhile, so its messages keep their order.
 
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_messaging::auth::access::{CheckAnswer, Question, Subject};
+use ringpost_messaging::subsystem::SessionHandle as _;
+use ringpost_protocol::client::{SendKind, SendRequest};
+
 use super::state::ClientSession;
-use crate::base::error::{ErrorCode, Refusal};
-use crate::messaging::auth::access::{CheckAnswer, Question, Subject};
-use crate::messaging::subsystem::SessionHandle as _;
-use crate::protocol::client::{SendKind, SendRequest};
 
 impl ClientSession<'_> {
     /// Returns the question for the backend, if the request brings text to a moderated recipient.

@@ -5,19 +5,19 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
 
+use ringpost_base::error::{CloseCode, Outcome};
+use ringpost_base::id::{RoomName, UserId};
+use ringpost_base::util::lock::locked;
+use ringpost_messaging::auth::access::{Basis, Lease, Leased};
+use ringpost_messaging::subsystem::{SessionHandle as _, Subscriptions};
+use ringpost_protocol::api::sessions::{
+    CustomClose, Selection, SessionAction, SessionOrder, Subscription,
+};
+use ringpost_protocol::client::{Close, Event, JoinRoom};
 use tokio::sync::Notify;
 
 use super::rights::Rights;
-use crate::base::error::{CloseCode, Outcome};
-use crate::base::id::{RoomName, UserId};
-use crate::base::util::lock::locked;
-use crate::messaging::auth::access::{Basis, Lease, Leased};
-use crate::messaging::subsystem::{SessionHandle as _, Subscriptions};
-use crate::protocol::api::sessions::{
-    CustomClose, Selection, SessionAction, SessionOrder, Subscription,
-};
-use crate::protocol::client::{Close, Event, JoinRoom};
-use crate::server::router::{JoinAnswer, OrderAnswer, ReplyTo, Router, Session, SessionControl};
+use crate::router::{JoinAnswer, OrderAnswer, ReplyTo, Router, Session, SessionControl};
 
 /// Number of orders for anonymous clients that may wait. Further ones get `Busy`, and their callers repeat them.
 const WAITING_MAX: usize = 256;

@@ -7,15 +7,15 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use ringpost_messaging::limits::overload;
+use ringpost_messaging::subsystem::SessionHandle as _;
+use ringpost_protocol::client::conversation::RoomSelection;
+use ringpost_protocol::client::{Qos, Request, RequestId, SendRequest};
 use tokio::time::Instant;
 
 use super::state::{AwaitedRepeat, ClientSession};
-use crate::messaging::limits::overload;
-use crate::messaging::subsystem::SessionHandle as _;
-use crate::protocol::client::conversation::RoomSelection;
-use crate::protocol::client::{Qos, Request, RequestId, SendRequest};
-use crate::server::router::{Slot, SlotUse};
-use crate::server::runtime::random;
+use crate::router::{Slot, SlotUse};
+use crate::runtime::random;
 
 /// How long the node waits for a repeat, in milliseconds. It is longer than a round trip, so that the client has seen the refusal
 /// by then. It varies, because many sessions are refused at the same moment, and should not all go on at the same moment.

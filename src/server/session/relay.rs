@@ -12,14 +12,14 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use ring::hmac;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::NodeId;
+use ringpost_base::util::lock::locked;
+use ringpost_messaging::subsystem::{Caller, Response};
+use ringpost_protocol::link::Request;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
-use crate::base::error::Outcome;
-use crate::base::id::NodeId;
-use crate::base::util::lock::locked;
-use crate::messaging::subsystem::{Caller, Response};
-use crate::protocol::link::Request;
-use crate::server::router::{CommandSink, Router};
+use crate::router::{CommandSink, Router};
 
 /// Size of the commands that wait for one session, in bytes. A single one may be larger.
 const WAITING_BYTES_MAX: u32 = 128 * 1024;

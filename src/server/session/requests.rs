@@ -6,6 +6,22 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_base::util::hidden::Hidden;
+use ringpost_chat::{Position, SendCondition};
+use ringpost_messaging::auth::access::{Access, Action, Basis, Lease, Leased, Question, Subject};
+use ringpost_messaging::conversations::requests as conversations;
+use ringpost_messaging::limits::user_work::PAUSE_MIN;
+use ringpost_messaging::limits::work;
+use ringpost_messaging::presence::Query;
+use ringpost_messaging::subsystem::{SessionHandle as _, Subscriptions, WATCHED_MEMBERS_MAX};
+use ringpost_protocol::client::check_qos;
+use ringpost_protocol::client::conversation::RoomSelection;
+use ringpost_protocol::client::{
+    Call, Input, Join, JoinRoom, Page, RawMessage, Receipt, Recipient, Reply, Request, SendKind,
+    SendRequest,
+};
 use tokio::sync::oneshot;
 
 use super::authorization::{Denial, Permission, WantedAction, membership_unknown};
@@ -13,23 +29,7 @@ use super::context::QUESTIONS_OF_USER_MAX;
 use super::hooks::Decision;
 use super::state::{ClientSession, PendingJoin};
 use super::tokens::apply_options;
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::id::{RoomName, StreamKey, UserId};
-use crate::base::util::hidden::Hidden;
-use crate::chat::{Position, SendCondition};
-use crate::messaging::auth::access::{Access, Action, Basis, Lease, Leased, Question, Subject};
-use crate::messaging::conversations::requests as conversations;
-use crate::messaging::limits::user_work::PAUSE_MIN;
-use crate::messaging::limits::work;
-use crate::messaging::presence::Query;
-use crate::messaging::subsystem::{SessionHandle as _, Subscriptions, WATCHED_MEMBERS_MAX};
-use crate::protocol::client::check_qos;
-use crate::protocol::client::conversation::RoomSelection;
-use crate::protocol::client::{
-    Call, Input, Join, JoinRoom, Page, RawMessage, Receipt, Recipient, Reply, Request, SendKind,
-    SendRequest,
-};
-use crate::server::router::{MemberStatus, TICK};
+use crate::router::{MemberStatus, TICK};
 
 /// The rest of a request that may have to wait, for the backend, the handler or its next turn. It is boxed, so that an
 /// idle session reserves no memory for it.
@@ -305,7 +305,7 @@ impl ClientSession<'_> {
         }
     }
 
-    fn call_conversations(&self, call: crate::messaging::conversations::Call) {
+    fn call_conversations(&self, call: ringpost_messaging::conversations::Call) {
         self.router()
             .call_conversations(call, Some(self.session.cpu()));
     }

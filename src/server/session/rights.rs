@@ -6,18 +6,17 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use tokio::sync::{Notify, oneshot};
-
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::id::{RoomName, SessionId, StreamKey, UserId};
-use crate::base::util::lock::locked;
-use crate::chat;
-use crate::messaging::auth::access::{
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::util::lock::locked;
+use ringpost_messaging::auth::access::{
     AccessVerdict, Basis, Change, Lease, Leased, Question, Subject,
 };
-use crate::messaging::subsystem::{SessionHandle as _, Subscriptions};
-use crate::protocol::client::{Event, JoinRoom};
-use crate::server::router::{JoinAnswer, MemberStatus, Router, Session, SessionConfig};
+use ringpost_messaging::subsystem::{SessionHandle as _, Subscriptions};
+use ringpost_protocol::client::{Event, JoinRoom};
+use tokio::sync::{Notify, oneshot};
+
+use crate::router::{JoinAnswer, MemberStatus, Router, Session, SessionConfig};
 
 /// Longest time between two checks of a token, because the machine's clock may be changed.
 pub(super) const TOKEN_CHECK_MAX: Duration = Duration::from_secs(3600);
@@ -261,7 +260,7 @@ impl Rights {
                 MemberStatus::Unknown | MemberStatus::Changing
                     if lease.basis == Basis::Membership =>
                 {
-                    Some(chat::Rights::Read)
+                    Some(ringpost_chat::Rights::Read)
                 }
                 status => status.grant().map(|grant| grant.rights),
             };
@@ -406,10 +405,10 @@ mod tests {
     use std::pin::pin;
 
     use futures_util::FutureExt as _;
+    use ringpost_base::id::UserId;
 
     use super::*;
-    use crate::base::id::UserId;
-    use crate::server::router::tests::{doubtful, session};
+    use crate::router::tests::{doubtful, session};
 
     #[tokio::test]
     async fn only_an_earlier_check_ends_the_wait_for_the_first_one() {

@@ -6,22 +6,22 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use ringpost_base::config::millis;
+use ringpost_base::error::CloseCode;
+use ringpost_base::id::Quoted;
+use ringpost_base::util::span;
+use ringpost_chat::Position;
+use ringpost_messaging::auth::access::{Basis, Lease};
+use ringpost_messaging::limits::rate::Bucket;
+use ringpost_messaging::subsystem::SessionHandle as _;
+use ringpost_protocol::client::{Event, Join, JoinRoom, RequestId};
 use tokio::time::Instant;
 use tracing::Span;
 
 use super::context::SessionContext;
 use super::hooks::Hooks;
 use super::rights::TOKEN_CHECK_MAX;
-use crate::base::config::millis;
-use crate::base::error::CloseCode;
-use crate::base::id::Quoted;
-use crate::base::util::span;
-use crate::chat::Position;
-use crate::messaging::auth::access::{Basis, Lease};
-use crate::messaging::limits::rate::Bucket;
-use crate::messaging::subsystem::SessionHandle as _;
-use crate::protocol::client::{Event, Join, JoinRoom, RequestId};
-use crate::server::router::{Batches, Router, Session, Slot};
+use crate::router::{Batches, Router, Session, Slot};
 
 /// A `join` that is not authorized yet.
 #[derive(Debug, Clone)]

@@ -1,20 +1,20 @@
 //! The limits of a session. Requests over the message rate are rejected. The other limits only
-//! pause reading: while the user is over the [CPU budget](crate::messaging::limits::user_work), while too many
+//! pause reading: while the user is over the [CPU budget](ringpost_messaging::limits::user_work), while too many
 //! requests have no reply, and while the client does not read.
 
 use std::time::Duration;
 
+use ringpost_base::error::{CloseCode, ErrorCode, Refusal};
+use ringpost_messaging::limits::rate::PAUSE_MAX;
+use ringpost_messaging::limits::user_work::PAUSE_MIN;
+use ringpost_messaging::limits::work;
+use ringpost_messaging::subsystem::SessionHandle as _;
+use ringpost_protocol::client::{Event, InvalidRequest, Request, SendKind};
 use tokio::time::Instant;
 
 use super::context::SessionContext;
 use super::state::ClientSession;
-use crate::base::error::{CloseCode, ErrorCode, Refusal};
-use crate::messaging::limits::rate::PAUSE_MAX;
-use crate::messaging::limits::user_work::PAUSE_MIN;
-use crate::messaging::limits::work;
-use crate::messaging::subsystem::SessionHandle as _;
-use crate::protocol::client::{Event, InvalidRequest, Request, SendKind};
-use crate::server::router::Session;
+use crate::router::Session;
 
 /// While more than this many bytes of replies and stored messages wait to be written to a client, nothing is read from it.
 pub(crate) const BACKPRESSURE_BYTES: usize = 64 * 1024;

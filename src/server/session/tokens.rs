@@ -1,19 +1,20 @@
 //! Tokens that a client sends during its session: a fresh one for the session, or one for a single room.
 
-use super::context::KeySource;
-use super::state::ClientSession;
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::id::RoomName;
-use crate::base::util::hidden::Hidden;
-use crate::base::util::map::Map;
-use crate::messaging::auth::access::{Basis, Change, Lease, Leased};
-use crate::messaging::auth::login::{
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::id::RoomName;
+use ringpost_base::util::hidden::Hidden;
+use ringpost_base::util::map::Map;
+use ringpost_messaging::auth::access::{Basis, Change, Lease, Leased};
+use ringpost_messaging::auth::login::{
     Claims, ConnectionToken, SessionClaims, SignedClaims, SubscriptionOptions, SubscriptionToken,
     TokenError,
 };
-use crate::messaging::subsystem::SessionHandle as _;
-use crate::protocol::client::presence::JoinPresence;
-use crate::protocol::client::{JoinRoom, Reply};
+use ringpost_messaging::subsystem::SessionHandle as _;
+use ringpost_protocol::client::presence::JoinPresence;
+use ringpost_protocol::client::{JoinRoom, Reply};
+
+use super::context::KeySource;
+use super::state::ClientSession;
 
 const NO_TOKENS: &str = "this node takes no tokens: it runs with --insecure-users";
 

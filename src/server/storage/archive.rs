@@ -4,12 +4,13 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
+use ringpost_base::config::read_file;
+use ringpost_base::metrics::counters::Counters;
+use ringpost_base::util::lock::locked;
+
 use super::data_dir;
-use crate::base::config::read_file;
-use crate::base::metrics::counters::Counters;
-use crate::base::util::lock::locked;
-use crate::server::runtime::log_throttle::LogThrottle;
-use crate::server::runtime::saved::Saved;
+use crate::runtime::log_throttle::LogThrottle;
+use crate::runtime::saved::Saved;
 
 const NAME: &str = "archive";
 /// A larger file is damaged: it has about 150 bytes for each of a few hundred writers.

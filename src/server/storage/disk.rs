@@ -17,16 +17,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use ringpost_chat::{Journal, JournalRecord};
+use ringpost_cluster::ring::PartitionId;
+use ringpost_protocol::wire::Wire as _;
+use ringpost_protocol::wire::proto::FileHeader;
+
 use super::data_dir::{self, Lock};
 use super::manifest::{self, COMPLETE, FileName, Files, GROUPS, MANIFEST, RESTORED, group_of};
 use super::record::RecordWriter;
 use super::recovery::RecoveredDirectory;
 use super::set_aside::SetAside;
-use crate::chat::{Journal, JournalRecord};
-use crate::cluster::ring::PartitionId;
-use crate::protocol::wire::Wire as _;
-use crate::protocol::wire::proto::FileHeader;
-use crate::server::router::Compactions;
+use crate::router::Compactions;
 
 const MIB: u64 = 1024 * 1024;
 /// Size of the changes at which a commit takes no more.

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::protocol::wire::WireError;
+use ringpost_protocol::wire::WireError;
 
 /// The format of `proto/ringpost/disk/v1`. A node refuses a directory with another one.
 pub(super) const FORMAT: u32 = 10;

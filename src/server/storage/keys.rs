@@ -4,12 +4,12 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use ringpost_base::config::read_file;
+use ringpost_base::metrics::counters::Counters;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::data_dir;
-use crate::base::config::read_file;
-use crate::base::metrics::counters::Counters;
-use crate::server::credentials::KeyStore;
+use crate::credentials::KeyStore;
 
 /// A larger file is damaged: it is several times the largest answer that a node takes from a
 /// provider.

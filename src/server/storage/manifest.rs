@@ -6,10 +6,11 @@ use std::path::Path;
 use std::time::UNIX_EPOCH;
 use std::{fmt, io};
 
+use ringpost_cluster::ring::PartitionId;
+use ringpost_protocol::wire::proto::{self, FileHeader};
+
 use super::data_dir;
 use super::record::RecordWriter;
-use crate::cluster::ring::PartitionId;
-use crate::protocol::wire::proto::{self, FileHeader};
 
 /// The name of the manifest.
 pub(super) const MANIFEST: &str = "manifest";

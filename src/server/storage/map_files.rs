@@ -7,17 +7,17 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use prost::Message as _;
+use ringpost_base::config::{Config, read_file};
+use ringpost_cluster::map::{Coverage, DirectoryToken, TOKENS_MAX};
+use ringpost_cluster::ring::Partitions;
+use ringpost_protocol::wire::Wire as _;
+use ringpost_protocol::wire::field::at_most;
+use ringpost_protocol::wire::proto::{FileHeader, map as proto};
 
 use super::data_dir;
 use super::record::{RecordReader, RecordWriter};
 use super::recovery::LossReason;
 use super::reserve::{self, RESERVE};
-use crate::base::config::{Config, read_file};
-use crate::cluster::map::{Coverage, DirectoryToken, TOKENS_MAX};
-use crate::cluster::ring::Partitions;
-use crate::protocol::wire::Wire as _;
-use crate::protocol::wire::field::at_most;
-use crate::protocol::wire::proto::{FileHeader, map as proto};
 
 const MAP: &str = "map";
 /// The next content, until it is complete and replaces the file.
@@ -258,9 +258,10 @@ fn write(log: &mut RecordWriter, records: &[proto::Saved]) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_base::id::NodeId;
+    use ringpost_cluster::map::Token;
+
     use super::*;
-    use crate::base::id::NodeId;
-    use crate::cluster::map::Token;
 
     /// A directory with a log of three records and one token. It is deleted with this value.
     struct Directory(MapFiles);

@@ -39,12 +39,13 @@ pub(crate) use self::error::OpenError;
 use self::error::{FORMAT, Unusable, is_fault_of_disk};
 use self::recovery::RecoveredDirectory;
 pub(crate) use self::writer::{JournalWriter, SLOW};
-use crate::base::config::{Config, DiskSync};
-use crate::base::util::lock::locked;
-use crate::chat::Journal;
-use crate::cluster::ring::Partitions;
-use crate::protocol::wire::proto::FileHeader;
-use crate::server::router::{JournalHandle, Router};
+use ringpost_base::config::{Config, DiskSync};
+use ringpost_base::util::lock::locked;
+use ringpost_chat::Journal;
+use ringpost_cluster::ring::Partitions;
+use ringpost_protocol::wire::proto::FileHeader;
+
+use crate::router::{JournalHandle, Router};
 
 /// Returns the header of a node's files.
 fn header(config: &Config, partitions: usize) -> FileHeader {

@@ -5,10 +5,10 @@ use std::io::{self, BufWriter, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::Path;
 
 use prost::Message;
+use ringpost_protocol::wire::proto::FileHeader;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::data_dir;
-use crate::protocol::wire::proto::FileHeader;
 
 /// Begins each record. No UTF-8 text has these bytes, so no message can pass for a record.
 const MAGIC: [u8; 4] = [0xff, b'R', b'P', 0xfe];

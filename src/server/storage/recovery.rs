@@ -5,14 +5,14 @@ use std::path::Path;
 use std::{fs, io};
 
 use prost::Message as _;
+use ringpost_chat::{JournalRecord, Replay};
+use ringpost_cluster::map::Coverage;
+use ringpost_protocol::wire::proto::{FileHeader, Manifest};
+use ringpost_protocol::wire::{Wire as _, WireError};
 
 use super::error::{Unusable, is_fault_of_disk};
 use super::manifest::{self, COMPLETE, FileName, Files, MANIFEST, RESTORED, group_of};
 use super::record::{Flaw, RecordReader};
-use crate::chat::{JournalRecord, Replay};
-use crate::cluster::map::Coverage;
-use crate::protocol::wire::proto::{FileHeader, Manifest};
-use crate::protocol::wire::{Wire as _, WireError};
 
 /// What is wrong with a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

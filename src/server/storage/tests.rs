@@ -8,6 +8,9 @@ mod node;
 
 use std::time::{Duration, Instant};
 
+use ringpost_base::error::ErrorCode;
+use ringpost_base::id::{NodeId, StreamKey, UserId};
+use ringpost_protocol::client::{Qos, Receipt, Recipient, SendMeta, SendRequest};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio_util::sync::CancellationToken;
@@ -16,14 +19,11 @@ use self::node::Scratch;
 use super::record::RecordWriter;
 use super::writer::SLOW;
 use super::*;
-use crate::base::error::ErrorCode;
-use crate::base::id::{NodeId, StreamKey, UserId};
-use crate::protocol::client::{Qos, Receipt, Recipient, SendMeta, SendRequest};
-use crate::server::router::BackendReceipt;
-use crate::server::router::RouterConfig;
-use crate::server::router::tests::{found, view};
-use crate::server::runtime::clock::SystemClock;
-use crate::server::service::BackendService;
+use crate::router::BackendReceipt;
+use crate::router::RouterConfig;
+use crate::router::tests::{found, view};
+use crate::runtime::clock::SystemClock;
+use crate::service::BackendService;
 
 /// Returns the only node of a cluster.
 fn node(config: &Config) -> Router {
@@ -123,7 +123,7 @@ async fn a_node_that_stops_reports_and_replaces_a_deleted_file() {
     let (_, journal_writer) = open(node(&config), &config).unwrap();
     assert_eq!(
         journal_writer.unwrap().coverage,
-        crate::cluster::map::Coverage::Complete
+        ringpost_cluster::map::Coverage::Complete
     );
 }
 

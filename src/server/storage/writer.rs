@@ -6,18 +6,18 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use ringpost_base::config::DiskSync;
+use ringpost_base::util::lock::locked;
+use ringpost_chat::{Journal, JournalRecord};
+use ringpost_cluster::map::Coverage;
+use ringpost_cluster::ring::PartitionId;
 use tokio::sync::Notify;
 use tokio::time::{Instant, Interval, MissedTickBehavior, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::disk::{Commit, Disk, Source};
-use crate::base::config::DiskSync;
-use crate::base::util::lock::locked;
-use crate::chat::{Journal, JournalRecord};
-use crate::cluster::map::Coverage;
-use crate::cluster::ring::PartitionId;
-use crate::server::router::Router;
-use crate::server::runtime::supervisor::propagate_panic;
+use crate::router::Router;
+use crate::runtime::supervisor::propagate_panic;
 
 /// Time between two attempts to use a disk that has failed.
 const RETRY: Duration = Duration::from_secs(5);

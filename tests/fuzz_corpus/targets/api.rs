@@ -1,9 +1,9 @@
 //! Requests of backends.
 
-use ringpost::protocol::api::order::{self, Order};
-use ringpost::protocol::api::query::{ROOM_USERS_MAX, UserPageQuery, check_query, parse_query};
-use ringpost::protocol::api::reply;
-use ringpost::protocol::api::{BATCH_MESSAGES_MAX, Fault, room_name, user_id};
+use ringpost_protocol::api::order::{self, Order};
+use ringpost_protocol::api::query::{ROOM_USERS_MAX, UserPageQuery, check_query, parse_query};
+use ringpost_protocol::api::reply;
+use ringpost_protocol::api::{BATCH_MESSAGES_MAX, Fault, room_name, user_id};
 
 use super::requests::check_send;
 

@@ -4,8 +4,8 @@ use hyper::Uri;
 use hyper::header::HeaderValue;
 use ringpost::Config;
 use ringpost::id::NodeId;
-use ringpost::protocol::client::redirect;
-use ringpost::protocol::websocket::handshake::AllowedOrigin;
+use ringpost_protocol::client::redirect;
+use ringpost_protocol::websocket::handshake::AllowedOrigin;
 
 /// Input: a TOML file. Every refusal must have a reason, and every accepted configuration must be usable.
 pub fn config(data: &[u8]) {

@@ -2,8 +2,8 @@
 
 use ringpost::config::UserTrust;
 use ringpost::id::{NodeId, UserId};
-use ringpost::messaging::auth::login::{BadTicket, Keyring, SpentTickets, TicketKey};
-use ringpost::protocol::client::query::Query;
+use ringpost_messaging::auth::login::{BadTicket, Keyring, SpentTickets, TicketKey};
+use ringpost_protocol::client::query::Query;
 
 /// Surrounds a secret, so that the secret cannot be mistaken for a word of an error message.
 const MARK: &str = "qx7";

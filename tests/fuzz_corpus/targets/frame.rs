@@ -1,6 +1,6 @@
 //! The frame decoder.
 
-use ringpost::protocol::websocket::frame::{
+use ringpost_protocol::websocket::frame::{
     CLOSE_REASON_BYTES_MAX, CONTROL_BYTES_MAX, Decoder, Event, FrameLimits, Violation,
     close_code_is_valid,
 };

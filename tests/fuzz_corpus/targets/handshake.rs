@@ -6,9 +6,9 @@ use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Request, Uri, Version};
 use ringpost::config::RedirectLocation;
-use ringpost::protocol::client::query::Query;
-use ringpost::protocol::client::redirect;
-use ringpost::protocol::websocket::handshake::{
+use ringpost_protocol::client::query::Query;
+use ringpost_protocol::client::redirect;
+use ringpost_protocol::websocket::handshake::{
     SUBPROTOCOL_JSON, check_upgrade, forwarded, host, origin,
 };
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use foca::Codec as _;
 use prost::Message as _;
-use ringpost::cluster::membership::{Exchange, Identity, Input, Membership, Output};
-use ringpost::cluster::ring::view::{Member, MemberState};
 use ringpost::config::GossipConfig;
 use ringpost::id::{Generation, NodeId};
-use ringpost::protocol::wire::{GossipCodec, proto};
+use ringpost_cluster::membership::{Exchange, Identity, Input, Membership, Output};
+use ringpost_cluster::ring::view::{Member, MemberState};
+use ringpost_protocol::wire::{GossipCodec, proto};
 
 /// Size of the shortest record: an id of one letter, a generation and a weight.
 const RECORD_BYTES_MIN: usize = 7;

@@ -2,7 +2,7 @@
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderValue, ORIGIN};
-use ringpost::protocol::websocket::handshake::{AllowedOrigin, origin};
+use ringpost_protocol::websocket::handshake::{AllowedOrigin, origin};
 
 /// Input: three lines with an entry of the list, an `Origin` and a `Host`.
 pub fn origin(data: &[u8]) {

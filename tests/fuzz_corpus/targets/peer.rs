@@ -6,26 +6,26 @@ use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use ringpost::chat::{Eviction, Resume, StreamLimits};
-use ringpost::cluster::map::{
-    Applicant, Coordinator, ExclusiveResources, PartitionMap, Standing, Token,
-};
-use ringpost::cluster::ring::view::{Member, MemberState, View};
-use ringpost::cluster::ring::{Partitions, Seed};
 use ringpost::config::{Config, MinCopies, Shares};
 use ringpost::id::{Generation, NodeId, StreamKey, UserId};
-use ringpost::messaging::auth::login::Principal;
-use ringpost::messaging::conversations::requests;
-use ringpost::messaging::presence::Query;
-use ringpost::protocol::client::json::{encode, parse};
-use ringpost::protocol::client::{Request as Asked, RequestLimits};
-use ringpost::protocol::link::{PeerId, Request};
-use ringpost::protocol::wire::{Replies, Requests, Wire as _};
-use ringpost::replication::PartitionConfig;
-use ringpost::server::router::{
+use ringpost_chat::{Eviction, Resume, StreamLimits};
+use ringpost_cluster::map::{
+    Applicant, Coordinator, ExclusiveResources, PartitionMap, Standing, Token,
+};
+use ringpost_cluster::ring::view::{Member, MemberState, View};
+use ringpost_cluster::ring::{Partitions, Seed};
+use ringpost_messaging::auth::login::Principal;
+use ringpost_messaging::conversations::requests;
+use ringpost_messaging::presence::Query;
+use ringpost_protocol::client::json::{encode, parse};
+use ringpost_protocol::client::{Request as Asked, RequestLimits};
+use ringpost_protocol::link::{PeerId, Request};
+use ringpost_protocol::wire::{Replies, Requests, Wire as _};
+use ringpost_replication::PartitionConfig;
+use ringpost_server::router::{
     PeerLink, Recovery, ReplyQueue, Router, RouterConfig, Session, SessionConfig,
 };
-use ringpost::server::runtime::clock::Clock;
+use ringpost_server::runtime::clock::Clock;
 
 const OUTBOUND_BYTES_MAX: usize = 64 * 1024;
 /// Fewer than a node has, so that each input is quick.
@@ -41,7 +41,7 @@ const LIMITS: StreamLimits = StreamLimits {
     read_bytes_max: 4096,
     age_max_ms: 60_000,
     ids_max: 8,
-    when_full: ringpost::chat::WhenFull::Refuse,
+    when_full: ringpost_chat::WhenFull::Refuse,
 };
 
 /// Views with all three nodes, and without the last one. They are built once, because rings take the most time.
@@ -155,7 +155,7 @@ impl Node {
                 for (_, request) in &mut batch {
                     // The decoder checks partitions against the number that a node has.
                     if let Request::Replica(partition, _)
-                    | Request::TrimFeed(ringpost::chat::FeedTrim { partition, .. })
+                    | Request::TrimFeed(ringpost_chat::FeedTrim { partition, .. })
                     | Request::Evict(Eviction { partition, .. }) = request
                     {
                         partition.0 %= PARTITIONS.count();
@@ -356,7 +356,7 @@ fn config() -> RouterConfig {
     settings.limits.outbound_bytes_max = OUTBOUND_BYTES_MAX;
     let mut config = RouterConfig::new(&settings, Arc::default());
     config.streams = PartitionConfig {
-        feed: ringpost::replication::FeedConfig::default(),
+        feed: ringpost_replication::FeedConfig::default(),
         min_copies: MinCopies::Fixed(1),
         repair_after_ms: Some(0),
         inboxes: LIMITS,

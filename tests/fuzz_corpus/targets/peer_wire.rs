@@ -5,8 +5,8 @@ use std::fmt::Debug;
 use bytes::Bytes;
 use foca::Codec as _;
 use prost::Message;
-use ringpost::cluster::membership::Exchange;
-use ringpost::protocol::wire::{Batch, GossipCodec, Replies, Requests, Wire, WireError, proto};
+use ringpost_cluster::membership::Exchange;
+use ringpost_protocol::wire::{Batch, GossipCodec, Replies, Requests, Wire, WireError, proto};
 
 /// Input: one byte that selects a type, then a value. A decoded value must not change when it is encoded and decoded
 /// again.

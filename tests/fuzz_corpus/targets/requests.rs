@@ -1,11 +1,11 @@
 //! Requests of clients.
 
-use ringpost::protocol::client::json::{encode, parse};
-use ringpost::protocol::client::{
+use ringpost_protocol::client::json::{encode, parse};
+use ringpost_protocol::client::{
     Event, InvalidRequest, Outgoing, PAGE_MESSAGES_MAX, Qos, REQUEST_ID_BYTES_MAX, Recipient,
     Reply, Request, RequestLimits, SendRequest, check_body,
 };
-use ringpost::protocol::websocket::frame;
+use ringpost_protocol::websocket::frame;
 
 const LIMITS: RequestLimits = RequestLimits {
     presence_users_max: 5,

@@ -13,7 +13,7 @@ use crate::support::{Cluster, Response};
 const METHODS: [&str; 5] = ["GET", "POST", "PUT", "DELETE", "PATCH"];
 
 fn description() -> Value {
-    serde_json::from_str(&ringpost::openapi_json()).expect("valid JSON")
+    serde_json::from_str(&ringpost_server::openapi_json()).expect("valid JSON")
 }
 
 /// Returns the methods of each path, in capitals. GET implies HEAD.
@@ -61,7 +61,7 @@ fn assert_described(root: &Value, path: &str, method: &str, response: &Response)
 fn the_checked_in_description_is_the_one_that_the_handlers_declare() {
     let (file, declared) = (
         concat!(env!("CARGO_MANIFEST_DIR"), "/api/openapi.json"),
-        ringpost::openapi_json(),
+        ringpost_server::openapi_json(),
     );
     if env::var_os("RINGPOST_WRITE_OPENAPI").is_some() {
         fs::write(file, &declared).expect("the file is writable");

@@ -140,7 +140,7 @@ fn an_absent_member_with_the_only_copies_is_removed_only_if_the_loss_is_accepted
     assert_eq!(code, 0, "{said}{error}");
     // The partitions begin again when the lease of n3 has certainly ended.
     wait_until(
-        ringpost::cluster::map::LEASES_OVER + promised(PATIENCE),
+        ringpost_cluster::map::LEASES_OVER + promised(PATIENCE),
         "no partition waits",
         || cluster.nodes[0].metric("ringpost_partitions_unavailable") == 0,
     );

@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use rcgen::{CertificateParams, KeyPair};
-use ringpost::client_paths;
+use ringpost_server::client_paths;
 use serde::Deserialize as _;
 use serde_yaml_ng::{Deserializer, Value};
 

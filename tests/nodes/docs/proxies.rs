@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
-use ringpost::client_paths;
+use ringpost_server::client_paths;
 use serde_json::json;
 
 use super::many_clients::{Kind, ManyClients};

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use ringpost::cluster::membership::{Exchange, Identity, Record};
-use ringpost::cluster::ring::Partitions;
-use ringpost::cluster::ring::view::{Member, MemberState};
 use ringpost::id::{Generation, NodeId};
-use ringpost::protocol::wire::proto::peer_client::PeerClient;
-use ringpost::protocol::wire::{PROTOCOL_VERSION, proto};
+use ringpost_cluster::membership::{Exchange, Identity, Record};
+use ringpost_cluster::ring::Partitions;
+use ringpost_cluster::ring::view::{Member, MemberState};
+use ringpost_protocol::wire::proto::peer_client::PeerClient;
+use ringpost_protocol::wire::{PROTOCOL_VERSION, proto};
 use tokio::runtime::Runtime;
 use tonic::Code;
 use tonic::transport::Channel;
@@ -54,7 +54,7 @@ fn exchange(peer: &str, url: &str) -> proto::MemberList {
     proto::MemberList {
         caller: Some(caller("ringpost", "n9")),
         ..proto::MemberList::from(Exchange {
-            opinion: ringpost::cluster::membership::Opinion::default(),
+            opinion: ringpost_cluster::membership::Opinion::default(),
             from: Record::alive(identity),
             digest: 0,
             members: Vec::new(),

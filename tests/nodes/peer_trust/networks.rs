@@ -2,9 +2,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use ringpost::cluster::ring::Partitions;
-use ringpost::cluster::ring::view::Member;
 use ringpost::id::Generation;
+use ringpost_cluster::ring::Partitions;
+use ringpost_cluster::ring::view::Member;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpSocket;
 use tonic::Code;
@@ -117,7 +117,7 @@ fn invalid_records_are_dropped_and_valid_ones_are_used() {
     let mut exchange = Caller::new("n9").exchange_with(Caller::identity("n9"), others);
     exchange
         .members
-        .push(ringpost::protocol::wire::proto::MemberRecord::default());
+        .push(ringpost_protocol::wire::proto::MemberRecord::default());
     peer::runtime().block_on(async {
         let mut client = peer::plain(node).await.expect("the node listens");
         client.exchange(exchange).await.expect("the node answers");

@@ -9,13 +9,13 @@ use foca::Codec as _;
 use hyper::Uri;
 use hyper_util::rt::TokioIo;
 use prost::Message as _;
-use ringpost::cluster::membership::{Exchange, Identity, Record};
-use ringpost::cluster::ring::Partitions;
-use ringpost::cluster::ring::view::{Member, MemberState};
 use ringpost::id::{Generation, NodeId};
-use ringpost::protocol::wire::proto::links_client::LinksClient;
-use ringpost::protocol::wire::proto::peer_client::PeerClient;
-use ringpost::protocol::wire::{GossipCodec, PROTOCOL_VERSION, proto};
+use ringpost_cluster::membership::{Exchange, Identity, Record};
+use ringpost_cluster::ring::Partitions;
+use ringpost_cluster::ring::view::{Member, MemberState};
+use ringpost_protocol::wire::proto::links_client::LinksClient;
+use ringpost_protocol::wire::proto::peer_client::PeerClient;
+use ringpost_protocol::wire::{GossipCodec, PROTOCOL_VERSION, proto};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -214,7 +214,7 @@ impl Caller {
         proto::MemberList {
             caller: Some(self.0.clone()),
             ..proto::MemberList::from(Exchange {
-                opinion: ringpost::cluster::membership::Opinion::default(),
+                opinion: ringpost_cluster::membership::Opinion::default(),
                 from: record(from),
                 digest: 0,
                 members: others.into_iter().map(record).collect(),

@@ -4,11 +4,11 @@ use std::sync::{Arc, OnceLock};
 
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
-use ringpost::chat::Data;
 use ringpost::error::Refusal;
-use ringpost::messaging::conversations;
-use ringpost::messaging::subsystem::Caller;
-use ringpost::protocol::client::conversation::{MemberOptions, MemberUpdate};
+use ringpost_chat::Data;
+use ringpost_messaging::conversations;
+use ringpost_messaging::subsystem::Caller;
+use ringpost_protocol::client::conversation::{MemberOptions, MemberUpdate};
 
 use super::fact::Fact;
 use super::model::{Change, member_data};

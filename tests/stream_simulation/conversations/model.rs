@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use ringpost::chat::{EpochId, PartitionLog, Position};
 use ringpost::id::StreamKey;
+use ringpost_chat::{EpochId, PartitionLog, Position};
 use serde_json::{Value, json};
 
 use super::fact::{Fact, LastLoss};

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ringpost::chat::{Mentions, MessageState, Reactions};
+use ringpost_chat::{Mentions, MessageState, Reactions};
 use serde_json::Value;
 
 use super::fact::{Fact, LastLoss};
@@ -118,7 +118,7 @@ impl Text {
     }
 
     /// Reads a message as a node stores it.
-    pub fn of_stored(message: &ringpost::chat::Message, reactions: &Reactions) -> Self {
+    pub fn of_stored(message: &ringpost_chat::Message, reactions: &Reactions) -> Self {
         let body = serde_json::from_str(message.body()).expect("a body is JSON");
         let mentions = message.mentions().into_iter().flat_map(Mentions::users);
         let reactions = reactions.iter().map(|reaction| {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use ringpost::chat::{Consumer, Key, PartitionLog, UnreadCount, Value as Stored};
+use ringpost_chat::{Consumer, Key, PartitionLog, UnreadCount, Value as Stored};
 use serde_json::{Value, json};
 
 use super::fact::Fact;

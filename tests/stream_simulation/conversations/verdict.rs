@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
-use ringpost::chat::{Key, PartitionLog};
+use ringpost_chat::{Key, PartitionLog};
 
 use super::lists::entry_for;
 use super::model::Change;

@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ringpost::chat::{EpochId, Position};
 use ringpost::client::{self, Event, MessageState};
+use ringpost_chat::{EpochId, Position};
 use serde_json::{Value, json};
 
 use super::text::{Message, Text, WrongText, joined_parts, user_number};

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
-use ringpost::chat::Position;
 use ringpost::client::machine::{OpenMessage, RequestKind};
 use ringpost::client::{Recipient, SendError};
+use ringpost_chat::Position;
 use serde_json::{Value, json};
 
 use super::Ask;

@@ -1,6 +1,6 @@
 use super::*;
-use crate::base::config::Limits;
-use crate::base::id::NodeId;
+use crate::config::Limits;
+use crate::id::NodeId;
 
 fn config() -> Config {
     let mut config = Config::new(NodeId::new("n1").unwrap());
@@ -246,7 +246,7 @@ fn messages_are_stored_for_at_most_thirty_days() {
 #[test]
 fn a_refused_duration_is_shown_in_the_largest_unit_that_divides_it() {
     for text in ["366d", "8761h", "525601m", "31536001s", "999ms", "0s"] {
-        let time = crate::base::config::parse_duration(text).unwrap();
+        let time = crate::config::parse_duration(text).unwrap();
         refused("max-absence", &format!("= {text}"), |config| {
             config.max_absence = Some(time);
         });

@@ -80,10 +80,10 @@ impl Alerts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::metrics::counters::Counters;
-    use crate::base::metrics::gauges::Gauges;
-    use crate::base::metrics::readings::NodeReadings;
-    use crate::base::metrics::timings::Timings;
+    use crate::metrics::counters::Counters;
+    use crate::metrics::gauges::Gauges;
+    use crate::metrics::readings::NodeReadings;
+    use crate::metrics::timings::Timings;
 
     #[derive(Default)]
     struct Node {

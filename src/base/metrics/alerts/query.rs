@@ -3,8 +3,8 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
-use crate::base::metrics::exposition::Exposition;
-use crate::base::metrics::histogram::BOUNDS;
+use crate::metrics::exposition::Exposition;
+use crate::metrics::histogram::BOUNDS;
 
 const MINUTE: Duration = Duration::from_secs(60);
 

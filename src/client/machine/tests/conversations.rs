@@ -541,8 +541,8 @@ fn data_and_settings_reach_the_program_with_their_text() {
         r#"{"type":"prefs","room":"r","alerts":"none","data":{"n":1e400}}"#,
     );
     let (room, data) = ("r".to_owned(), r#"{"n":1.50}"#.to_owned());
-    let prefs = crate::client::Prefs {
-        alerts: crate::client::Alerts::None,
+    let prefs = crate::Prefs {
+        alerts: crate::Alerts::None,
         data: r#"{"n":1e400}"#.to_owned(),
     };
     let of_room = Event::RoomData {

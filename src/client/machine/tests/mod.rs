@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 use tokio::sync::mpsc::error::TryRecvError;
 
 use super::*;
-use crate::client::messages::Changed;
+use crate::messages::Changed;
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -284,7 +284,7 @@ impl Script {
     /// Appends to a message. The text of the request is its id. An append with the id `end` ends the message.
     fn append(&mut self, id: &str, target: &str) -> u64 {
         let target = Box::new(OpenMessage {
-            to: crate::client::Recipient::room("r"),
+            to: crate::Recipient::room("r"),
             id: target.to_owned(),
         });
         let is_last = id == "end";

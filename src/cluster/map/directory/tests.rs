@@ -1,10 +1,8 @@
 use super::*;
-use crate::cluster::map::fixture::submit;
-use crate::cluster::map::tests::{map_of, node, process, step};
-use crate::cluster::map::{
-    Applicant, EntryChangeKind, MapId, PartitionMap, ProposedCopy, Record, Removal,
-};
-use crate::cluster::ring::PartitionId;
+use crate::map::fixture::submit;
+use crate::map::fixture::{map_of, node, process, step};
+use crate::map::{Applicant, EntryChangeKind, MapId, PartitionMap, ProposedCopy, Record, Removal};
+use crate::ring::PartitionId;
 
 const PARTITION: PartitionId = PartitionId(0);
 

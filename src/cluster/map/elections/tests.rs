@@ -1,10 +1,12 @@
+use ringpost_base::id::Generation;
+
 use super::*;
-use crate::base::id::Generation;
-use crate::chat::Offset;
-use crate::cluster::map::fixture::{begun, elect, submit};
-use crate::cluster::map::tests::{map_of, node, process, step, view};
-use crate::cluster::map::{Applicant, ProposedCopy, Removal};
-use crate::cluster::ring::view::{Disk, DiskState, Member};
+use crate::epoch::Offset;
+use crate::map::fixture::{begun, elect, submit};
+use crate::map::fixture::{map_of, node, process, step};
+use crate::map::tests::view;
+use crate::map::{Applicant, ProposedCopy, Removal};
+use crate::ring::view::{Disk, DiskState, Member};
 
 const ALL: [&str; 4] = ["a", "b", "c", "d"];
 

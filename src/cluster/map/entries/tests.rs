@@ -1,8 +1,8 @@
 use super::EntryChangeKind::{Elect, HandOver, Name, Rebuilt};
 use super::*;
-use crate::cluster::map::fixture::submit;
-use crate::cluster::map::tests::{map_of, node, process, step};
-use crate::cluster::map::{MapChange, MapId, PartitionMap, Record, Removal};
+use crate::map::fixture::submit;
+use crate::map::fixture::{map_of, node, process, step};
+use crate::map::{MapChange, MapId, PartitionMap, Record, Removal};
 
 const PARTITION: PartitionId = PartitionId(3);
 const NEXT_GENERATION: MapId = MapId {

@@ -2,9 +2,10 @@
 
 use std::cmp::Reverse;
 
+use ringpost_base::id::NodeId;
+
 use super::messages::Report;
-use crate::base::id::NodeId;
-use crate::cluster::map::MapId;
+use crate::map::MapId;
 
 /// Maximum number of ancestors that a generation names.
 pub const ANCESTORS_MAX: usize = 32;

@@ -3,10 +3,11 @@
 
 use std::sync::Arc;
 
+use ringpost_base::id::Generation;
+
 use super::lineage::Lineage;
-use crate::base::id::Generation;
-use crate::cluster::map::voters::{Electorate, Voter};
-use crate::cluster::map::{DirectoryToken, MapId, PartitionMap};
+use crate::map::voters::{Electorate, Voter};
+use crate::map::{DirectoryToken, MapId, PartitionMap};
 
 /// Names an entry of Raft's log. Of two logs, the one whose last position is greater is the better
 /// one.

@@ -28,11 +28,12 @@ pub use self::messages::{
     Answer, Ballot, Head, KnownMap, LogPosition, MapSnapshot, Plan, Pledge, Promise, Proposed,
     Question, Report,
 };
+use ringpost_base::id::{Generation, NodeId};
+
 use self::quorum::{Founder, Participant, Participants, Turnout};
 use super::identity::directory_in;
 use super::voters::Voter;
 use super::{DirectoryToken, MapId, PartitionMap, Provenance};
-use crate::base::id::{Generation, NodeId};
 
 /// How long a majority waits for the other nodes before it founds a map. A map that has had no
 /// coordinator for so long counts as stalled.

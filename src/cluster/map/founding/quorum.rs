@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use ringpost_base::id::{Generation, NodeId};
+
 use super::lineage::Lineage;
 use super::messages::{Head, LogPosition, MapSnapshot, Plan, Promise};
-use crate::base::id::{Generation, NodeId};
-use crate::cluster::map::voters::{Electorate, VOTERS_MAX, Voter};
-use crate::cluster::map::{DirectoryToken, MapMember, PartitionMap, Provenance};
+use crate::map::voters::{Electorate, VOTERS_MAX, Voter};
+use crate::map::{DirectoryToken, MapMember, PartitionMap, Provenance};
 
 /// How many of those who count for a ballot take part in it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

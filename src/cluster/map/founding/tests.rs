@@ -7,8 +7,8 @@ use std::sync::Arc;
 use rand::seq::IndexedRandom as _;
 
 use super::*;
-use crate::cluster::map::tests::{node, process};
-use crate::cluster::map::{Applicant, Coverage, Record, Token, tokens_with};
+use crate::map::fixture::{node, process};
+use crate::map::{Applicant, Coverage, Record, Token, tokens_with};
 
 const STEP: Duration = Duration::from_millis(50);
 const SECOND: Duration = Duration::from_secs(1);

@@ -1,5 +1,5 @@
 use super::*;
-use crate::cluster::map::tests::node;
+use crate::map::fixture::node;
 
 const NOW: Duration = Duration::from_secs(100);
 

@@ -5,8 +5,9 @@
 
 use std::time::{Duration, Instant};
 
+use ringpost_base::id::{RoomName, StreamKey};
+
 use super::Action;
-use crate::base::id::{RoomName, StreamKey};
 
 /// Minimum time from an answer to the next question, and from a failed question to its repeat.
 const ASK_INTERVAL_MIN: Duration = Duration::from_secs(1);

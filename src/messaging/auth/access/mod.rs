@@ -24,17 +24,18 @@ use serde_json::Value;
 pub use self::lease::{Basis, Change, Lease, Leased};
 pub use self::moderation::{AnswerError, Check, CheckAnswer};
 
+use ringpost_base::config::{InboxConfig, NOTHING_PUBLIC, millis, parse_duration};
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_base::util::json::Verbatim;
+use ringpost_base::util::map::Map;
+use ringpost_chat::Mentions;
+use ringpost_chat::{LimitRules, Millis, SendCondition, StreamLimits, WhenFull};
+use ringpost_protocol::client::json::objects::{self, CheckedJson};
+use ringpost_protocol::client::{Qos, Recipient, SendKind, SendRequest};
+
 use self::name::Restriction;
 use super::login::{Claims, Rights, SessionClaims};
-use crate::base::config::{InboxConfig, NOTHING_PUBLIC, millis, parse_duration};
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::id::{RoomName, StreamKey, UserId};
-use crate::base::util::json::Verbatim;
-use crate::base::util::map::Map;
-use crate::chat::Mentions;
-use crate::chat::{self, LimitRules, Millis, SendCondition, StreamLimits, WhenFull};
-use crate::protocol::client::json::objects::{self, CheckedJson};
-use crate::protocol::client::{Qos, Recipient, SendKind, SendRequest};
 
 /// Everything that decides what clients may do: the rules, and the settings that take precedence over them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -55,7 +56,7 @@ pub struct Subject<'a> {
     /// All claims, parsed when a pattern uses one.
     parsed: OnceCell<Claims>,
     /// The rights of the user as a member of the action's room.
-    membership: Option<chat::Rights>,
+    membership: Option<ringpost_chat::Rights>,
 }
 
 /// Something that a client needs a right for. `is_subscriber` is true if the client's session has joined the room.
@@ -259,7 +260,7 @@ impl Access {
             && decision.source != Source::Nobody
             && !decision.is_no_longer_claimed
         {
-            if !grant.is_write || rights == chat::Rights::ReadWrite {
+            if !grant.is_write || rights == ringpost_chat::Rights::ReadWrite {
                 if decision.verdict != AccessVerdict::Allowed {
                     decision.verdict = AccessVerdict::Allowed;
                     decision.membership_effect = MembershipEffect::Allowed;
@@ -338,7 +339,7 @@ impl<'a> Subject<'a> {
 
     /// Returns the subject with its rights as a member of the room that the action is about.
     #[must_use]
-    pub fn with_membership(self, membership: Option<chat::Rights>) -> Self {
+    pub fn with_membership(self, membership: Option<ringpost_chat::Rights>) -> Self {
         Self { membership, ..self }
     }
 

@@ -1,9 +1,8 @@
 //! Moderation: the option `check` of a rule, and the backend's answer about a message.
 
+use ringpost_protocol::client::{BodyError, check_body};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
-
-use crate::protocol::client::{BodyError, check_body};
 
 /// Maximum length of the reason that a sender is told, in characters. The rest is cut off.
 const REASON_CHARS_MAX: usize = 500;

@@ -1,7 +1,7 @@
 //! The meaning that a room's name has by the conventions of Centrifugo's channels: private rooms, rooms for listed users,
 //! and namespaces. The restrictions hold for all protocols, so that a client cannot evade them by choosing another protocol.
 
-use crate::base::id::UserId;
+use ringpost_base::id::UserId;
 
 /// Begins the name of a private room.
 const PRIVATE: char = '$';

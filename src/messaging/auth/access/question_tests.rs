@@ -1,8 +1,8 @@
+use ringpost_base::id::RoomName;
 use serde_json::json;
 
 use super::*;
-use crate::base::id::RoomName;
-use crate::messaging::auth::login::SessionClaims;
+use crate::auth::login::SessionClaims;
 
 fn question(action: &Action<'_>) -> Question {
     let claims = json!({"sub": "alice", "team": "red"});

@@ -75,7 +75,7 @@ fn a_member_who_may_only_read_is_told_so_unless_its_token_lets_it_send() {
     ] {
         let claims = claims.as_object().map(SessionClaims::new);
         let subject = Subject::new(&alice, claims.as_ref());
-        let reader = subject.with_membership(Some(store::Rights::Read));
+        let reader = subject.with_membership(Some(ringpost_chat::Rights::Read));
         let action = Action::SendToRoom {
             room: &room,
             is_subscriber: true,

@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 use hyper::HeaderMap;
+use ringpost_base::util::json::{Verbatim, parse_object};
+use ringpost_protocol::client::json::objects;
+use ringpost_protocol::client::{BodyError, check_body};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::Claims;
-use crate::base::util::json::{Verbatim, parse_object};
-use crate::protocol::client::json::objects;
-use crate::protocol::client::{BodyError, check_body};
 
 /// Those headers of a client that `--login-headers` and `--login-client-headers` name, by their names in lower case.
 ///

@@ -5,6 +5,7 @@
 
 use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyOperations, PublicKeyUse};
 use jsonwebtoken::{DecodingKey, DecodingKeyKind};
+use ringpost_base::util::json::parse_object;
 use serde::Deserialize as _;
 use serde_json::Value;
 use x509_parser::certificate::X509Certificate;
@@ -17,7 +18,6 @@ use x509_parser::public_key::RSAPublicKey;
 use x509_parser::x509::SubjectPublicKeyInfo;
 
 use super::signature::{self, Algorithm};
-use crate::base::util::json::parse_object;
 
 /// Minimum length of a secret, in bytes: what HS256 requires (RFC 7518, section 3.2). The RFC asks for more with HS384
 /// and HS512. Enforcing that would protect nothing, because a forger could attack the same secret through HS256.
@@ -70,7 +70,7 @@ pub(super) struct Key {
 
 /// The keys from one file or URL. Without [`std::fmt::Debug`], so that no log can show them.
 #[derive(Default)]
-pub(crate) struct KeySet {
+pub struct KeySet {
     pub(super) keys: Vec<Key>,
     /// The keys verify only tokens with this `iss`. Some providers have the same keys for all their issuers.
     issuer: Option<String>,
@@ -79,7 +79,7 @@ pub(crate) struct KeySet {
 }
 
 /// What a token says about a key that the node does not have. None of it is verified.
-pub(crate) struct MissingKey {
+pub struct MissingKey {
     /// The token has a `kid`.
     pub(super) has_id: bool,
     pub(super) algorithm: Algorithm,

@@ -5,25 +5,24 @@
 mod backend;
 mod key;
 mod options;
-pub(crate) mod provider;
+pub mod provider;
 mod signature;
-pub(crate) mod ticket;
+pub mod ticket;
 mod token;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use ringpost_base::id::UserId;
+use ringpost_base::util::json::parse_object;
 use serde_json::Value;
 
-use crate::base::id::UserId;
-use crate::base::util::json::parse_object;
-
-pub(crate) use backend::{LoginAnswer, LoginDetails, LoginHeaders};
+pub use backend::{LoginAnswer, LoginDetails, LoginHeaders};
 pub use key::KeyError;
-pub(crate) use key::{KeySet, MissingKey};
+pub use key::{KeySet, MissingKey};
 pub use options::{INFO_BYTES_MAX, OptionError, Overrides, SubscriptionOptions};
 pub use ticket::{BadTicket, SpentTickets, TicketKey};
-pub(crate) use token::TokenError;
+pub use token::TokenError;
 pub use token::{ConnectionToken, Keyring, SignedClaims, SubscriptionToken, user_of};
 
 /// The claims of a token, by their names.

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use ringpost_base::util::json::parse_value;
 use serde_json::Value;
 
 use super::Claims;
-use crate::base::util::json::parse_value;
 
 /// Maximum size of an `info`, in bytes of JSON. Each message of the client carries it, and each entry of presence.
 pub const INFO_BYTES_MAX: usize = 2048;

@@ -5,10 +5,11 @@
 
 use std::time::Duration;
 
+use ringpost_base::config::address::{self, AddressError};
+use ringpost_base::util::json::parse_value;
+
 use super::key::{KeyError, KeySet};
-use crate::base::config::address::{self, AddressError};
-use crate::base::util::json::parse_value;
-use crate::messaging::limits::rate::{Bucket, Rate};
+use crate::limits::rate::{Bucket, Rate};
 
 /// What follows an issuer's URL in that of its discovery document (`OpenID` Connect Discovery 1.0, section 4).
 const DISCOVERY: &str = "/.well-known/openid-configuration";
@@ -23,11 +24,11 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 const ON_DEMAND_INTERVAL: Duration = Duration::from_secs(5);
 const ON_DEMAND_BURST: u32 = 3;
 /// Clients wait for a fetch until this long after its start. Centrifugo's libraries give up on a command after 5 s.
-pub(crate) const WAIT_MAX: Duration = Duration::from_secs(3);
+pub const WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// What an `OpenID` issuer says about itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Issuer {
+pub struct Issuer {
     /// The `iss` of its tokens.
     pub name: String,
     /// The URL of its key set.
@@ -36,7 +37,7 @@ pub(crate) struct Issuer {
 
 /// Why a provider's answer cannot be used. No error quotes a key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum DocumentError {
+pub enum DocumentError {
     #[error("it is no key set (JSON)")]
     NoKeySet,
     #[error(transparent)]
@@ -59,7 +60,7 @@ pub(crate) enum DocumentError {
 }
 
 /// Returns the URL of the discovery document for the URL of an issuer, or of that document itself.
-pub(crate) fn discovery_url(url: &str) -> String {
+pub fn discovery_url(url: &str) -> String {
     let (issuer, query) = url.split_at(address::without_query(url).len());
     let issuer = issuer.strip_suffix(DISCOVERY).unwrap_or(issuer);
     format!("{}{DISCOVERY}{query}", issuer.trim_end_matches('/'))
@@ -67,11 +68,7 @@ pub(crate) fn discovery_url(url: &str) -> String {
 
 /// Reads a key set: a JWKS, or certificates by their ids. With an `issuer`, the keys verify only its tokens.
 /// Secrets are skipped unless the set `is_local`, which means that it comes from loopback.
-pub(crate) fn key_set(
-    body: &[u8],
-    issuer: Option<&str>,
-    is_local: bool,
-) -> Result<KeySet, DocumentError> {
+pub fn key_set(body: &[u8], issuer: Option<&str>, is_local: bool) -> Result<KeySet, DocumentError> {
     let mut set = KeySet::of_json(body, issuer).map_err(|error| match error {
         KeyError::Format => DocumentError::NoKeySet,
         error => DocumentError::Keys(error),
@@ -118,7 +115,7 @@ impl Issuer {
 }
 
 /// Returns the time after which to fetch keys again, by the values of the header `Cache-Control` that came with them.
-pub(crate) fn lifetime<'a>(cache_control: impl Iterator<Item = &'a str>) -> Duration {
+pub fn lifetime<'a>(cache_control: impl Iterator<Item = &'a str>) -> Duration {
     let directives = cache_control.flat_map(|value| value.split(','));
     let max_age = (directives.filter_map(|directive| directive.trim().split_once('=')))
         .find(|(name, _)| name.eq_ignore_ascii_case("max-age"))
@@ -130,7 +127,7 @@ pub(crate) fn lifetime<'a>(cache_control: impl Iterator<Item = &'a str>) -> Dura
 
 /// Decides when the keys of one provider are fetched. One fetch runs at a time. Times count from an arbitrary, common origin.
 #[derive(Debug, Default)]
-pub(crate) struct Schedule {
+pub struct Schedule {
     phase: Phase,
     /// The number of fetches that have ended.
     ended: u64,
@@ -157,7 +154,7 @@ enum Phase {
 
 /// The fetch that a token with an unknown key waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Wait {
+pub struct Wait {
     /// The number of the fetch, counted from 1.
     pub number: u64,
     /// When to give up.

@@ -13,12 +13,12 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::hmac;
+use ringpost_base::id::{NodeId, UserId};
+use ringpost_base::util::json::parse_object;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::{Principal, SessionClaims};
-use crate::base::id::{NodeId, UserId};
-use crate::base::util::json::parse_object;
 
 /// The header of all tickets, `{"typ":"JWT","alg":"HS256"}`, and the dot behind it.
 const HEADER: &str = "eyJ0eXAiOiJKV1QiLCJhbGciOiJIUzI1NiJ9.";

@@ -7,6 +7,9 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use ringpost_base::config::{UserTrust, millis};
+use ringpost_base::id::{ANONYMOUS_PREFIX, BACKEND_USER, UserId};
+use ringpost_base::util::json::parse_object;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
@@ -16,9 +19,6 @@ use super::key::{Key, KeyError, KeySet, MissingKey};
 use super::options::{OptionError, SubscriptionOptions, present};
 use super::signature::Algorithm;
 use super::{Claims, Principal, SessionClaims};
-use crate::base::config::{UserTrust, millis};
-use crate::base::id::{ANONYMOUS_PREFIX, BACKEND_USER, UserId};
-use crate::base::util::json::parse_object;
 
 /// Maximum length of a token, in bytes. The value is an estimate. Without a limit, a token could be as large as a message.
 const TOKEN_BYTES_MAX: usize = 16 * 1024;
@@ -164,18 +164,18 @@ impl Keyring {
     }
 
     /// Adds the keys of a provider.
-    pub(crate) fn add(&mut self, keys: Arc<KeySet>) {
+    pub fn add(&mut self, keys: Arc<KeySet>) {
         self.sets.push(keys);
     }
 
     /// Returns whether both keyrings share the same key sets, so that they accept the same tokens.
-    pub(crate) fn is_same_as(&self, other: &Self) -> bool {
+    pub fn is_same_as(&self, other: &Self) -> bool {
         (self.sets.iter().map(Arc::as_ptr)).eq(other.sets.iter().map(Arc::as_ptr))
     }
 
     /// If [`Self::check_signature`] has failed with an `error` that another key could
     /// resolve, describes the key that the token needs. This checks no signature.
-    pub(crate) fn missing_key(token: &str, error: &TokenError) -> Option<MissingKey> {
+    pub fn missing_key(token: &str, error: &TokenError) -> Option<MissingKey> {
         use TokenError::{Issuer, NoKeyFor, Signature, UnknownKey};
         // `Issuer` counts too: two issuers may share their keys, and only the other one's set may have been fetched so far.
         matches!(error, Signature | UnknownKey | NoKeyFor(_) | Issuer).then_some(())?;
@@ -189,11 +189,7 @@ impl Keyring {
 
     /// Refuses a token that no key could make valid, which saves a fetch of keys. This matters for a client that wakes
     /// up with an old token whose key is retired: it learns that the token has expired, and so asks for a new one.
-    pub(crate) fn check_unverified(
-        token: &str,
-        trust: &UserTrust,
-        now: u64,
-    ) -> Result<(), TokenError> {
+    pub fn check_unverified(token: &str, trust: &UserTrust, now: u64) -> Result<(), TokenError> {
         let claims = Unverified::parse(token)?.claims()?;
         check_audience_and_issuer(&claims, trust)?;
         expiry(&claims, trust, now).map(drop)

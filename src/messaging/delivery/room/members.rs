@@ -7,10 +7,11 @@
 //! An owner that has no record of a member may have lost it. So its answer does not end the member's subscription. A listener that
 //! was never confirmed then stays *dormant*: it gets nothing until the next doubt.
 
+use ringpost_base::id::{SessionId, UserId};
+use ringpost_chat::{Position, Version};
+use ringpost_protocol::link::{MemberCheck, MemberGrant};
+
 use super::{Events, Fetch, Found, Listener, Member, Posted, Room, Stage};
-use crate::base::id::{SessionId, UserId};
-use crate::chat::{Position, Version};
-use crate::protocol::link::{MemberCheck, MemberGrant};
 
 /// The terms on which a session reads a room as a member.
 #[derive(Debug, Clone, Copy)]

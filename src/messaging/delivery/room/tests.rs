@@ -4,9 +4,9 @@ use std::rc::Rc;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
+use ringpost_chat::{EpochId, Message};
 
 use super::*;
-use crate::chat::{EpochId, Message};
 
 /// Stands for a `join` of this room and maybe others.
 #[derive(Debug, Clone, Default)]

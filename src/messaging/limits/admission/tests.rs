@@ -1,9 +1,9 @@
 use std::collections::HashMap;
 
 use proptest::prelude::*;
+use ringpost_base::id::NodeId;
 
 use super::*;
-use crate::base::id::NodeId;
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -1,7 +1,7 @@
 use std::collections::VecDeque;
 
 use super::*;
-use crate::messaging::limits::work;
+use crate::limits::work;
 
 const TOLERANCE: Tolerance = Tolerance {
     target: Duration::from_millis(400),

@@ -1,6 +1,7 @@
+use ringpost_protocol::client::presence::{LIST_BYTES_MAX, ProfileFields};
+use ringpost_protocol::link::ClientReport;
+
 use super::*;
-use crate::protocol::client::presence::{LIST_BYTES_MAX, ProfileFields};
-use crate::protocol::link::ClientReport;
 
 fn user(name: &str) -> UserId {
     UserId::new(name).unwrap()

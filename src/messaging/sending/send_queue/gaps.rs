@@ -8,11 +8,12 @@
 
 use std::time::Duration;
 
+use ringpost_base::error::Outcome;
+use ringpost_base::id::StreamKey;
+use ringpost_base::util::map::Map;
+use ringpost_chat::{ChangeKind, Message, MessageKey, MessageState, OpenTimeout};
+
 use super::source::{SenderHandle, Source};
-use crate::base::error::Outcome;
-use crate::base::id::StreamKey;
-use crate::base::util::map::Map;
-use crate::chat::{ChangeKind, Message, MessageKey, MessageState, OpenTimeout};
 
 /// Time for which a gap outlasts its last failure. The message has timed out by then, whatever its timeout is.
 const KEPT: Duration = Duration::from_secs(OpenTimeout::SECONDS_MAX as u64 + 120);

@@ -1,6 +1,6 @@
 //! The senders that have send queues.
 
-use crate::base::id::{SessionId, UserId};
+use ringpost_base::id::{SessionId, UserId};
 
 /// A sender whose messages to one recipient keep their order.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

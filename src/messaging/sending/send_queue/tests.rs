@@ -4,8 +4,9 @@ mod texts;
 
 use std::time::Instant;
 
+use ringpost_base::id::{SessionId, UserId};
+
 use super::*;
-use crate::base::id::{SessionId, UserId};
 
 impl SenderHandle for char {
     fn session(&self) -> Option<Self> {

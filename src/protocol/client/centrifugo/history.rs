@@ -1,8 +1,9 @@
 //! Collects the messages for a `history` command from the pages of a stream. The caller fetches the pages.
 
+use ringpost_chat::Position;
+
 use super::position::position_of;
-use crate::chat::Position;
-use crate::protocol::client::{Messages, PAGE_MESSAGES_MAX, Page, StoredMessage};
+use crate::client::{Messages, PAGE_MESSAGES_MAX, Page, StoredMessage};
 
 /// Why a `history` command fails. A repeat makes no sense.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

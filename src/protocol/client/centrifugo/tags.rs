@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::chat::ChangeKind;
-use crate::protocol::client::Message;
-use crate::protocol::client::tags::RESERVED_PREFIX;
+use ringpost_chat::ChangeKind;
+
+use crate::client::Message;
+use crate::client::tags::RESERVED_PREFIX;
 
 /// Returns the tags of a message or a change. docs/reference/centrifugo-protocol.md lists them.
 ///
@@ -62,10 +63,10 @@ pub fn tags_of(message: &Message<'_>) -> BTreeMap<String, String> {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_chat::{MessageChange, MessageState, Meta};
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::chat::{MessageChange, MessageState, Meta};
 
     fn tags(meta: Meta<'_>) -> Value {
         json!(tags_of(&Message {

@@ -1,20 +1,20 @@
 //! The JSON of conversations, which clients and backends share: the lists of members and of rooms, and changes of members.
 
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_base::util::json::AsText;
+use ringpost_chat::{Data, PrefsPatch, Rights};
 use serde::{Serialize, Serializer};
 use utoipa::ToSchema;
 
 use super::fields::{Fields, Text};
 use super::objects::{CheckedJson, MessageObject, PositionFields, PrefsFields};
 use super::schemas;
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::id::{RoomName, StreamKey, UserId};
-use crate::base::util::json::AsText;
-use crate::chat::{Data, PrefsPatch, Rights};
-use crate::protocol::client::body::check_body;
-use crate::protocol::client::conversation::{
+use crate::client::body::check_body;
+use crate::client::conversation::{
     Conversation, Conversations, MemberOptions, MemberPage, MemberUpdate, RoomCursor, name_of,
 };
-use crate::protocol::client::request::{bad, checked_user};
+use crate::client::request::{bad, checked_user};
 
 /// The reply to `members` or `rooms`: a page with the type and the id of the request.
 #[derive(Serialize)]
@@ -153,7 +153,7 @@ impl Serialize for RoomObject<'_> {
 }
 
 /// Parses the body of a backend's call that adds one member. It may be empty. Unknown fields are refused.
-pub(crate) fn parse_member_options(body: &[u8]) -> Result<MemberOptions, Refusal> {
+pub fn parse_member_options(body: &[u8]) -> Result<MemberOptions, Refusal> {
     if body.is_empty() {
         return Ok(MemberOptions::default());
     }
@@ -163,7 +163,7 @@ pub(crate) fn parse_member_options(body: &[u8]) -> Result<MemberOptions, Refusal
 }
 
 /// Parses the body of a backend's call that adds and removes members. Unknown fields are refused.
-pub(crate) fn parse_member_update(body: &[u8]) -> Result<MemberUpdate, Refusal> {
+pub fn parse_member_update(body: &[u8]) -> Result<MemberUpdate, Refusal> {
     let fields = object(body)?;
     fields.allow_only(&["add", "remove", "rights", "history", "data"])?;
     if fields.get("add")?.or(fields.get("remove")?).is_none() {
@@ -178,13 +178,13 @@ pub(crate) fn parse_member_update(body: &[u8]) -> Result<MemberUpdate, Refusal> 
 }
 
 /// Parses the body of a backend's call that patches the data of a room.
-pub(crate) fn parse_data(body: &[u8]) -> Result<Data, Refusal> {
+pub fn parse_data(body: &[u8]) -> Result<Data, Refusal> {
     let text = std::str::from_utf8(body).map_err(|_| bad("the body is not UTF-8"))?;
     data(text, "the body")
 }
 
 /// Parses the body of a backend's call that patches the settings of a member. Unknown fields are refused.
-pub(crate) fn parse_prefs_patch(body: &[u8]) -> Result<PrefsPatch, Refusal> {
+pub fn parse_prefs_patch(body: &[u8]) -> Result<PrefsPatch, Refusal> {
     let fields = object(body)?;
     fields.allow_only(&["alerts", "data"])?;
     prefs_patch(&fields)

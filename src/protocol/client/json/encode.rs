@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use ringpost_base::error::ErrorCode;
+use ringpost_base::util::json::AsText;
 use serde::Serialize;
 
 use super::conversations::{MemberList, PageReply, RoomList};
@@ -10,15 +12,13 @@ use super::objects::{
     self, CheckedJson, ErrorFields, ErrorSubject, History, Object, ReceiptObject, Roster, Status,
     StreamObject,
 };
-use crate::base::error::ErrorCode;
-use crate::base::util::json::AsText;
-use crate::protocol::client::event::{EVENTS_DROPPED, Event, UNSUBSCRIBED, Welcome};
-use crate::protocol::client::message::Message;
-use crate::protocol::client::outgoing::Outgoing;
-use crate::protocol::client::reply::Reply;
-use crate::protocol::websocket::frame;
+use crate::client::event::{EVENTS_DROPPED, Event, UNSUBSCRIBED, Welcome};
+use crate::client::message::Message;
+use crate::client::outgoing::Outgoing;
+use crate::client::reply::Reply;
+use crate::websocket::frame;
 
-/// The name of this format in a [`Shared`](crate::protocol::client::Shared) value.
+/// The name of this format in a [`Shared`](crate::client::Shared) value.
 const FORMAT: &str = "json";
 
 /// Returns the frames for a client, one after the other. The result is empty for things that only other protocols express.

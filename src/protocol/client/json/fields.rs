@@ -3,14 +3,14 @@
 use std::borrow::Cow;
 use std::fmt;
 
+use ringpost_base::error::Refusal;
+use ringpost_base::id::Quoted;
 use serde::Deserialize;
 use serde::de::{Deserializer as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use smallvec::SmallVec;
 
-use crate::base::error::Refusal;
-use crate::base::id::Quoted;
-use crate::protocol::client::request::bad;
+use crate::client::request::bad;
 
 /// A string, borrowed unless it has escapes.
 #[derive(Deserialize)]

@@ -1,11 +1,11 @@
 //! Ringpost's own protocol, `ringpost.v1.json`: one JSON object in each text message. docs/reference/client-protocol.md describes it.
 
-pub(crate) mod conversations;
+pub mod conversations;
 mod encode;
 mod fields;
-pub(crate) mod objects;
+pub mod objects;
 mod parse;
-pub(crate) mod schemas;
+pub mod schemas;
 #[cfg(test)]
 mod tests;
 
@@ -15,10 +15,8 @@ use bytes::Bytes;
 
 pub use self::encode::encode;
 pub use self::parse::parse;
-pub(crate) use self::parse::{
-    BackendMessage, backend_fields, parse_of_backend, parse_prefs, parse_react, parse_read,
-    parse_rooms,
-};
+pub(crate) use self::parse::{BackendMessage, parse_of_backend};
+pub use self::parse::{backend_fields, parse_prefs, parse_react, parse_read, parse_rooms};
 use super::codec::{Abort, ClientProtocol, Decoded, Input};
 use super::message::RawMessage;
 use super::outgoing::Outgoing;

@@ -4,21 +4,21 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::util::json::AsText;
+use ringpost_chat::{
+    Addition, Alerts, ChangeKind, EpochId, Mentions, MessageChange, MessageState, Position, Prefs,
+};
 use serde::{Serialize, Serializer};
 use utoipa::ToSchema;
 
 use super::schemas;
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::id::{RoomName, SessionId, StreamKey, UserId};
-use crate::base::util::json::AsText;
-use crate::chat::{
-    Addition, Alerts, ChangeKind, EpochId, Mentions, MessageChange, MessageState, Position, Prefs,
-};
-use crate::protocol::client::event::Reason;
-use crate::protocol::client::message::Message;
-use crate::protocol::client::page::Messages;
-use crate::protocol::client::reply::{JoinedRoom, Receipt};
-use crate::protocol::client::room::{RosterPage, Start};
+use crate::client::event::Reason;
+use crate::client::message::Message;
+use crate::client::page::Messages;
+use crate::client::reply::{JoinedRoom, Receipt};
+use crate::client::room::{RosterPage, Start};
 
 /// Appends an object in compact JSON.
 pub fn write(out: &mut Vec<u8>, object: &impl Serialize) {
@@ -499,7 +499,7 @@ impl<'a> ErrorFields<'a> {
 }
 
 /// Returns a waiting time in milliseconds. It is rounded up, because a client that comes too early is refused again.
-pub(crate) fn millis_rounded_up(wait: Duration) -> u64 {
+pub fn millis_rounded_up(wait: Duration) -> u64 {
     u64::try_from(wait.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 

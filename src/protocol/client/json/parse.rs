@@ -3,22 +3,22 @@
 use std::borrow::Cow;
 use std::collections::HashSet;
 
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::id::{StreamKey, UserId};
+use ringpost_base::util::hidden::Hidden;
+use ringpost_chat::{Addition, MessageName, Resume};
 use serde_json::value::RawValue;
 
 use super::conversations::prefs_patch;
 use super::fields::{Fields, Text, text_of};
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::id::{StreamKey, UserId};
-use crate::base::util::hidden::Hidden;
-use crate::chat::{Addition, MessageName, Resume};
-use crate::protocol::client::body::within_limits;
-use crate::protocol::client::conversation::{
+use crate::client::body::within_limits;
+use crate::client::conversation::{
     ENTRIES_MAX, MembersQuery, NAMED_ROOMS_MAX, NOT_A_CURSOR, RoomCursor, RoomSelection, RoomsQuery,
 };
-use crate::protocol::client::mentions::MentionList;
-use crate::protocol::client::message::Recipient;
-use crate::protocol::client::page::{PAGE_MESSAGES_MAX, Page};
-use crate::protocol::client::request::{
+use crate::client::mentions::MentionList;
+use crate::client::message::Recipient;
+use crate::client::page::{PAGE_MESSAGES_MAX, Page};
+use crate::client::request::{
     Call, InvalidRequest, Join, JoinRoom, NO_ADDITION, Qos, REQUEST_ID_BYTES_MAX, Request,
     RequestLimits, SendKind, SendMeta, SendRequest, bad, check_qos, checked_around, checked_method,
     checked_position, checked_reaction, checked_room, checked_target, checked_timeout,
@@ -35,23 +35,23 @@ pub fn parse<'a>(text: &'a str, limits: &RequestLimits) -> Result<Request<'a>, I
 }
 
 /// Parses the fields of `rooms`, for another protocol that carries them and has an `id` of its own.
-pub(crate) fn parse_rooms<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Refusal> {
+pub fn parse_rooms<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Refusal> {
     let selection = room_selection(&fields_of(text).map_err(|invalid| invalid.refusal)?)?;
     Ok(Request::Rooms { id, selection })
 }
 
 /// Like [`parse_rooms`], for `read`.
-pub(crate) fn parse_read<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Refusal> {
+pub fn parse_read<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Refusal> {
     read(id, &fields_of(text).map_err(|invalid| invalid.refusal)?)
 }
 
 /// Like [`parse_rooms`], for `prefs`.
-pub(crate) fn parse_prefs<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Refusal> {
+pub fn parse_prefs<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Refusal> {
     prefs(id, &fields_of(text).map_err(|invalid| invalid.refusal)?)
 }
 
 /// Like [`parse_rooms`], for `react`. The room may be in `room`, as in the others.
-pub(crate) fn parse_react<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Refusal> {
+pub fn parse_react<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Refusal> {
     let fields = fields_of(text).map_err(|invalid| invalid.refusal)?;
     let to = match fields.get("to")? {
         Some(to) => recipient(to)?,
@@ -76,7 +76,7 @@ pub(crate) fn parse_react<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a
 
 /// Returns the fields that a backend's message with this `type` may have. `echo` is
 /// accepted but has no effect, because a backend has no session.
-pub(crate) fn backend_fields(kind: &str) -> Result<&'static [&'static str], Refusal> {
+pub fn backend_fields(kind: &str) -> Result<&'static [&'static str], Refusal> {
     Ok(match kind {
         "send" => &[
             "from",

@@ -3,14 +3,13 @@
 #![expect(dead_code, reason = "only the schemas of these types are used")]
 
 use clap::ValueEnum as _;
+use ringpost_base::error::ErrorCode;
 use utoipa::openapi::schema::{ObjectBuilder, Type};
 use utoipa::openapi::{RefOr, Schema};
 use utoipa::{PartialSchema, ToSchema};
 
-use crate::base::error::ErrorCode;
-
 /// A user ID or a room name in a request.
-pub(crate) struct Name(());
+pub struct Name(());
 
 impl PartialSchema for Name {
     fn schema() -> RefOr<Schema> {
@@ -31,21 +30,21 @@ impl ToSchema for Name {}
 /// A member with `r` may not send.
 #[derive(ToSchema)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Rights {
+pub enum Rights {
     Rw,
     R,
 }
 
 /// Has either `user` or `room`.
 #[derive(ToSchema)]
-pub(crate) struct Recipient {
+pub struct Recipient {
     user: Option<String>,
     room: Option<String>,
 }
 
 #[derive(ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum MessageState {
+pub enum MessageState {
     Open,
     Cancelled,
     Edited,

@@ -2,18 +2,17 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use proptest::prelude::*;
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::util::hidden::Hidden;
+use ringpost_chat::{EpochId, OFFSET_END, Position, Resume};
 use serde_json::Value;
-
 use serde_json::value::RawValue;
 
 use super::*;
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
-use crate::base::util::hidden::Hidden;
-use crate::chat::{self, EpochId, OFFSET_END, Position, Resume};
-use crate::protocol::client::room::RosterPage;
-use crate::protocol::client::*;
-use crate::protocol::websocket::frame;
+use crate::client::room::RosterPage;
+use crate::client::*;
+use crate::websocket::frame;
 
 fn read(text: &str) -> Result<Request<'_>, InvalidRequest> {
     let limits = RequestLimits {
@@ -683,8 +682,8 @@ const AT: Position = Position {
     offset: 12,
 };
 
-fn stored() -> chat::Message {
-    chat::Message::new(&user("alice"), "m1", "1", 1_732_350_000_123, false)
+fn stored() -> ringpost_chat::Message {
+    ringpost_chat::Message::new(&user("alice"), "m1", "1", 1_732_350_000_123, false)
 }
 
 /// Checks the texts, and that what each counts against the outbox is near its size.

@@ -1,9 +1,9 @@
 use std::fmt::Write as _;
 
 use proptest::prelude::*;
+use ringpost_chat::{EpochId, Position};
 
 use super::*;
-use crate::chat::{EpochId, Position};
 
 fn user(raw: &str) -> Option<String> {
     let query = Query::parse(raw).unwrap_or_else(|why| panic!("{raw}: {why}"));

@@ -7,12 +7,12 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 use fastwebsockets::OpCode;
+use ringpost_base::util::lock::locked;
 use xxhash_rust::xxh3::xxh3_64;
 use zlib_rs::{DeflateFlush, InflateFlush, Status};
 
 use super::encoder::{self, parts};
 use super::event::{Deflated, Event, NOT_UTF8, TOO_LARGE, Violation};
-use crate::base::util::lock::locked;
 
 /// First byte of a header: the message is compressed.
 pub(super) const COMPRESSED: u8 = 0x40;
@@ -198,10 +198,11 @@ impl Deflated {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_base::error::CloseCode;
+
     use super::super::tests::{LIMITS, decode_pieces};
     use super::super::{self as frame, Decoder};
     use super::*;
-    use crate::base::error::CloseCode;
 
     fn text(bytes: usize) -> String {
         let words = (0..).map(|number: usize| format!("{} ", number % 97));

@@ -1,8 +1,7 @@
 //! What the decoder finds: messages, control frames and violations.
 
 use bytes::Bytes;
-
-use crate::base::error::CloseCode;
+use ringpost_base::error::CloseCode;
 
 pub(super) const NOT_UTF8: Violation = Violation::new(CloseCode::InvalidUtf8, "text is not UTF-8");
 pub(super) const TOO_LARGE: Violation = Violation::new(CloseCode::TooBig, "message too large");

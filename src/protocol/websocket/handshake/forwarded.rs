@@ -4,8 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use hyper::HeaderMap;
 use ipnet::IpNet;
-
-use crate::base::util::networks::is_in;
+use ringpost_base::util::networks::is_in;
 
 /// Returns the client's address for a request on a connection from `from`. Each proxy appends the address
 /// of its caller to `X-Forwarded-For`, so the client is the rightmost address that is not a trusted

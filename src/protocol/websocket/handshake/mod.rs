@@ -13,14 +13,14 @@ use hyper::header::{
 };
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Response, Version};
+use ringpost_base::util::hidden::Hidden;
 
 use super::frame::Deflate;
-use crate::base::util::hidden::Hidden;
 
 pub use self::origin::AllowedOrigin;
 pub use self::request::Rejection;
-pub(crate) use self::request::single;
-pub use crate::base::upgrade::SUBPROTOCOL_JSON;
+pub use self::request::single;
+pub use ringpost_base::upgrade::SUBPROTOCOL_JSON;
 
 const DEFLATE: &str = "permessage-deflate";
 
@@ -39,15 +39,15 @@ pub struct Upgrade {
 impl Upgrade {
     /// Computes `Sec-WebSocket-Accept`. Redirects and refusals do not need it.
     pub fn accept(&self) -> HeaderValue {
-        crate::base::upgrade::accept(&self.key)
+        ringpost_base::upgrade::accept(&self.key)
     }
 }
 
 /// The time that [`headers_of`] names in `Retry-After`.
-pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(1);
+pub const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The headers of a response with an error status.
-pub(crate) fn headers_of(status: u16) -> &'static [(&'static str, &'static str)] {
+pub fn headers_of(status: u16) -> &'static [(&'static str, &'static str)] {
     match status {
         401 => &[("www-authenticate", "Bearer")],
         405 => &[("allow", "GET")],
@@ -62,7 +62,7 @@ pub(crate) fn headers_of(status: u16) -> &'static [(&'static str, &'static str)]
 }
 
 /// Sets headers. A value that is not allowed in headers is left out.
-pub(crate) fn set_headers<B>(response: &mut Response<B>, headers: &[(&'static str, &str)]) {
+pub fn set_headers<B>(response: &mut Response<B>, headers: &[(&'static str, &str)]) {
     for (name, value) in headers {
         if let Ok(value) = HeaderValue::from_str(value) {
             response.headers_mut().insert(*name, value);
@@ -135,7 +135,7 @@ pub fn token<'a>(
 
 /// Accepts the client's first valid offer to compress messages (RFC 7692, 7.1). Returns the agreement, and the
 /// `Sec-WebSocket-Extensions` of the answer.
-pub(crate) fn agree_compression(headers: &HeaderMap) -> Option<(Deflate, String)> {
+pub fn agree_compression(headers: &HeaderMap) -> Option<(Deflate, String)> {
     tokens(headers, &SEC_WEBSOCKET_EXTENSIONS).find_map(accept_deflate)
 }
 

@@ -130,7 +130,7 @@ pub fn is_cross_site_without_origin(headers: &HeaderMap) -> bool {
 }
 
 /// Splits `host`, `host:port` or `[v6]:port`, and normalizes the host. The port may be empty, as in RFC 3986.
-pub(crate) fn host_and_port(authority: &str) -> Option<(String, Option<u16>)> {
+pub fn host_and_port(authority: &str) -> Option<(String, Option<u16>)> {
     let (host, port) = match authority.rsplit_once(':') {
         Some((host, port)) if !port.contains(']') => (host, port),
         _ => (authority, ""),

@@ -2,8 +2,7 @@
 
 use hyper::HeaderMap;
 use hyper::header::AsHeaderName;
-
-use crate::base::error::CloseCode;
+use ringpost_base::error::CloseCode;
 
 /// An error response to a request on the client port.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -23,7 +22,7 @@ impl Rejection {
     }
 
     /// Returns the equivalent close code if the client should not retry.
-    pub(crate) fn final_close_code(&self) -> Option<CloseCode> {
+    pub fn final_close_code(&self) -> Option<CloseCode> {
         match self.status {
             400 => Some(CloseCode::NotTheProtocol),
             401 => Some(CloseCode::Unauthorized),
@@ -34,7 +33,7 @@ impl Rejection {
 }
 
 /// The trimmed value of a field that occurs exactly once.
-pub(crate) fn single(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str> {
+pub fn single(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str> {
     let mut values = headers.get_all(name).iter();
     let value = values.next()?.to_str().ok()?;
     values.next().is_none().then_some(value.trim())

@@ -1,10 +1,11 @@
 //! Examples of what the feed and the archive add.
 
-use super::*;
-use crate::chat::{
+use ringpost_chat::{
     Consumer, EventKind, FeedEntry, FeedEvent, FeedTrim, Gap, MessageRecord, Reported, UnreadCount,
 };
-use crate::protocol::client::{Messages, Page};
+
+use super::*;
+use crate::client::{Messages, Page};
 
 fn record() -> MessageRecord {
     MessageRecord {
@@ -27,7 +28,7 @@ fn event(kind: EventKind) -> FeedEvent {
 
 fn append() -> Operation {
     Operation::Append {
-        reactions: crate::chat::Reactions::default(),
+        reactions: ringpost_chat::Reactions::default(),
         stream: room("lobby"),
         key: MessageKey([1; 16]),
         message: message(),

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use crate::base::id::{Generation, NodeId};
-use crate::chat::{EpochId, Process};
-use crate::cluster::map::{
+use ringpost_base::id::{Generation, NodeId};
+use ringpost_chat::{EpochId, Process};
+use ringpost_cluster::map::{
     Coverage, DirectoryId, DirectoryToken, Entry, EntryChange, EntryChangeKind, EntryChanges,
     ExclusiveResources, FormerReplica, Holder, Join, NamedCopy, Owner, PartitionMap, ProposedCopy,
     Record, Removal, Token,
 };
-use crate::cluster::ring::PartitionId;
+use ringpost_cluster::ring::PartitionId;
 
 fn node() -> NodeId {
     NodeId::new("n1").unwrap()
@@ -119,7 +119,7 @@ pub(crate) fn partition_map() -> PartitionMap {
     }
     let member = map.members[&node()].clone();
     map.missing.push((node(), member.clone()));
-    map.losses.push(crate::cluster::map::AcceptedLoss {
+    map.losses.push(ringpost_cluster::map::AcceptedLoss {
         node: node(),
         member,
         unix_ms: 302,

@@ -1,13 +1,14 @@
 //! What an owner does with changes: refusals, folds, silent senders, marks and backups.
 
-use super::*;
-use crate::base::id::RoomName;
-use crate::chat::ChangeKind::{Append, Cancel, Delete, Edit, Finish};
-use crate::chat::{
+use ringpost_base::id::RoomName;
+use ringpost_chat::ChangeKind::{Append, Cancel, Delete, Edit, Finish};
+use ringpost_chat::{
     ChangeKind, Entry, EpochId, MessageChange, MessageState, Meta, OpenTimeout, SavedMessage,
     Summary,
 };
-use crate::replication::MemberUpdate;
+
+use super::*;
+use crate::MemberUpdate;
 
 fn room() -> StreamKey {
     StreamKey::Room(RoomName::new("r").unwrap())
@@ -536,7 +537,7 @@ fn the_top_in_a_list_is_the_last_message_or_change_of_the_room() {
                 &room(),
                 Resume::After(top),
                 1024,
-                crate::chat::Viewer::default(),
+                ringpost_chat::Viewer::default(),
             )
             .unwrap();
         assert!(page.recovered && page.messages.is_empty() && top.offset <= sent);
@@ -586,7 +587,7 @@ fn with_reused_id() -> Node {
     let (mut node, ann) = (Node::new(), UserId::new("ann").unwrap());
     let (partition, ctx) = (node.partition(), node.world.context());
     let saved = |(version, body)| SavedMessage {
-        reactions: crate::chat::Reactions::default(),
+        reactions: ringpost_chat::Reactions::default(),
         message: Message::new(&ann, "m", body, 0, false),
         version: Version(version),
         accepted_ms: ctx.unix_ms(),

@@ -4,19 +4,19 @@ mod fairness;
 mod large_rooms;
 
 use proptest::prelude::*;
-
-use super::*;
-use crate::base::config::WebhookEvent;
-use crate::base::id::RoomName;
-use crate::chat::ChangeKind::{Append, Delete, Edit};
-use crate::chat::Consumer::{Archive, Webhook};
-use crate::chat::{
+use ringpost_base::config::WebhookEvent;
+use ringpost_base::id::RoomName;
+use ringpost_chat::ChangeKind::{Append, Delete, Edit};
+use ringpost_chat::Consumer::{Archive, Webhook};
+use ringpost_chat::{
     ArchivePage, ChangeKind, Coverage, EventKind, FeedEvent, FeedFilter, FeedSurvey, Mentions,
     MessageChange, MessageRecord, MessageState, Meta, PageQuery, SortKey,
 };
-use crate::messaging::feed::event_id;
-use crate::replication::MarkScope;
-use crate::replication::MemberUpdate;
+use ringpost_messaging::feed::event_id;
+
+use super::*;
+use crate::MarkScope;
+use crate::MemberUpdate;
 
 fn user(name: &str) -> UserId {
     UserId::new(name).unwrap()
@@ -610,7 +610,7 @@ fn the_notice_of_a_long_answer_has_its_beginning() {
     );
     node.pass(10);
     let events = node.take(Webhook, &room(), 1);
-    let body = String::from_utf8(crate::messaging::feed::feed_body(
+    let body = String::from_utf8(ringpost_messaging::feed::feed_body(
         &NodeId::new("n1").unwrap(),
         &events,
         1,
@@ -647,7 +647,7 @@ fn readers_get_the_change_of_an_archived_message_for_an_hour_and_then_a_gap() {
         let (ctx, from) = (node.world.context(), Resume::After(last));
         let page = node
             .set
-            .history(&ctx, &room(), from, 1000, crate::chat::Viewer::default())
+            .history(&ctx, &room(), from, 1000, ringpost_chat::Viewer::default())
             .unwrap();
         let bodies = page.messages.iter().map(|(_, message)| message.body());
         (page.recovered, bodies.collect::<String>())

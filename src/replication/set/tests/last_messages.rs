@@ -1,10 +1,11 @@
 //! The last messages of conversations in the budget of a node that is alone.
 
+use ringpost_base::id::RoomName;
+use ringpost_chat::ChangeKind::{Append, Cancel, Delete, Edit};
+use ringpost_chat::{ChangeKind, Eviction, Evictor, MessageChange, MessageState, Meta, Usage};
+
 use super::*;
-use crate::base::id::RoomName;
-use crate::chat::ChangeKind::{Append, Cancel, Delete, Edit};
-use crate::chat::{ChangeKind, Eviction, Evictor, MessageChange, MessageState, Meta, Usage};
-use crate::replication::MemberUpdate;
+use crate::MemberUpdate;
 
 const BUDGET: usize = 400_000;
 

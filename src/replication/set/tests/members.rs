@@ -1,13 +1,14 @@
 //! Members, their counts and the indexes of users, on a node that is alone.
 
-use super::*;
-use crate::base::id::RoomName;
-use crate::chat::{
+use ringpost_base::id::RoomName;
+use ringpost_chat::{
     Account, Eviction, Evictor, IndexChange, Mentions, Meta, SavedStream, Shortage, Summary, Value,
     Versioned,
 };
-use crate::replication::member_log::MemberLog;
-use crate::replication::{Conversation, MemberChangeKind, MemberUpdate, ReadError};
+
+use super::*;
+use crate::member_log::MemberLog;
+use crate::{Conversation, MemberChangeKind, MemberUpdate, ReadError};
 
 fn user(name: &str) -> UserId {
     UserId::new(name).unwrap()

@@ -1,13 +1,14 @@
 //! One user who does all that it may takes nothing from the others.
 
-use super::*;
-use crate::base::id::RoomName;
-use crate::chat::ChangeKind::{Append, Delete, Edit};
-use crate::chat::{
+use ringpost_base::id::RoomName;
+use ringpost_chat::ChangeKind::{Append, Delete, Edit};
+use ringpost_chat::{
     ChangeKind, Consumer, FeedFilter, MessageChange, MessageRecord, MessageState, Meta,
 };
-use crate::replication::MarkScope;
-use crate::replication::MemberUpdate;
+
+use super::*;
+use crate::MarkScope;
+use crate::MemberUpdate;
 
 fn user(name: &str) -> UserId {
     UserId::new(name).unwrap()
@@ -106,7 +107,7 @@ impl Node {
         assert_eq!(self.send(to, change.clone()), Outcome::Busy);
         let target = MessageRecord {
             cause: None,
-            reactions: crate::chat::Reactions::default(),
+            reactions: ringpost_chat::Reactions::default(),
             message: Message::new(&user("eve"), change.change().unwrap().target, "1", 0, false),
             position: Position::START,
             version: Version(1),
@@ -182,7 +183,7 @@ fn the_holes_of_a_flood_leave_a_bounded_tally_and_nothing_unread_after_a_removal
     let tally = node.copy(&chat).tally(&chat).unwrap();
     assert_eq!(
         tally.uncounted,
-        [crate::chat::Run {
+        [ringpost_chat::Run {
             first: 1,
             last: tally.number
         }]

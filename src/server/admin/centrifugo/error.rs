@@ -3,10 +3,9 @@
 use std::borrow::Cow;
 use std::fmt::Display;
 
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_protocol::client::centrifugo::{HistoryError, UNRECOVERABLE_POSITION, number_of};
 use serde::Serialize;
-
-use crate::base::error::{ErrorCode, Refusal};
-use crate::protocol::client::centrifugo::{HistoryError, UNRECOVERABLE_POSITION, number_of};
 
 /// Why a command has failed. An error that Centrifugo has for the same cause has exactly its message. The others add the cause.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -5,6 +5,14 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::id::{BACKEND_USER, StreamKey, UserId};
+use ringpost_base::util::trace::TraceContext;
+use ringpost_protocol::api::sessions::{NamePattern, Selection, SessionAction, SessionOrder};
+use ringpost_protocol::api::user::Removal;
+use ringpost_protocol::client::centrifugo::{HistoryReader, stream_of};
+use ringpost_protocol::client::presence::LIST_BYTES_MAX;
+use ringpost_protocol::client::{Receipt, Recipient, SendRequest};
 use serde::Serialize;
 
 use super::error::ApiError;
@@ -12,16 +20,8 @@ use super::requests::{
     self, Command, OfChannel, Publish, StreamPosition, Subscribe, Target, given,
 };
 use super::results::{self, Empty, MethodResult, Published, Response, encoded};
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::id::{BACKEND_USER, StreamKey, UserId};
-use crate::base::util::trace::TraceContext;
-use crate::protocol::api::sessions::{NamePattern, Selection, SessionAction, SessionOrder};
-use crate::protocol::api::user::Removal;
-use crate::protocol::client::centrifugo::{HistoryReader, stream_of};
-use crate::protocol::client::presence::LIST_BYTES_MAX;
-use crate::protocol::client::{Receipt, Recipient, SendRequest};
-use crate::server::admin::Admin;
-use crate::server::service::{BackendService, ROOMS_MAX};
+use crate::admin::Admin;
+use crate::service::{BackendService, ROOMS_MAX};
 
 /// Maximum number of channels in a broadcast.
 const CHANNELS_MAX: usize = 100_000;

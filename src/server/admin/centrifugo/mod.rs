@@ -1,5 +1,5 @@
 //! Centrifugo's HTTP server API, for the backend libraries that speak it. It is a second encoding of [`BackendService`], and
-//! keeps no state of its own. Channels are named as for clients; see [`crate::protocol::client::centrifugo`].
+//! keeps no state of its own. Channels are named as for clients; see [`ringpost_protocol::client::centrifugo`].
 //!
 //! | | |
 //! | --- | --- |
@@ -23,6 +23,10 @@ use futures_util::{FutureExt as _, StreamExt as _, stream};
 use hyper::header::AUTHORIZATION;
 use hyper::{Method, Request};
 use percent_encoding::percent_decode_str;
+use ringpost_base::error::ErrorCode;
+use ringpost_base::util::json::to_vec;
+use ringpost_protocol::api::{Fault, bad};
+use ringpost_protocol::websocket::handshake::single;
 use tokio::sync::{Semaphore, oneshot};
 
 use self::methods::Call;
@@ -32,12 +36,8 @@ use super::Admin;
 use super::browsers::refuse_browsers;
 use super::request::{check_content_type, trace_of};
 use super::response::{Answer, encoded_json, wrong_method};
-use crate::base::error::ErrorCode;
-use crate::base::util::json::to_vec;
-use crate::protocol::api::{Fault, bad};
-use crate::protocol::websocket::handshake::single;
 #[cfg(doc)]
-use crate::server::service::BackendService;
+use crate::service::BackendService;
 
 /// The path of the old form. The other paths add a slash and a method.
 const PREFIX: &str = "/api";

@@ -9,24 +9,24 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::digest::{SHA256, digest};
+use ringpost_base::error::{CloseCode, Refusal};
+use ringpost_base::id::{RoomName, SessionId};
+use ringpost_chat::{OFFSET_END, Position, Resume};
+use ringpost_messaging::auth::login::INFO_BYTES_MAX;
+use ringpost_protocol::api::sessions::{
+    CustomClose, REASON_BYTES_MAX, SPARED_MAX, Selection, SessionAction, Subscription,
+};
+use ringpost_protocol::client::centrifugo::position_of;
+use ringpost_protocol::client::presence::JoinPresence;
+use ringpost_protocol::client::{
+    BodyError, Byline, Qos, Recipient, SendMeta, SendRequest, Tags, check_body, checked_user,
+    is_request_id,
+};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
 use super::error::ApiError;
-use crate::base::error::{CloseCode, Refusal};
-use crate::base::id::{RoomName, SessionId};
-use crate::chat::{OFFSET_END, Position, Resume};
-use crate::messaging::auth::login::INFO_BYTES_MAX;
-use crate::protocol::api::sessions::{
-    CustomClose, REASON_BYTES_MAX, SPARED_MAX, Selection, SessionAction, Subscription,
-};
-use crate::protocol::client::centrifugo::position_of;
-use crate::protocol::client::presence::JoinPresence;
-use crate::protocol::client::{
-    BodyError, Byline, Qos, Recipient, SendMeta, SendRequest, Tags, check_body, checked_user,
-    is_request_id,
-};
 
 /// Maximum number of commands in one call.
 const COMMANDS_MAX: usize = 10_000;

@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 
+use ringpost_base::id::{NodeId, SessionId};
+use ringpost_chat::Position;
+use ringpost_protocol::api::sessions::NodeReport;
+use ringpost_protocol::client::Message;
+use ringpost_protocol::client::centrifugo::tags_of;
+use ringpost_protocol::client::presence::ClientEntry;
 use serde::ser::SerializeMap as _;
 use serde::{Serialize, Serializer};
 use serde_json::value::RawValue;
 
 use super::error::ApiError;
-use crate::base::id::{NodeId, SessionId};
-use crate::chat::Position;
-use crate::protocol::api::sessions::NodeReport;
-use crate::protocol::client::Message;
-use crate::protocol::client::centrifugo::tags_of;
-use crate::protocol::client::presence::ClientEntry;
 
 /// The encoded result of a command, or its error.
 pub(super) type MethodResult = Result<Box<RawValue>, ApiError>;

@@ -1,11 +1,11 @@
+use ringpost_base::id::{RoomName, SessionId};
+use ringpost_protocol::api::sessions::{Selection, SessionAction, Subscription};
+use ringpost_protocol::client::{Qos, SendRequest};
 use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::requests::{Batch, Command, OldCommand};
 use super::*;
-use crate::base::id::{RoomName, SessionId};
-use crate::protocol::api::sessions::{Selection, SessionAction, Subscription};
-use crate::protocol::client::{Qos, SendRequest};
 
 const NOW_MS: u64 = 1_000_000;
 

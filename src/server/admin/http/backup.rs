@@ -2,17 +2,17 @@
 
 use axum::extract::{Request, State};
 use hyper::header::CONTENT_TYPE;
+use ringpost_protocol::api::backup::{BLOCK_BYTES_MAX, MEDIA_TYPE, RestoreRequest};
+use ringpost_protocol::api::bad;
+use ringpost_protocol::websocket::handshake::single;
+use ringpost_protocol::wire::Wire as _;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::extract::{AdminState, Query};
 use super::schemas::Protobuf;
-use crate::protocol::api::backup::{BLOCK_BYTES_MAX, MEDIA_TYPE, RestoreRequest};
-use crate::protocol::api::bad;
-use crate::protocol::websocket::handshake::single;
-use crate::protocol::wire::Wire as _;
-use crate::server::admin::request::read_body_up_to;
-use crate::server::admin::response::{Answer, respond};
+use crate::admin::request::read_body_up_to;
+use crate::admin::response::{Answer, respond};
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]

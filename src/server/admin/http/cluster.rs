@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use axum::extract::State;
 use axum::response::Response;
+use ringpost_base::id::{NodeId, ZoneName};
+use ringpost_cluster::map::identity::{Conflict, ConflictKind};
+use ringpost_cluster::ring::view::{DiskState, MemberState};
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::extract::AdminState;
-use crate::base::id::{NodeId, ZoneName};
-use crate::cluster::map::identity::{Conflict, ConflictKind};
-use crate::cluster::ring::view::{DiskState, MemberState};
-use crate::server::admin::response::json;
-use crate::server::router::Topology;
+use crate::admin::response::json;
+use crate::router::Topology;
 
 #[derive(Serialize, ToSchema)]
 #[expect(clippy::struct_field_names, reason = "the field names are the API")]

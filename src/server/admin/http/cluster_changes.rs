@@ -5,22 +5,22 @@ use std::time::{Duration, Instant};
 
 use axum::extract::State;
 use axum::response::Response;
+use ringpost_base::error::ErrorCode;
+use ringpost_base::id::NodeId;
+use ringpost_base::util::json::to_vec;
+use ringpost_cluster::map::{Record, Removal};
+use ringpost_protocol::api::Fault;
+use ringpost_protocol::api::query::Flag;
+use ringpost_protocol::inspect::Inspection;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::cluster::cluster_id;
 use super::extract::{AdminState, NodePath, Query};
-use crate::base::error::ErrorCode;
-use crate::base::id::NodeId;
-use crate::base::util::json::to_vec;
-use crate::cluster::map::{Record, Removal};
-use crate::protocol::api::Fault;
-use crate::protocol::api::query::Flag;
-use crate::protocol::inspect::Inspection;
-use crate::server::admin::Admin;
-use crate::server::admin::response::{Answer, encoded_json, json};
-use crate::server::router::Topology;
-use crate::server::runtime::tasks::wait_until;
+use crate::admin::Admin;
+use crate::admin::response::{Answer, encoded_json, json};
+use crate::router::Topology;
+use crate::runtime::tasks::wait_until;
 
 /// Longest time for which a call waits for its result.
 const WAIT_MAX: Duration = Duration::from_secs(2);

@@ -3,10 +3,9 @@
 //! They use only keywords that validators enforce and client generators ignore, so generated types
 //! stay flat.
 
+use ringpost_protocol::client::json::backend_fields;
 use serde_json::{Value, json};
 use utoipa::openapi::{Components, RefOr, Schema};
-
-use crate::protocol::client::json::backend_fields;
 
 /// Adds the rules to the derived schemas.
 pub(super) fn add(components: &mut Components) {

@@ -1,16 +1,16 @@
 //! The calls about the data of a room, and about the settings of a member.
 
 use axum::extract::{Request, State};
+use ringpost_protocol::client::json::conversations::{parse_data, parse_prefs_patch};
+use ringpost_protocol::client::json::objects::{CheckedJson, PrefsFields};
+use ringpost_protocol::client::json::schemas::Data;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::extract::{AdminState, IdempotencyHeader, RoomPath, UserPath};
 use super::schemas;
-use crate::protocol::client::json::conversations::{parse_data, parse_prefs_patch};
-use crate::protocol::client::json::objects::{CheckedJson, PrefsFields};
-use crate::protocol::client::json::schemas::Data;
-use crate::server::admin::request::check_content_type;
-use crate::server::admin::response::{Answer, json};
+use crate::admin::request::check_content_type;
+use crate::admin::response::{Answer, json};
 
 #[derive(Serialize, ToSchema)]
 struct RoomData<'a> {

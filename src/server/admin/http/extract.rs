@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use axum::extract::{FromRequestParts, RawPathParams, State};
 use hyper::http::request::Parts;
+use ringpost_base::id::{NodeId, RoomName, UserId};
+use ringpost_protocol::api::query::{not_utf8, parse_query};
+use ringpost_protocol::api::user::IdempotencyKey;
+use ringpost_protocol::api::{Fault, bad, room_name, user_id};
+use ringpost_protocol::client::json::schemas::Name;
+use ringpost_protocol::websocket::handshake::single;
 use serde::de::DeserializeOwned;
 use utoipa::IntoParams;
 
-use crate::base::id::{NodeId, RoomName, UserId};
-use crate::protocol::api::query::{not_utf8, parse_query};
-use crate::protocol::api::user::IdempotencyKey;
-use crate::protocol::api::{Fault, bad, room_name, user_id};
-use crate::protocol::client::json::schemas::Name;
-use crate::protocol::websocket::handshake::single;
-use crate::server::admin::Admin;
+use crate::admin::Admin;
 
 /// The node that serves the request.
 pub(super) type AdminState = State<Arc<Admin>>;

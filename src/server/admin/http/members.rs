@@ -1,21 +1,21 @@
 //! The calls about the members of rooms, which make a room a conversation.
 
 use axum::extract::{Request, State};
+use ringpost_protocol::api::bad;
+use ringpost_protocol::api::query::{Limit, UserPageQuery};
+use ringpost_protocol::client::conversation::{
+    ENTRIES_MAX, MemberOptions, MemberUpdate, MembersQuery, NOT_A_CURSOR, RoomCursor, RoomsQuery,
+};
+use ringpost_protocol::client::json::conversations::{
+    MemberList, RoomList, parse_member_options, parse_member_update,
+};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::extract::{AdminState, Query, RoomPath, UserPath};
 use super::schemas;
-use crate::protocol::api::bad;
-use crate::protocol::api::query::{Limit, UserPageQuery};
-use crate::protocol::client::conversation::{
-    ENTRIES_MAX, MemberOptions, MemberUpdate, MembersQuery, NOT_A_CURSOR, RoomCursor, RoomsQuery,
-};
-use crate::protocol::client::json::conversations::{
-    MemberList, RoomList, parse_member_options, parse_member_update,
-};
-use crate::server::admin::request::check_content_type;
-use crate::server::admin::response::{Answer, json};
+use crate::admin::request::check_content_type;
+use crate::admin::response::{Answer, json};
 
 /// Returns the members of a room, with their read positions
 ///

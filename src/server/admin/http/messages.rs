@@ -1,22 +1,22 @@
 //! The calls that read and remove stored messages.
 
 use axum::extract::State;
+use ringpost_base::error::ErrorCode;
+use ringpost_base::id::StreamKey::{self, Inbox, Room};
+use ringpost_chat::{OFFSET_END, Resume, is_epoch};
+use ringpost_protocol::api::query::Limit;
+use ringpost_protocol::api::user::{IdempotencyKey, Removal};
+use ringpost_protocol::api::{Fault, bad};
+use ringpost_protocol::client::checked_around;
+use ringpost_protocol::client::json::objects::History;
+use ringpost_protocol::client::json::schemas::Name;
+use ringpost_protocol::client::{PAGE_MESSAGES_MAX, Page};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::extract::{AdminState, IdempotencyHeader, Query, RoomPath, UserPath};
-use crate::base::error::ErrorCode;
-use crate::base::id::StreamKey::{self, Inbox, Room};
-use crate::chat::{OFFSET_END, Resume, is_epoch};
-use crate::protocol::api::query::Limit;
-use crate::protocol::api::user::{IdempotencyKey, Removal};
-use crate::protocol::api::{Fault, bad};
-use crate::protocol::client::checked_around;
-use crate::protocol::client::json::objects::History;
-use crate::protocol::client::json::schemas::Name;
-use crate::protocol::client::{PAGE_MESSAGES_MAX, Page};
-use crate::server::admin::Admin;
-use crate::server::admin::response::{Answer, json};
+use crate::admin::Admin;
+use crate::admin::response::{Answer, json};
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -257,8 +257,9 @@ pub(super) async fn compact(State(admin): AdminState) -> Answer {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_protocol::api::query::parse_query;
+
     use super::*;
-    use crate::protocol::api::query::parse_query;
 
     #[test]
     fn a_page_of_messages_has_one_position() {

@@ -35,12 +35,13 @@ use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
 use utoipa_axum::routes;
 
 pub(crate) use self::cluster_changes::MapWriter;
+use ringpost_base::error::ErrorCode;
+use ringpost_protocol::api::query::check_query;
+use ringpost_protocol::api::{Fault, bad};
+
 use super::Admin;
 use super::browsers::refuse_browsers;
 use super::response::{Answer, wrong_method};
-use crate::base::error::ErrorCode;
-use crate::protocol::api::query::check_query;
-use crate::protocol::api::{Fault, bad};
 
 /// The beginning of the paths of the API. The others, which are the probes and the metrics, ignore a query and a body.
 const API_PREFIX: &str = "/v1/";

@@ -5,6 +5,7 @@
 
 use std::mem::take;
 
+use ringpost_protocol::api::reply::ErrorBody;
 use utoipa::OpenApi as _;
 use utoipa::openapi::path::{Operation, Parameter};
 use utoipa::openapi::schema::{AdditionalProperties, ArrayItems, Object, SchemaType, Type};
@@ -12,8 +13,7 @@ use utoipa::openapi::security::{HttpAuthScheme, HttpBuilder, SecurityScheme};
 use utoipa::openapi::{Content, OpenApi, Ref, RefOr, Response, Schema};
 
 use super::{API_PREFIX, FOR_ANY_PAGE, WITHOUT_CLUSTER, constraints};
-use crate::protocol::api::reply::ErrorBody;
-use crate::server::admin::rights::OPEN_PATHS;
+use crate::admin::rights::OPEN_PATHS;
 
 #[derive(utoipa::OpenApi)]
 #[openapi(

@@ -2,10 +2,10 @@
 
 use axum::extract::State;
 use axum::response::Response;
+use ringpost_base::metrics::exposition;
 
 use super::extract::AdminState;
-use crate::base::metrics::exposition;
-use crate::server::admin::response::{respond, text};
+use crate::admin::response::{respond, text};
 
 /// An answer of `/readyz`, which names no seed, because the request needs no key.
 const ALONE: &str = "ready, but alone: --seeds names other nodes, and none of them answers\n";

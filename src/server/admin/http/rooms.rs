@@ -1,19 +1,19 @@
 //! The calls that list, look up and erase rooms.
 
 use axum::extract::State;
+use ringpost_base::id::StreamKey;
+use ringpost_protocol::api::query::{Flag, Limit, UserPageQuery};
+use ringpost_protocol::api::room_name;
+use ringpost_protocol::client::json::objects::Roster;
+use ringpost_protocol::inspect::{Activity, RoomState, RoomSummary};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::extract::{AdminState, IdempotencyHeader, Query, RoomPath};
 use super::inspection::Missing;
 use super::messages::Removed;
-use crate::base::id::StreamKey;
-use crate::protocol::api::query::{Flag, Limit, UserPageQuery};
-use crate::protocol::api::room_name;
-use crate::protocol::client::json::objects::Roster;
-use crate::protocol::inspect::{Activity, RoomState, RoomSummary};
-use crate::server::admin::response::{Answer, json};
-use crate::server::service::Survey;
+use crate::admin::response::{Answer, json};
+use crate::service::Survey;
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]

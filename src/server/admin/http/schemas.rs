@@ -5,13 +5,12 @@
 
 #![expect(dead_code, reason = "only the schemas of these types are used")]
 
+use ringpost_protocol::api::reply::ErrorBody;
+use ringpost_protocol::client::json::objects::ErrorFields;
+use ringpost_protocol::client::json::schemas::{Alerts, Data, Name, Rights};
 use serde_json::Value;
 use utoipa::ToSchema;
 use utoipa::openapi::schema::{ObjectBuilder, Type};
-
-use crate::protocol::api::reply::ErrorBody;
-use crate::protocol::client::json::objects::ErrorFields;
-use crate::protocol::client::json::schemas::{Alerts, Data, Name, Rights};
 
 #[derive(ToSchema)]
 #[serde(untagged)]

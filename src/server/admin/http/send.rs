@@ -1,13 +1,14 @@
 //! The call with which backends send.
 
 use axum::extract::{Request, State};
+use ringpost_protocol::api::order::{Order, parse};
+use ringpost_protocol::api::reply;
+use ringpost_protocol::api::status::set_retry_after;
 
 use super::extract::AdminState;
 use super::schemas::{FailedReceipt, Receipts, SendBody, SendFailure};
-use crate::protocol::api::order::{Order, parse};
-use crate::protocol::api::reply;
-use crate::server::admin::request::{check_content_type, trace_of};
-use crate::server::admin::response::{Answer, encoded_json, set_retry_after};
+use crate::admin::request::{check_content_type, trace_of};
+use crate::admin::response::{Answer, encoded_json};
 
 /// Sends a message, or a list of messages in their order
 ///

@@ -4,6 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
+use ringpost_base::id::{StreamKey, UserId};
+use ringpost_protocol::api::Fault;
+use ringpost_protocol::api::query::Flag;
+use ringpost_protocol::api::user::{UserReport, UserSession};
+use ringpost_protocol::client::conversation::RoomsQuery;
+use ringpost_protocol::client::json::conversations::RoomList;
+use ringpost_protocol::inspect::{Activity, SessionDetails};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use utoipa::{IntoParams, ToSchema};
@@ -11,15 +18,8 @@ use utoipa::{IntoParams, ToSchema};
 use super::extract::{AdminState, IdempotencyHeader, Query, UserPath};
 use super::inspection::Missing;
 use super::messages::Removed;
-use crate::base::id::{StreamKey, UserId};
-use crate::protocol::api::Fault;
-use crate::protocol::api::query::Flag;
-use crate::protocol::api::user::{UserReport, UserSession};
-use crate::protocol::client::conversation::RoomsQuery;
-use crate::protocol::client::json::conversations::RoomList;
-use crate::protocol::inspect::{Activity, SessionDetails};
-use crate::server::admin::response::{Answer, json};
-use crate::server::service::Survey;
+use crate::admin::response::{Answer, json};
+use crate::service::Survey;
 
 /// After this time a user is shown without conversations.
 const CONVERSATIONS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -238,11 +238,12 @@ pub(super) async fn erase_user(
 
 #[cfg(test)]
 mod tests {
+    use ringpost_base::id::{NodeId, SessionId};
+    use ringpost_chat::{EpochId, Position};
+    use ringpost_protocol::api::reply::encoded;
+    use ringpost_protocol::api::user::InboxReport;
+
     use super::*;
-    use crate::base::id::{NodeId, SessionId};
-    use crate::chat::{EpochId, Position};
-    use crate::protocol::api::reply::encoded;
-    use crate::protocol::api::user::InboxReport;
 
     #[test]
     fn a_user_report_has_sessions_an_owner_and_an_inbox() {

@@ -4,6 +4,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use futures_util::future::join3;
+use ringpost_base::tls::certificate_reason;
 use tokio::time::{Instant, timeout_at};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::tls::MakeTlsConnect;
@@ -12,8 +13,7 @@ use tokio_postgres::{Client, NoTls, Row, Socket};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::base::tls::certificate_reason;
-use crate::server::credentials::PostgresLogin;
+use crate::credentials::PostgresLogin;
 
 /// Maximum time for a connection or a statement. Longer than the server's limits, whose errors say more.
 const TIMEOUT: Duration = Duration::from_secs(15);

@@ -4,10 +4,11 @@ use std::collections::HashMap;
 use std::fmt::Display;
 use std::sync::{Arc, Mutex};
 
+use ringpost_base::util::lock::locked;
+
 use super::connection::DatabaseError;
-use crate::base::util::lock::locked;
-use crate::server::router::Router;
-use crate::server::runtime::log_throttle::LogThrottle;
+use crate::router::Router;
+use crate::runtime::log_throttle::LogThrottle;
 
 /// The failures of one part of a node.
 pub(super) struct FailureReporter {

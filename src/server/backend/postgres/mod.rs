@@ -13,7 +13,7 @@ mod schema;
 pub(crate) use self::archive::Archive;
 pub(crate) use self::outbox::OutboxRelay;
 pub(crate) use self::schema::Database;
-use crate::base::id::{Generation, NodeId};
+use ringpost_base::id::{Generation, NodeId};
 
 /// Returns the name by which the tables know one run of a node.
 fn process_name(node: &NodeId, generation: Generation) -> String {

@@ -3,14 +3,14 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use ringpost_base::util::lock::locked;
 use tokio::time::Instant;
 use tokio_postgres::types::Type;
 
 use super::connection::{Connection, DatabaseError, Session, begin, literal};
 use super::failures::FailureReporter;
-use crate::base::util::lock::locked;
-use crate::server::credentials::{PostgresLogin, Reloaded};
-use crate::server::router::Router;
+use crate::credentials::{PostgresLogin, Reloaded};
+use crate::router::Router;
 
 /// Each runs once in a schema, in this order. A released one never changes, and a new one must let the nodes of the
 /// release before it go on.

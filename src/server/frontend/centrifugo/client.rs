@@ -9,6 +9,16 @@ use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use ringpost_base::error::{CloseCode, ErrorCode, Refusal};
+use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::util::hidden::Hidden;
+use ringpost_messaging::auth::access::Access;
+use ringpost_protocol::client::centrifugo::stream_of;
+use ringpost_protocol::client::json::objects::{CheckedJson, Object};
+use ringpost_protocol::client::{
+    Abort, ClientProtocol, Close, Decoded, Event, Input, InvalidRequest, Join, JoinRoom, Outgoing,
+    RawMessage, Reply, Request, RequestLimits, Shared, StoredMessages, Welcome, checked_room,
+};
 
 use super::commands::{self, MessageIds, Translated};
 use super::errors::{CommandError, ProtocolError, bad_request, not_allowed};
@@ -28,18 +38,8 @@ use super::positions::{ChannelEnd, DatedPosition};
 use super::proto::{Command, HistoryRequest, SubRefreshRequest, SubscribeRequest};
 use super::replies;
 use super::subscriptions::{Deferred, Subscriptions};
-use crate::base::error::{CloseCode, ErrorCode, Refusal};
-use crate::base::id::{RoomName, SessionId, StreamKey, UserId};
-use crate::base::util::hidden::Hidden;
-use crate::messaging::auth::access::Access;
-use crate::protocol::client::centrifugo::stream_of;
-use crate::protocol::client::json::objects::{CheckedJson, Object};
-use crate::protocol::client::{
-    Abort, ClientProtocol, Close, Decoded, Event, Input, InvalidRequest, Join, JoinRoom, Outgoing,
-    RawMessage, Reply, Request, RequestLimits, Shared, StoredMessages, Welcome, checked_room,
-};
-use crate::server::runtime::clock::NodeClock;
-use crate::server::runtime::random;
+use crate::runtime::clock::NodeClock;
+use crate::runtime::random;
 
 /// What is known of a client when its `connect` command has authenticated it.
 pub(super) struct NewClient {

@@ -6,19 +6,19 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_protocol::client::centrifugo::stream_of;
+use ringpost_protocol::client::json::{parse_prefs, parse_react, parse_read, parse_rooms};
+use ringpost_protocol::client::{
+    BodyError, Byline, Call, JOIN_DATA_BYTES_MAX, Qos, REQUEST_ID_BYTES_MAX, Recipient, Request,
+    SendMeta, SendRequest, check_body, checked_method, within_limits,
+};
 
 use super::errors::{CommandError, bad_request, not_allowed};
 use super::format::Format;
 use super::pending::{Method, Token};
 use super::proto::{Command, PublishRequest, RpcRequest, SubscribeRequest};
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::id::{RoomName, StreamKey, UserId};
-use crate::protocol::client::centrifugo::stream_of;
-use crate::protocol::client::json::{parse_prefs, parse_react, parse_read, parse_rooms};
-use crate::protocol::client::{
-    BodyError, Byline, Call, JOIN_DATA_BYTES_MAX, Qos, REQUEST_ID_BYTES_MAX, Recipient, Request,
-    SendMeta, SendRequest, check_body, checked_method, within_limits,
-};
 
 /// The request for a command, and what has to be remembered for its reply.
 pub(super) type Translated = Result<(Request<'static>, Method), CommandError>;

@@ -4,6 +4,16 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use ringpost_base::config::Config;
+use ringpost_base::error::{CloseCode, ErrorCode};
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_chat::Resume;
+use ringpost_messaging::auth::login::{
+    LoginDetails, LoginHeaders, OptionError, Principal, TokenError,
+};
+use ringpost_protocol::client::JoinRoom;
+use ringpost_protocol::client::centrifugo::{channel_of, stream_of};
+use ringpost_protocol::websocket::frame::FrameLimits;
 
 use super::client::{Client, NewClient};
 use super::format::Format;
@@ -16,22 +26,12 @@ use super::messages::{
 use super::positions::{POSITIONS_BYTES_MAX, PositionBudget, StaleRooms, recovers_from};
 use super::proto::{Command, ConnectRequest, SubscribeRequest};
 use super::subscriptions::Subscriptions;
-use crate::base::config::Config;
-use crate::base::error::{CloseCode, ErrorCode};
-use crate::base::id::{RoomName, StreamKey, UserId};
-use crate::chat::Resume;
-use crate::messaging::auth::login::{
-    LoginDetails, LoginHeaders, OptionError, Principal, TokenError,
-};
-use crate::protocol::client::JoinRoom;
-use crate::protocol::client::centrifugo::{channel_of, stream_of};
-use crate::protocol::websocket::frame::FrameLimits;
-use crate::server::frontend::admitted::Admitted;
-use crate::server::frontend::authenticate::{AuthError, Authenticated, Credentials};
-use crate::server::frontend::driver::NewSession;
-use crate::server::frontend::login::{Login, NoFirstMessage};
-use crate::server::frontend::unfinished::{EVICTED, UnfinishedRequest};
-use crate::server::router::{Recovery, SessionConfig};
+use crate::frontend::admitted::Admitted;
+use crate::frontend::authenticate::{AuthError, Authenticated, Credentials};
+use crate::frontend::driver::NewSession;
+use crate::frontend::login::{Login, NoFirstMessage};
+use crate::frontend::unfinished::{EVICTED, UnfinishedRequest};
+use crate::router::{Recovery, SessionConfig};
 
 /// What the HTTP request has told of a client that has not sent `connect` yet.
 pub(super) struct Handshake {

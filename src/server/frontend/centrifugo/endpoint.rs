@@ -7,22 +7,22 @@ use hyper::body::Incoming;
 use hyper::header::CONTENT_TYPE;
 use hyper::http::request::Parts;
 use prost::Message as _;
+use ringpost_base::id::NodeId;
+use ringpost_protocol::client::query::Query;
+use ringpost_protocol::websocket::frame::Event;
+use ringpost_protocol::websocket::handshake::{self, Rejection};
 
 use super::connect::{Handshake, connect_limits};
 use super::format::Format;
 use super::proto::EmulationRequest;
-use crate::base::id::NodeId;
-use crate::protocol::client::query::Query;
-use crate::protocol::websocket::frame::Event;
-use crate::protocol::websocket::handshake::{self, Rejection};
-use crate::server::frontend::admitted::Admitted;
-use crate::server::frontend::driver;
-use crate::server::frontend::endpoint::{AfterUpgrade, Answer, Endpoint};
-use crate::server::frontend::http_stream::HttpStream;
-use crate::server::frontend::login::{Login as _, NoFirstMessage};
-use crate::server::frontend::response::{HttpResult, response};
-use crate::server::frontend::unfinished::read_body;
-use crate::server::session::RelayError;
+use crate::frontend::admitted::Admitted;
+use crate::frontend::driver;
+use crate::frontend::endpoint::{AfterUpgrade, Answer, Endpoint};
+use crate::frontend::http_stream::HttpStream;
+use crate::frontend::login::{Login as _, NoFirstMessage};
+use crate::frontend::response::{HttpResult, response};
+use crate::frontend::unfinished::read_body;
+use crate::session::RelayError;
 
 const WEBSOCKET: &str = "/connection/websocket";
 const SSE: &str = "/connection/sse";
@@ -38,7 +38,7 @@ const PROTOBUF: &str = "application/octet-stream";
 const FIRST_COMMAND: &str = "cf_connect";
 
 /// The endpoint for Centrifugo's client libraries.
-pub(in crate::server::frontend) struct Centrifugo;
+pub(in crate::frontend) struct Centrifugo;
 
 #[async_trait::async_trait]
 impl Endpoint for Centrifugo {

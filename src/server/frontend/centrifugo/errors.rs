@@ -2,10 +2,11 @@
 
 use std::borrow::Cow;
 
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_protocol::client::centrifugo::{UNKNOWN_CHANNEL, UNRECOVERABLE_POSITION};
+
 use super::messages::{ALREADY_SUBSCRIBED, failed};
 use super::proto;
-use crate::base::error::{ErrorCode, Refusal};
-use crate::protocol::client::centrifugo::{UNKNOWN_CHANNEL, UNRECOVERABLE_POSITION};
 
 /// An error that only this protocol has, so no [`ErrorCode`] stands for it. To repeat the command does not help.
 #[derive(Debug, Clone, Copy)]

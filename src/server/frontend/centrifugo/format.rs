@@ -3,14 +3,14 @@
 use bytes::{Buf as _, Bytes};
 use memchr::memchr2;
 use prost::Message as _;
+use ringpost_base::error::CloseCode;
+use ringpost_protocol::client::json::objects;
+use ringpost_protocol::websocket::frame;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
 use super::messages::disconnected;
 use super::proto::{Command, Reply};
-use crate::base::error::CloseCode;
-use crate::protocol::client::json::objects;
-use crate::protocol::websocket::frame;
 
 /// Space for the reply to `publish`, in bytes. Other replies are rare, and their buffer may grow.
 const REPLY_BYTES: usize = 48;
@@ -51,7 +51,7 @@ impl Format {
         }
     }
 
-    /// Returns the key under which a [`Shared`](crate::protocol::client::Shared) value caches its encoding in this format.
+    /// Returns the key under which a [`Shared`](ringpost_protocol::client::Shared) value caches its encoding in this format.
     pub fn name(self) -> &'static str {
         match self {
             Self::JsonWebSocket => "centrifugo json",

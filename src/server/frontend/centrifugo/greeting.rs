@@ -3,13 +3,14 @@
 //! It lists the server-side subscriptions that a client has from the start. So it is complete only when the node has accepted
 //! the session, and has joined the rooms of the token and the user's conversations.
 
+use ringpost_base::id::{RoomName, StreamKey};
+use ringpost_messaging::auth::login::SubscriptionOptions;
+use ringpost_protocol::client::centrifugo::channel_of;
+use ringpost_protocol::client::room::Start;
+use ringpost_protocol::client::{JoinRoom, Welcome};
+
 use super::messages::{VERSION, answer, data, subscribed, time_to_live};
 use super::proto::{self, ConnectResult, SubscribeResult};
-use crate::base::id::{RoomName, StreamKey};
-use crate::messaging::auth::login::SubscriptionOptions;
-use crate::protocol::client::centrifugo::channel_of;
-use crate::protocol::client::room::Start;
-use crate::protocol::client::{JoinRoom, Welcome};
 
 /// The unfinished reply to a `connect` command.
 #[derive(Debug)]

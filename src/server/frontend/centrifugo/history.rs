@@ -3,13 +3,14 @@
 
 use std::borrow::Cow;
 
+use ringpost_base::error::ErrorCode;
+use ringpost_base::id::{RoomName, StreamKey};
+use ringpost_protocol::client::centrifugo::{HistoryError, HistoryReader};
+use ringpost_protocol::client::{Messages, PAGE_MESSAGES_MAX, Request};
+
 use super::errors::{CommandError, ProtocolError, bad_request};
 use super::messages::{answer, publication, refused};
 use super::proto::{self, HistoryRequest};
-use crate::base::error::ErrorCode;
-use crate::base::id::{RoomName, StreamKey};
-use crate::protocol::client::centrifugo::{HistoryError, HistoryReader};
-use crate::protocol::client::{Messages, PAGE_MESSAGES_MAX, Request};
 
 /// No further page is read for a reply that has this many bytes of messages. Common WebSocket libraries take no message
 /// above 1 MiB.

@@ -5,15 +5,16 @@
 
 use std::time::{Duration, Instant};
 
+use ringpost_base::id::StreamKey;
+use ringpost_chat::{Position, Resume};
+use ringpost_protocol::client::presence::ClientChanges;
+use ringpost_protocol::client::room::Start;
+use ringpost_protocol::client::{Shared, StoredMessages};
+
 use super::output::Output;
 use super::positions::{ChannelEnd, DatedPosition, position_before};
 use super::proto;
-use crate::base::id::StreamKey;
-use crate::chat::{Position, Resume};
-use crate::protocol::client::presence::ClientChanges;
-use crate::protocol::client::room::Start;
-use crate::protocol::client::{Shared, StoredMessages};
-use crate::server::runtime::clock::NodeClock;
+use crate::runtime::clock::NodeClock;
 
 /// A message is followed by a ping at once, unless there was such a ping within this time. So a page that is loaded again
 /// can get the messages of its last second again, and a busy client answers one more ping each second.

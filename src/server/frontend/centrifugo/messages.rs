@@ -1,17 +1,17 @@
 //! The codes of the protocol, and a constructor for each kind of reply and push. On the wire a push is a [`Reply`] without an id.
 
 use bytes::Bytes;
+use ringpost_base::error::ErrorCode;
+use ringpost_base::id::{RoomName, SessionId, StreamKey};
+use ringpost_chat::Position;
+use ringpost_protocol::client::centrifugo::{channel_of, number_of, tags_of};
+use ringpost_protocol::client::json::objects::{self, Object, ReactionFields};
+use ringpost_protocol::client::presence::{ClientChanges, ClientEntry, Clients};
+use ringpost_protocol::client::room::Start;
+use ringpost_protocol::client::{Message, Subscribed};
 use serde::Serialize;
 
 use super::proto::{self, Push, Reply};
-use crate::base::error::ErrorCode;
-use crate::base::id::{RoomName, SessionId, StreamKey};
-use crate::chat::Position;
-use crate::protocol::client::centrifugo::{channel_of, number_of, tags_of};
-use crate::protocol::client::json::objects::{self, Object, ReactionFields};
-use crate::protocol::client::presence::{ClientChanges, ClientEntry, Clients};
-use crate::protocol::client::room::Start;
-use crate::protocol::client::{Message, Subscribed};
 
 /// The version of the server, as clients are told.
 pub(super) const VERSION: &str = concat!("ringpost ", env!("CARGO_PKG_VERSION"));

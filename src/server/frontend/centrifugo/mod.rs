@@ -1,4 +1,4 @@
-//! Centrifugo's client protocol, version 2, for the client libraries that speak it. [`crate::protocol::client::centrifugo`] has
+//! Centrifugo's client protocol, version 2, for the client libraries that speak it. [`ringpost_protocol::client::centrifugo`] has
 //! what it shares with the server API.
 //!
 //! The protocol has its own words. A client sends *commands*; the server sends *replies* to them, and *pushes* of its own
@@ -12,7 +12,7 @@
 //! | --- | --- |
 //! | `endpoint` | the HTTP paths: a WebSocket, two kinds of streaming response, and `/emulation` for their commands |
 //! | `connect` | the first command, which authenticates the client |
-//! | `client` | the [`ClientProtocol`](crate::protocol::client::ClientProtocol) of one connection. It owns the parts in the next four lines |
+//! | `client` | the [`ClientProtocol`](ringpost_protocol::client::ClientProtocol) of one connection. It owns the parts in the next four lines |
 //! | `subscriptions` | the state of the client's subscription to each room |
 //! | `inbox` | the client's position in its user's inbox, and what it has confirmed |
 //! | `pending`, `history` | the commands that wait for their replies |
@@ -21,7 +21,7 @@
 //! | `commands`, `replies`, `errors` | the translations that need no state: of commands to requests, and of the node's replies |
 //! | `positions` | when a client's position must be replaced, and how many positions it can send |
 //! | `output` | passes encoded replies and pushes to the connection, or holds them back |
-//! | `proto`, `messages`, `format`, `json` | the messages of the protocol, and their bytes |
+//! | `messages`, `format` | the messages of the protocol, and their bytes |
 
 mod client;
 mod commands;
@@ -32,17 +32,17 @@ mod format;
 mod greeting;
 mod history;
 mod inbox;
-mod json;
 mod library;
 mod messages;
 mod output;
 mod pause;
 mod pending;
 mod positions;
-mod proto;
 mod replies;
 mod subscriptions;
 #[cfg(test)]
 mod tests;
+
+use ringpost_protocol::client::centrifugo::proto;
 
 pub(super) use self::endpoint::Centrifugo;

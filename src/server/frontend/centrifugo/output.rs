@@ -4,6 +4,12 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use ringpost_base::error::CloseCode;
+use ringpost_base::id::StreamKey;
+use ringpost_chat::Position;
+use ringpost_protocol::client::presence::ClientChanges;
+use ringpost_protocol::client::{Abort, Close, Shared, StoredMessages, TransientMessages};
+use ringpost_protocol::websocket::frame;
 
 use super::format::Format;
 use super::library::Library;
@@ -12,12 +18,6 @@ use super::messages::{
     refused, token_expired,
 };
 use super::proto;
-use crate::base::error::CloseCode;
-use crate::base::id::StreamKey;
-use crate::chat::Position;
-use crate::protocol::client::presence::ClientChanges;
-use crate::protocol::client::{Abort, Close, Shared, StoredMessages, TransientMessages};
-use crate::protocol::websocket::frame;
 
 /// Ends the session of a client that has been told to connect again.
 pub(super) const MUST_RECONNECT: Abort = Abort {

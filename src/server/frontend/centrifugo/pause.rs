@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::protocol::client::Outgoing;
+use ringpost_protocol::client::Outgoing;
 
 /// Longest time to wait for the answer to the ping.
 const TIME_MAX: Duration = Duration::from_secs(1);

@@ -8,10 +8,11 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
+use ringpost_base::id::RoomName;
+use ringpost_protocol::client::RequestId;
+
 use super::errors::ProtocolError;
 use super::history::HistoryRead;
-use crate::base::id::RoomName;
-use crate::protocol::client::RequestId;
 
 /// Identifies one command of a connection. The client's own id is not enough, because a client may use an id twice, and
 /// uses 0 for all commands whose replies it does not need.
@@ -64,7 +65,7 @@ pub(super) struct PendingCommand {
 ///
 /// The session bounds this table. It answers every request, at the latest when the request times out, and it reads no further
 /// command while `--max-pending-sends` messages or 16 pages have no answer, or while
-/// [`BACKPRESSURE_BYTES`](crate::server::session::BACKPRESSURE_BYTES) of replies wait for the client. Joins count against the message
+/// [`BACKPRESSURE_BYTES`](crate::session::BACKPRESSURE_BYTES) of replies wait for the client. Joins count against the message
 /// rate. The replies that a [`Pause`](super::pause::Pause) holds have a bound of their own.
 #[derive(Debug, Default)]
 pub(super) struct PendingCommands {

@@ -6,12 +6,13 @@
 use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
+use ringpost_base::id::RoomName;
+use ringpost_chat::{Position, Resume};
+use ringpost_protocol::client::StoredMessage;
+use ringpost_protocol::client::centrifugo::position_of;
+
 use super::format::Format;
 use super::proto::SubscribeRequest;
-use crate::base::id::RoomName;
-use crate::chat::{Position, Resume};
-use crate::protocol::client::StoredMessage;
-use crate::protocol::client::centrifugo::position_of;
 
 /// Bytes by which a `connect` command may exceed other messages, for the positions in its `subs`. That is enough for 2,000
 /// channels with names of 35 bytes.

@@ -1,15 +1,16 @@
 //! Translates those replies of the node that change nothing in the state of a client.
 
+use ringpost_base::error::ErrorCode;
+use ringpost_protocol::client::centrifugo::number_of;
+use ringpost_protocol::client::json::conversations::RoomList;
+use ringpost_protocol::client::json::objects::Status;
+use ringpost_protocol::client::{Receipt, Reply};
+
 use super::messages::{
     TOKEN_EXPIRED, answer, data, failed, presence, presence_stats, refused, rpc_result, subscribed,
 };
 use super::pending::Method;
 use super::proto;
-use crate::base::error::ErrorCode;
-use crate::protocol::client::centrifugo::number_of;
-use crate::protocol::client::json::conversations::RoomList;
-use crate::protocol::client::json::objects::Status;
-use crate::protocol::client::{Receipt, Reply};
 
 /// Returns the reply to the command `id`, which has asked for `method`.
 pub(super) fn translate(id: u32, method: &Method, reply: &Reply) -> proto::Reply {

@@ -19,6 +19,16 @@
 
 use std::collections::HashMap;
 
+use ringpost_base::error::Refusal;
+use ringpost_base::id::{RoomName, StreamKey};
+use ringpost_chat::{Position, Resume};
+use ringpost_protocol::client::presence::ClientChanges;
+use ringpost_protocol::client::room::Start;
+use ringpost_protocol::client::{
+    Abort, EVENTS_DROPPED, Event, JoinRoom, JoinedRoom, Outgoing, Reply, Shared, StoredMessage,
+    StoredMessages, Subscribed, TransientMessages,
+};
+
 use super::errors::ProtocolError;
 use super::messages::{
     INSUFFICIENT_STATE, NEW_POSITION, RECONNECT, SERVER_SUBSCRIPTION_EXPIRED, SUBSCRIPTION_EXPIRED,
@@ -32,15 +42,6 @@ use super::positions::{
 };
 use super::proto::{SubscribeRequest, SubscribeResult};
 use super::replies;
-use crate::base::error::Refusal;
-use crate::base::id::{RoomName, StreamKey};
-use crate::chat::{Position, Resume};
-use crate::protocol::client::presence::ClientChanges;
-use crate::protocol::client::room::Start;
-use crate::protocol::client::{
-    Abort, EVENTS_DROPPED, Event, JoinRoom, JoinedRoom, Outgoing, Reply, Shared, StoredMessage,
-    StoredMessages, Subscribed, TransientMessages,
-};
 
 /// Maximum bytes that all [`Deferred`] subscriptions of a client hold. Beyond that, takeovers drop their stored messages. If that
 /// is not enough, the client is told to connect again.

@@ -3,27 +3,27 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
+use ringpost_base::config::Config;
+use ringpost_base::error::{CloseCode, ErrorCode, Refusal};
+use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
+use ringpost_chat::{EpochId, Position, Resume};
+use ringpost_messaging::auth::login::{LoginHeaders, OptionError, Principal, SessionClaims};
+use ringpost_protocol::api::sessions::Subscription;
+use ringpost_protocol::client::presence::{
+    ClientChanges, ClientEntry, Clients, JoinPresence, Profile,
+};
+use ringpost_protocol::client::{
+    Abort, ClientProtocol as _, Close, Event, Input, JoinRoom, JoinedRoom, Outgoing, RawMessage,
+    Receipt, Reply, Request, RequestLimits, Shared, StoredMessages, Subscribed, Welcome,
+};
+use ringpost_protocol::websocket::frame;
 use serde_json::{Value, json};
 
 use super::client::Client;
 use super::connect::{ClaimError, Handshake, conversation_positions, only_connect, token_rooms};
 use super::format::Format;
 use super::proto::{self, Command, ConnectRequest, PublishRequest};
-use crate::base::config::Config;
-use crate::base::error::{CloseCode, ErrorCode, Refusal};
-use crate::base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
-use crate::chat::{self, EpochId, Position, Resume};
-use crate::messaging::auth::login::{LoginHeaders, OptionError, Principal, SessionClaims};
-use crate::protocol::api::sessions::Subscription;
-use crate::protocol::client::presence::{
-    ClientChanges, ClientEntry, Clients, JoinPresence, Profile,
-};
-use crate::protocol::client::{
-    Abort, ClientProtocol as _, Close, Event, Input, JoinRoom, JoinedRoom, Outgoing, RawMessage,
-    Receipt, Reply, Request, RequestLimits, Shared, StoredMessages, Subscribed, Welcome,
-};
-use crate::protocol::websocket::frame;
-use crate::server::runtime::clock::{Clock, NodeClock, SystemClock};
+use crate::runtime::clock::{Clock, NodeClock, SystemClock};
 
 const NOW_MS: u64 = 1_000_000;
 
@@ -342,7 +342,7 @@ fn subscribe(client: &mut TestClient, name: &str) {
 /// Returns a stored message in a room, or in alice's inbox without a name.
 fn message_with(name: &str, position: Position, body: &str) -> Outgoing {
     let stream = RoomName::new(name).map_or(StreamKey::Inbox(user("alice")), StreamKey::Room);
-    let message = chat::Message::new(&user("bob"), "m", body, 5, false);
+    let message = ringpost_chat::Message::new(&user("bob"), "m", body, 5, false);
     Outgoing::Stored(Shared::new(StoredMessages::one(&stream, position, message)))
 }
 
@@ -353,7 +353,7 @@ fn message(name: &str, round: u32, offset: u64) -> Outgoing {
 #[test]
 fn a_publication_shows_what_its_message_carries() {
     let shown = |meta| {
-        let message = chat::Message::joined("bob", "m", meta, "[1,\n2]", 0, false);
+        let message = ringpost_chat::Message::joined("bob", "m", meta, "[1,\n2]", 0, false);
         let messages = StoredMessages::one(&(&user("alice")).into(), at(1, 5), message);
         let replies = heard(&mut welcomed(), Outgoing::Stored(Shared::new(messages)));
         let mut publication = replies[0]["push"]["pub"].as_object().unwrap().clone();
@@ -361,20 +361,20 @@ fn a_publication_shows_what_its_message_carries() {
         publication.remove("offset");
         Value::Object(publication)
     };
-    let of_client = chat::Meta {
+    let of_client = ringpost_chat::Meta {
         session: Some(SessionId(31)),
         session_info: r#"{"name":"Bob"}"#,
         room_info: "7",
-        ..chat::Meta::default()
+        ..ringpost_chat::Meta::default()
     };
     let client = SessionId(31).to_string();
     let info =
         json!({"user": "bob", "client": client, "conn_info": {"name": "Bob"}, "chan_info": 7});
     assert_eq!(shown(of_client), json!({"info": info, "tags": {"id": "m"}}));
-    let of_backend = |tags| chat::Meta {
+    let of_backend = |tags| ringpost_chat::Meta {
         tags,
         is_unsigned: true,
-        ..chat::Meta::default()
+        ..ringpost_chat::Meta::default()
     };
     assert_eq!(shown(of_backend("")), json!({}));
     assert_eq!(
@@ -1236,7 +1236,7 @@ fn the_nodes_own_methods_are_requests_and_all_others_are_calls() {
         json!({"id": 5, "rpc": {"method": method, "data": data}}).to_string()
     };
     let rooms = request(&mut client, rpc("ringpost.rooms", json!({"limit": 3})));
-    let is_page = |selection| matches!(selection, crate::protocol::client::conversation::RoomSelection::Page(query) if query.limit == 3);
+    let is_page = |selection| matches!(selection, ringpost_protocol::client::conversation::RoomSelection::Page(query) if query.limit == 3);
     let Request::Rooms { selection, .. } = rooms else {
         panic!("{rooms:?}")
     };

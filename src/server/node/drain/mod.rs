@@ -5,13 +5,14 @@ mod schedule;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use ringpost_base::error::CloseCode;
+use ringpost_base::id::NodeId;
+use ringpost_base::util::lock::locked;
+use ringpost_cluster::ring::view::{DiskState, Member, MemberState};
+
 use self::schedule::{Peer, Schedule, has_successor};
-use crate::base::error::CloseCode;
-use crate::base::id::NodeId;
-use crate::base::util::lock::locked;
-use crate::cluster::ring::view::{DiskState, Member, MemberState};
-use crate::server::router::{Router, Session};
-use crate::server::runtime::tasks::wait_until;
+use crate::router::{Router, Session};
+use crate::runtime::tasks::wait_until;
 
 /// Time after which the log says what a drain waits for, and the time between further lines.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(2);

@@ -1,11 +1,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use ringpost_base::error::CloseCode;
+use ringpost_base::id::{NodeId, UserId};
+
 use super::Drain;
-use crate::base::error::CloseCode;
-use crate::base::id::{NodeId, UserId};
-use crate::server::router::tests::{doubtful, is_leaving, session, view};
-use crate::server::router::{Router, Session};
+use crate::router::tests::{doubtful, is_leaving, session, view};
+use crate::router::{Router, Session};
 
 /// Returns a node off the ring, with a hundred sessions that belong to another node.
 fn draining() -> (Arc<Router>, Drain, Vec<Arc<Session>>) {

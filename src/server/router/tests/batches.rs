@@ -1,15 +1,16 @@
 use std::sync::Arc;
 
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{StreamKey, UserId};
+use ringpost_messaging::subsystem::SessionHandle as _;
+use ringpost_protocol::client;
+use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
+use ringpost_protocol::link::{Answer, Reply, Request};
+use ringpost_protocol::link::{Contents, Envelope};
+
 use super::counting::{link, message, user_elsewhere};
 use super::{doubtful, session, user_of, written};
-use crate::base::error::Outcome;
-use crate::base::id::{StreamKey, UserId};
-use crate::messaging::subsystem::SessionHandle as _;
-use crate::protocol::client;
-use crate::protocol::client::{Qos, Recipient, SendMeta, SendRequest};
-use crate::protocol::link::{Answer, Reply, Request};
-use crate::protocol::link::{Contents, Envelope};
-use crate::server::router::{Batches, PeerLink, Router, Session};
+use crate::router::{Batches, PeerLink, Router, Session};
 
 /// Returns a node with a connection to another one, a user whom the other owns, and a session of a user here.
 fn linked() -> (Router, Arc<PeerLink>, UserId, Arc<Session>) {
@@ -187,7 +188,7 @@ fn a_message_with_a_reused_id_does_not_hide_the_earlier_one_from_its_sender() {
 #[test]
 fn a_message_without_echo_does_not_hide_its_id_in_another_stream() {
     let (router, _, _, sender) = linked();
-    let room = |name| StreamKey::Room(crate::base::id::RoomName::new(name).unwrap());
+    let room = |name| StreamKey::Room(ringpost_base::id::RoomName::new(name).unwrap());
     let send = SendRequest {
         echo: false,
         meta: SendMeta::default(),

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{NodeId, RoomName, StreamKey, UserId};
+use ringpost_base::util::lock::locked;
+use ringpost_protocol::client::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
+use ringpost_protocol::link::Request;
+
 use super::{ask_as, found, later, session, starting_with};
-use crate::base::error::Outcome;
-use crate::base::id::{NodeId, RoomName, StreamKey, UserId};
-use crate::base::util::lock::locked;
-use crate::protocol::client::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
-use crate::protocol::link::Request;
-use crate::server::router::Router;
+use crate::router::Router;
 
 /// Prefix of all names in these tests.
 const MARK: &str = "gone-";

@@ -6,20 +6,21 @@ use std::path::Path as File;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{StreamKey, UserId};
+use ringpost_base::metrics::counters::Counters;
+use ringpost_base::metrics::histogram::{BOUNDS, Histogram};
+use ringpost_base::util::lock::locked;
+use ringpost_chat::Meta;
+use ringpost_cluster::ring::view::Member;
+use ringpost_cluster::ring::view::MemberState::{Alive, Down, Suspect};
+use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
+use ringpost_protocol::client::{Shared, TransientMessages};
+use ringpost_protocol::link::Contents;
+use ringpost_protocol::link::{Answer, Envelope, Reply, Request};
+
 use super::{ManualClock, doubtful, doubtful_with, later, session, user_of, view};
-use crate::base::error::Outcome;
-use crate::base::id::{StreamKey, UserId};
-use crate::base::metrics::counters::Counters;
-use crate::base::metrics::histogram::{BOUNDS, Histogram};
-use crate::base::util::lock::locked;
-use crate::chat::Meta;
-use crate::cluster::ring::view::Member;
-use crate::cluster::ring::view::MemberState::{Alive, Down, Suspect};
-use crate::protocol::client::{Qos, Recipient, SendMeta, SendRequest};
-use crate::protocol::client::{Shared, TransientMessages};
-use crate::protocol::link::Contents;
-use crate::protocol::link::{Answer, Envelope, Reply, Request};
-use crate::server::router::{PeerLink, Router};
+use crate::router::{PeerLink, Router};
 
 /// Returns a user whom the other node owns.
 pub(super) fn user_elsewhere(router: &Router) -> UserId {

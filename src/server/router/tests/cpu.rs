@@ -3,17 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringpost_base::id::{RoomName, StreamKey};
+use ringpost_messaging::conversations::requests;
+use ringpost_messaging::presence::Query;
+use ringpost_messaging::subsystem::SessionHandle as _;
+use ringpost_protocol::client::conversation::RoomSelection;
+use ringpost_protocol::client::{Page, Qos, Recipient};
+
 use super::counting::message;
 use super::session;
 use super::slow_readers::read;
 use super::two_nodes::Pair;
-use crate::base::id::{RoomName, StreamKey};
-use crate::messaging::conversations::requests;
-use crate::messaging::presence::Query;
-use crate::messaging::subsystem::SessionHandle as _;
-use crate::protocol::client::conversation::RoomSelection;
-use crate::protocol::client::{Page, Qos, Recipient};
-use crate::server::router::{Router, Session};
+use crate::router::{Router, Session};
 
 /// Makes a request about a room of the second node, where any work takes longer than a user's burst.
 /// Asserts that this puts the requesting user in debt, and nobody else.

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_protocol::client::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
+
 use super::{found, later, session, starting_with};
-use crate::base::id::{RoomName, StreamKey, UserId};
-use crate::protocol::client::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
 
 const LISTENERS: u64 = 500;
 const TURN_MAX: u64 = 100;

@@ -3,17 +3,18 @@
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use ringpost_base::id::{RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::util::lock::locked;
+use ringpost_chat::Resume;
+use ringpost_messaging::auth::login::Principal;
+use ringpost_messaging::subsystem::SessionHandle as _;
+use ringpost_protocol::client::presence::ProfileFields;
+use ringpost_protocol::client::{Event, Join, JoinRoom, Outgoing};
+use ringpost_protocol::link::{ClientReport, Extent, MemberReport, PresenceState, Request};
+
 use super::counting::link;
 use super::{ask_as, doubtful_with, found, later, session, starting_with};
-use crate::base::id::{RoomName, SessionId, StreamKey, UserId};
-use crate::base::util::lock::locked;
-use crate::chat::Resume;
-use crate::messaging::auth::login::Principal;
-use crate::messaging::subsystem::SessionHandle as _;
-use crate::protocol::client::presence::ProfileFields;
-use crate::protocol::client::{Event, Join, JoinRoom, Outgoing};
-use crate::protocol::link::{ClientReport, Extent, MemberReport, PresenceState, Request};
-use crate::server::router::{Recovery, Router, SessionConfig};
+use crate::router::{Recovery, Router, SessionConfig};
 
 fn user(name: &str) -> UserId {
     UserId::new(name).unwrap()

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use ringpost_base::id::StreamKey;
+use ringpost_protocol::client::{Qos, Recipient};
+
 use super::counting::message;
 use super::two_nodes::Pair;
-use crate::base::id::StreamKey;
-use crate::protocol::client::{Qos, Recipient};
-use crate::server::router::pace::RESTING_TICK_MS;
-use crate::server::router::{Router, TICK};
+use crate::router::pace::RESTING_TICK_MS;
+use crate::router::{Router, TICK};
 
 const SECOND: Duration = Duration::from_secs(1);
 const TICKS_PER_SECOND: u128 = SECOND.as_millis() / TICK.as_millis();

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringpost_base::id::Generation;
+use ringpost_cluster::ring::view::{Member, MemberState};
+
 use super::{doubtful, view};
-use crate::base::id::Generation;
-use crate::cluster::ring::view::{Member, MemberState};
 
 /// Returns whether `n2` is reported, if one view has it down, and the next one has this change.
 fn is_reported(change: impl FnOnce(&mut Member)) -> bool {
@@ -17,7 +18,7 @@ fn is_reported(change: impl FnOnce(&mut Member)) -> bool {
     change(&mut members[1]);
     router.apply_view(Arc::new(known.with_members(members)));
     // Without a majority a node reports nobody, so this one needs a map in which it is the only voter.
-    let alone = crate::cluster::map::fixture::elected(&view(&["n1"]));
+    let alone = ringpost_cluster::map::fixture::elected(&view(&["n1"]));
     super::publish(alone, &[&router]);
     let dead = router
         .cluster

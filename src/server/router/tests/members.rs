@@ -9,6 +9,22 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use ringpost_base::config::Config;
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_chat::{Grant, IndexChange, Position, Resume, Rights, Version};
+use ringpost_cluster::ring::view::MemberState;
+use ringpost_messaging::auth::access::{Access, Basis, Lease, Leased, Rules};
+use ringpost_messaging::auth::login::Principal;
+use ringpost_messaging::conversations::Call;
+use ringpost_messaging::conversations::requests::book_rooms;
+use ringpost_messaging::delivery::member_sessions::{Hint, HintSource};
+use ringpost_messaging::subsystem::{Caller, SessionHandle as _, Subscriptions};
+use ringpost_protocol::client::conversation::RoomsQuery;
+use ringpost_protocol::client::{
+    Event, Input, Join, JoinRoom, Outgoing, Page, Qos, Recipient, SendKind, json,
+};
+use ringpost_protocol::link::{Announcement, Question, Request};
+use ringpost_replication::MemberUpdate;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
@@ -16,26 +32,10 @@ use super::counting::{message, user_elsewhere};
 use super::slow_readers::read;
 use super::two_nodes::Pair;
 use super::{INTERRUPTION, ask_self, session, written};
-use crate::base::config::Config;
-use crate::base::id::{RoomName, StreamKey, UserId};
-use crate::chat::{Grant, IndexChange, Position, Resume, Rights, Version};
-use crate::cluster::ring::view::MemberState;
-use crate::messaging::auth::access::{Access, Basis, Lease, Leased, Rules};
-use crate::messaging::auth::login::Principal;
-use crate::messaging::conversations::Call;
-use crate::messaging::conversations::requests::book_rooms;
-use crate::messaging::delivery::member_sessions::{Hint, HintSource};
-use crate::messaging::subsystem::{Caller, SessionHandle as _, Subscriptions};
-use crate::protocol::client::conversation::RoomsQuery;
-use crate::protocol::client::{
-    Event, Input, Join, JoinRoom, Outgoing, Page, Qos, Recipient, SendKind, json,
-};
-use crate::protocol::link::{Announcement, Question, Request};
-use crate::replication::MemberUpdate;
-use crate::server::router::continuation::Continuation;
-use crate::server::router::replies::ReplyTo;
-use crate::server::router::{MemberStatus, Recovery, Router, Session, SessionConfig};
-use crate::server::session::{self, ClientSession, SessionContext};
+use crate::router::continuation::Continuation;
+use crate::router::replies::ReplyTo;
+use crate::router::{MemberStatus, Recovery, Router, Session, SessionConfig};
+use crate::session::{self, ClientSession, SessionContext};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MOMENT: Duration = Duration::from_millis(10);
@@ -738,7 +738,7 @@ fn a_check_ends_a_join_that_rests_on_a_membership_which_is_gone() {
         user: chat.user.clone(),
         room: chat.room.clone(),
         rights: Some(Rights::Read),
-        version: crate::chat::Version::default(),
+        version: ringpost_chat::Version::default(),
     };
     ask_self(&node, Request::Announce(Box::new(announcement)));
     let join = Join::list("j".into(), vec![JoinRoom::new(chat.room.clone(), None)]);

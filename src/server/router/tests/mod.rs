@@ -27,22 +27,22 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
+use ringpost_base::config::Config;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{Generation, NodeId, UserId};
+use ringpost_base::util::lock::locked;
+use ringpost_chat::Resume;
+use ringpost_cluster::map::{PartitionMap, fixture};
+use ringpost_cluster::ring::view::View;
+use ringpost_messaging::auth::login::Principal;
+use ringpost_messaging::subsystem::SessionHandle as _;
+use ringpost_messaging::subsystem::testing::{partition_config, view_of};
+use ringpost_protocol::client::json;
+use ringpost_protocol::link::{Answer, PeerId, Request};
 use tokio::sync::oneshot;
 
 use super::{Recovery, Router, RouterConfig, Session, SessionConfig};
-use crate::base::config::Config;
-use crate::base::error::Outcome;
-use crate::base::id::{Generation, NodeId, UserId};
-use crate::base::util::lock::locked;
-use crate::chat::Resume;
-use crate::cluster::map::{PartitionMap, fixture};
-use crate::cluster::ring::view::View;
-use crate::messaging::auth::login::Principal;
-use crate::messaging::subsystem::SessionHandle as _;
-use crate::messaging::subsystem::testing::{partition_config, view_of};
-use crate::protocol::client::json;
-use crate::protocol::link::{Answer, PeerId, Request};
-use crate::server::runtime::clock::{Clock, SystemClock};
+use crate::runtime::clock::{Clock, SystemClock};
 
 pub(crate) fn view(names: &[&str]) -> Arc<View> {
     view_of("n1", names)

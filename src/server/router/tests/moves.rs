@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use ringpost_base::id::{NodeId, UserId};
+use ringpost_base::util::lock::locked;
+
 use super::{doubtful, is_leaving, session, view};
-use crate::base::id::{NodeId, UserId};
-use crate::base::util::lock::locked;
-use crate::server::router::guests::GUEST_TIME;
+use crate::router::guests::GUEST_TIME;
 
 #[test]
 fn a_guest_stays_if_its_owner_shares_a_url_with_another_node() {

@@ -4,18 +4,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
+use ringpost_base::util::lock::locked;
+use ringpost_chat::{EpochId, Position, Resume, StreamHistory};
+use ringpost_messaging::presence::Query;
+use ringpost_protocol::api::sessions::SessionOrder;
+use ringpost_protocol::client::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
+use ringpost_protocol::link::{Answer, Question, Registration, Reply, Request};
+
 use super::counting::{link, user_elsewhere};
 use super::two_nodes::Pair;
 use super::{ask_as, ask_self, doubtful, doubtful_with, later, session, user_of, view, written};
-use crate::base::error::Outcome;
-use crate::base::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
-use crate::base::util::lock::locked;
-use crate::chat::{EpochId, Position, Resume, StreamHistory};
-use crate::messaging::presence::Query;
-use crate::protocol::api::sessions::SessionOrder;
-use crate::protocol::client::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
-use crate::protocol::link::{Answer, Question, Registration, Reply, Request};
-use crate::server::router::Router;
+use crate::router::Router;
 
 fn other() -> NodeId {
     NodeId::new("n2").unwrap()

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_protocol::api::sessions::{CustomClose, Selection, SessionAction, SessionOrder};
+use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
+use ringpost_protocol::link::{Answer, Request};
 
 use super::{ask_self, doubtful, session};
-use crate::base::error::Outcome;
-use crate::base::id::{RoomName, StreamKey, UserId};
-use crate::protocol::api::sessions::{CustomClose, Selection, SessionAction, SessionOrder};
-use crate::protocol::client::{Qos, Recipient, SendMeta, SendRequest};
-use crate::protocol::link::{Answer, Request};
-use crate::server::service::BackendService;
-use crate::server::session::{Orders, Rights};
+use crate::service::BackendService;
+use crate::session::{Orders, Rights};
 
 fn bob() -> UserId {
     UserId::new("bob").unwrap()

@@ -4,16 +4,17 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use super::{ManualClock, found, later, session, starting_with};
-use crate::base::error::ErrorCode;
-use crate::base::id::{RoomName, StreamKey, UserId};
-use crate::chat::{EpochId, Position, Resume};
-use crate::messaging::auth::login::Principal;
-use crate::messaging::subsystem::SessionHandle as _;
-use crate::protocol::client::{
+use ringpost_base::error::ErrorCode;
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_chat::{EpochId, Position, Resume};
+use ringpost_messaging::auth::login::Principal;
+use ringpost_messaging::subsystem::SessionHandle as _;
+use ringpost_protocol::client::{
     Event, Join, JoinRoom, Outgoing, Qos, Recipient, Reply, SendMeta, SendRequest,
 };
-use crate::server::router::{Batches, PACED_BYTES, Recovery, Router, Session, SessionConfig};
+
+use super::{ManualClock, found, later, session, starting_with};
+use crate::router::{Batches, PACED_BYTES, Recovery, Router, Session, SessionConfig};
 
 fn started() -> (Router, Arc<ManualClock>) {
     let (router, clock) = starting_with(1 << 20);
@@ -108,7 +109,7 @@ fn only_such_a_session_is_told_its_position_in_quiet_streams() {
     }
     // A position is valid for an hour here, so a period has 225 s.
     for _ in 0..3 {
-        *crate::base::util::lock::locked(&clock.1) += Duration::from_secs(225);
+        *ringpost_base::util::lock::locked(&clock.1) += Duration::from_secs(225);
         router.tick();
     }
     let [mut told, others] = sessions.map(|session| {

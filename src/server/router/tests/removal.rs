@@ -4,22 +4,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{StreamKey, UserId};
+use ringpost_chat::{SentMark, Version};
+use ringpost_messaging::subsystem::{Caller, Response};
+use ringpost_protocol::api::user::Removal;
+use ringpost_protocol::client::{Qos, Recipient, SendMeta, SendRequest};
+use ringpost_protocol::link::{Answer, Remove, Request};
 use tokio::sync::oneshot;
 
 use super::{ask_as, ask_self, found, session, starting_with};
-use crate::base::error::Outcome;
-use crate::base::id::{StreamKey, UserId};
-use crate::chat::{SentMark, Version};
-use crate::messaging::subsystem::{Caller, Response};
-use crate::protocol::api::user::Removal;
-use crate::protocol::client::{Qos, Recipient, SendMeta, SendRequest};
-use crate::protocol::link::{Answer, Remove, Request};
-use crate::server::router::Router;
-use crate::server::router::removal::RemovalPart;
-use crate::server::router::replies::ReplyTo;
-use crate::server::runtime::clock::NodeClock;
-use crate::server::runtime::clock::{Clock, SystemClock};
-use crate::server::service::BackendService;
+use crate::router::Router;
+use crate::router::removal::RemovalPart;
+use crate::router::replies::ReplyTo;
+use crate::runtime::clock::NodeClock;
+use crate::runtime::clock::{Clock, SystemClock};
+use crate::service::BackendService;
 
 /// A clock that advances by a millisecond with each call.
 #[derive(Debug)]

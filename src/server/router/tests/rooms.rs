@@ -7,20 +7,20 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 use std::time::Duration;
 
+use ringpost_base::error::{ErrorCode, Refusal};
+use ringpost_base::id::{RoomName, SessionId, StreamKey};
+use ringpost_base::util::lock::locked;
+use ringpost_chat::Position;
+use ringpost_messaging::delivery::JoinTicket as _;
+use ringpost_messaging::subsystem::SessionHandle as _;
+use ringpost_protocol::client::JoinRoom;
 use tokio::sync::oneshot;
 
 use super::{doubtful, session, starting_with, user_of, view};
-use crate::base::error::{ErrorCode, Refusal};
-use crate::base::id::{RoomName, SessionId, StreamKey};
-use crate::base::util::lock::locked;
-use crate::chat::Position;
-use crate::messaging::delivery::JoinTicket as _;
-use crate::messaging::subsystem::SessionHandle as _;
-use crate::protocol::client::JoinRoom;
-use crate::server::router::JoinAnswer;
-use crate::server::router::sessions::ROOM_BYTES;
-use crate::server::router::{Router, Session};
-use crate::server::session::Rights;
+use crate::router::JoinAnswer;
+use crate::router::sessions::ROOM_BYTES;
+use crate::router::{Router, Session};
+use crate::session::Rights;
 
 /// More time than another thread needs to wait for the lock of a shard.
 const PATIENCE: Duration = Duration::from_secs(30);

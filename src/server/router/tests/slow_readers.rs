@@ -4,17 +4,17 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use ringpost_base::id::{RoomName, UserId};
+use ringpost_chat::Resume;
+use ringpost_messaging::subsystem::SessionHandle as _;
+use ringpost_protocol::client::Reply;
+use ringpost_protocol::client::json;
+use ringpost_protocol::client::{Join, JoinRoom, Page, Qos, Recipient, SendMeta, SendRequest};
+use ringpost_protocol::websocket::frame;
 use serde_json::Value;
 
 use super::{ManualClock, found, later, session, starting_with};
-use crate::base::id::{RoomName, UserId};
-use crate::chat::Resume;
-use crate::messaging::subsystem::SessionHandle as _;
-use crate::protocol::client::Reply;
-use crate::protocol::client::json;
-use crate::protocol::client::{Join, JoinRoom, Page, Qos, Recipient, SendMeta, SendRequest};
-use crate::protocol::websocket::frame;
-use crate::server::router::{Router, Session};
+use crate::router::{Router, Session};
 
 const OUTBOX_BYTES: usize = 128 * 1024;
 const BODY_BYTES: usize = 10_000;

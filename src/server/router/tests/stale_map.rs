@@ -3,14 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringpost_base::error::Outcome;
+use ringpost_cluster::map::{PartitionMap, Standing, fixture};
+use ringpost_messaging::presence::Query;
+use ringpost_protocol::client::{Qos, Recipient};
+use ringpost_protocol::link::{Answer, Question, Request};
+
 use super::counting::message;
 use super::two_nodes::Pair;
 use super::{ask_self, map_of, publish, session, view_of, written};
-use crate::base::error::Outcome;
-use crate::cluster::map::{PartitionMap, Standing, fixture};
-use crate::messaging::presence::Query;
-use crate::protocol::client::{Qos, Recipient};
-use crate::protocol::link::{Answer, Question, Request};
 
 const SECOND: Duration = Duration::from_secs(1);
 

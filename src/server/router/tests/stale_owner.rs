@@ -3,19 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringpost_base::id::{RoomName, StreamKey};
+use ringpost_cluster::map::fixture;
+use ringpost_messaging::conversations::Call;
+use ringpost_messaging::subsystem::Caller;
+use ringpost_protocol::client::conversation::{MembersQuery, RoomsQuery};
+use ringpost_protocol::client::{Page, Qos, Recipient, SendKind};
 use tokio::sync::oneshot;
 
 use super::counting::message;
 use super::slow_readers::read;
 use super::two_nodes::Pair;
 use super::{map_of, publish, session, view_of};
-use crate::base::id::{RoomName, StreamKey};
-use crate::cluster::map::fixture;
-use crate::messaging::conversations::Call;
-use crate::messaging::subsystem::Caller;
-use crate::protocol::client::conversation::{MembersQuery, RoomsQuery};
-use crate::protocol::client::{Page, Qos, Recipient, SendKind};
-use crate::server::router::Session;
+use crate::router::Session;
 
 const SECOND: Duration = Duration::from_secs(1);
 

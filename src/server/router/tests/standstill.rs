@@ -5,20 +5,20 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use ringpost_base::error::ErrorCode;
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_base::util::lock::locked;
+use ringpost_messaging::conversations::Call;
+use ringpost_messaging::subsystem::Caller;
+use ringpost_protocol::api::user::Removal;
+use ringpost_protocol::client::{Qos, Receipt, Recipient, SendMeta, SendRequest};
 use tokio::sync::oneshot;
 
 use super::two_nodes::Pair;
 use super::{ManualClock, starting_with};
-use crate::base::error::ErrorCode;
-use crate::base::id::{RoomName, StreamKey, UserId};
-use crate::base::util::lock::locked;
-use crate::messaging::conversations::Call;
-use crate::messaging::subsystem::Caller;
-use crate::protocol::api::user::Removal;
-use crate::protocol::client::{Qos, Receipt, Recipient, SendMeta, SendRequest};
-use crate::server::router::standstill::BEAT;
-use crate::server::router::{DELAY_MAX, Router};
-use crate::server::service::BackendService;
+use crate::router::standstill::BEAT;
+use crate::router::{DELAY_MAX, Router};
+use crate::service::BackendService;
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -6,21 +6,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
+use ringpost_base::config::Config;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{NodeId, StreamKey, UserId};
+use ringpost_base::util::lock::locked;
+use ringpost_chat::SendCondition;
+use ringpost_cluster::map::fixture;
+use ringpost_protocol::client::{Qos, Recipient};
+use ringpost_protocol::link::{Answer, Append, Reply, Request};
+
 use super::counting::{link, message};
 use super::{ManualClock, agree, node, publish, session, view_of};
-use crate::base::config::Config;
-use crate::base::error::Outcome;
-use crate::base::id::{NodeId, StreamKey, UserId};
-use crate::base::util::lock::locked;
-use crate::chat::SendCondition;
-use crate::cluster::map::fixture;
-use crate::protocol::client::{Qos, Recipient};
-use crate::protocol::link::{Answer, Append, Reply, Request};
-use crate::server::router::TICK;
-use crate::server::router::continuation::Continuation;
-use crate::server::router::{ReplyQueue, Router, Session};
-use crate::server::runtime::clock::Clock as _;
-use crate::server::service::Readiness;
+use crate::router::TICK;
+use crate::router::continuation::Continuation;
+use crate::router::{ReplyQueue, Router, Session};
+use crate::runtime::clock::Clock as _;
+use crate::service::Readiness;
 
 const STEP: Duration = Duration::from_millis(10);
 

@@ -3,25 +3,25 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use ringpost_base::error::Refusal;
+use ringpost_base::error::{CloseCode, ErrorCode};
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_base::util::lock::locked;
+use ringpost_chat::{Position, Resume, SendCondition};
+use ringpost_cluster::map::Standing;
+use ringpost_messaging::auth::login::Principal;
+use ringpost_messaging::conversations::Call;
+use ringpost_messaging::subsystem::Caller;
+use ringpost_messaging::subsystem::SessionHandle as _;
+use ringpost_protocol::client::conversation::RoomsQuery;
+use ringpost_protocol::client::{Join, JoinRoom, Qos, Recipient};
 use serde_json::Value;
 use tokio::sync::oneshot;
 
 use super::counting::message;
 use super::slow_readers::read;
 use super::{ManualClock, found, later, map_of, publish, session, starting_with};
-use crate::base::error::Refusal;
-use crate::base::error::{CloseCode, ErrorCode};
-use crate::base::id::{RoomName, StreamKey, UserId};
-use crate::base::util::lock::locked;
-use crate::chat::{Position, Resume, SendCondition};
-use crate::cluster::map::Standing;
-use crate::messaging::auth::login::Principal;
-use crate::messaging::conversations::Call;
-use crate::messaging::subsystem::Caller;
-use crate::messaging::subsystem::SessionHandle as _;
-use crate::protocol::client::conversation::RoomsQuery;
-use crate::protocol::client::{Join, JoinRoom, Qos, Recipient};
-use crate::server::router::{Recovery, Router, Session, SessionConfig};
+use crate::router::{Recovery, Router, Session, SessionConfig};
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 
 use super::node::{INTERVAL, Node, Scratch};
-use crate::server::storage::recovery::LossReason;
+use crate::storage::recovery::LossReason;
 
 const PARTITIONS: [u16; 4] = [0, 1, 64, 65];
 

@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use super::node::{Node, Scratch, header};
-use crate::base::id::{RoomName, StreamKey, UserId};
-use crate::chat::{
+use ringpost_base::id::{RoomName, StreamKey, UserId};
+use ringpost_chat::{
     Chunk, Count, EpochId, Journal, Key, Message, Operation, PartitionLog, Replay, Value, Version,
     Versioned,
 };
-use crate::cluster::ring::PartitionId;
-use crate::server::storage::recovery;
+use ringpost_cluster::ring::PartitionId;
+
+use super::node::{Node, Scratch, header};
+use crate::storage::recovery;
 
 /// The time of the changes on the node's clock.
 const NOW: u64 = 1000;
@@ -33,7 +34,7 @@ fn operations() -> Vec<Operation> {
             message.mark_of_backend();
         }
         Operation::Append {
-            reactions: crate::chat::Reactions::default(),
+            reactions: ringpost_chat::Reactions::default(),
             key: message.key(&stream),
             stream,
             message,

@@ -7,17 +7,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::base::id::{StreamKey, UserId};
-use crate::chat::{
+use ringpost_base::id::{StreamKey, UserId};
+use ringpost_chat::{
     Count, EpochId, Journal, JournalRecord, Message, Operation, PartitionLog, Replay, Version,
 };
-use crate::cluster::ring::PartitionId;
-use crate::protocol::wire::proto::FileHeader;
-use crate::server::router::Compactions;
-use crate::server::storage::data_dir::Lock;
-use crate::server::storage::disk::{Disk, Settings, Source};
-use crate::server::storage::error::FORMAT;
-use crate::server::storage::recovery::{self, LossReason};
+use ringpost_cluster::ring::PartitionId;
+use ringpost_protocol::wire::proto::FileHeader;
+
+use crate::router::Compactions;
+use crate::storage::data_dir::Lock;
+use crate::storage::disk::{Disk, Settings, Source};
+use crate::storage::error::FORMAT;
+use crate::storage::recovery::{self, LossReason};
 
 pub const INTERVAL: Duration = Duration::from_secs(100);
 
@@ -194,7 +195,7 @@ impl Node {
             let from = UserId::new("alice").unwrap();
             let message = Message::new(&from, &end.to_string(), body, 0, false);
             Operation::Append {
-                reactions: crate::chat::Reactions::default(),
+                reactions: ringpost_chat::Reactions::default(),
                 stream: inbox(),
                 key: message.key(&inbox()),
                 message,

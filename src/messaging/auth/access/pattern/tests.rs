@@ -1,9 +1,9 @@
 use proptest::prelude::*;
+use ringpost_base::id::UserId;
 use serde_json::json;
 
 use super::*;
-use crate::base::id::UserId;
-use crate::messaging::auth::login::SessionClaims;
+use crate::auth::login::SessionClaims;
 
 /// Returns whether a pattern matches for alice, whose token has some claims.
 fn matches_for_alice(pattern: &str, name: &str) -> bool {

@@ -670,7 +670,7 @@ proptest! {
 
 #[test]
 fn any_key_in_the_claims_survives_the_token_and_the_ticket() {
-    use crate::messaging::auth::login::{SpentTickets, TicketKey};
+    use crate::auth::login::{SpentTickets, TicketKey};
 
     let odd = "$serde_json::private::RawValue";
     let deepest = (0..126).fold(json!(1), |inner, _| json!([inner]));
@@ -689,7 +689,7 @@ fn any_key_in_the_claims_survives_the_token_and_the_ticket() {
         assert_eq!(Value::from(session_claims.to_map()), claims);
         let (key, node) = (
             TicketKey([1; 32]),
-            crate::base::id::NodeId::new("n1").unwrap(),
+            ringpost_base::id::NodeId::new("n1").unwrap(),
         );
         let ticket = key.issue(&principal, &node, NOW + 1, 1).unwrap();
         let redeemed = key.redeem(&ticket, &node, NOW, &mut SpentTickets::default());

@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
-
-use crate::base::error::Outcome;
-use crate::base::id::{NodeId, RoomName, SessionId, StreamKey};
-use crate::chat::{
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{NodeId, RoomName, SessionId, StreamKey};
+use ringpost_chat::{
     Budget, ChangeKind, Chunk, Count, EpochId, Message, MessageChange, MessageState, Meta, Offset,
     Operation, PartitionLog, Position, Resume, Resumed, Served, Version, next_messages,
 };
-use crate::messaging::delivery::subscriber::{Progress, Subscriber};
-use crate::protocol::wire::Wire;
+use ringpost_protocol::wire::Wire;
+
+use crate::delivery::subscriber::{Progress, Subscriber};
 
 const STEPS: usize = 250;
 
@@ -98,7 +98,7 @@ impl Side {
             copy: &self.copy,
             stream: self.copy.stream(&room()),
             committed: self.replica.end(),
-            viewer: crate::chat::Viewer::default(),
+            viewer: ringpost_chat::Viewer::default(),
         }
     }
 
@@ -162,7 +162,7 @@ impl Side {
             );
             let shown = Shown::of(&message);
             let offset = self.apply(Operation::Append {
-                reactions: crate::chat::Reactions::default(),
+                reactions: ringpost_chat::Reactions::default(),
                 stream: room(),
                 key: message.key(&room()),
                 message,

@@ -5,11 +5,11 @@ use std::rc::Rc;
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use ringpost_base::error::Outcome::{Done, NotFound, RateLimited, Repeated, TooLarge};
+use ringpost_chat::{ChangeKind, MessageChange, MessageKey, MessageState, Meta};
 
 use super::super::gaps::{BACKEND_GAPS_MAX, GAP_PARTS_MAX};
 use super::*;
-use crate::base::error::Outcome::{Done, NotFound, RateLimited, Repeated, TooLarge};
-use crate::chat::{ChangeKind, MessageChange, MessageKey, MessageState, Meta};
 
 /// A session with its count of failed parts, or a backend.
 #[derive(Debug, Clone)]

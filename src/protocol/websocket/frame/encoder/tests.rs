@@ -1,7 +1,8 @@
 //! The encoding of frames.
 
+use ringpost_base::error::CloseCode;
+
 use super::*;
-use crate::base::error::CloseCode;
 
 #[test]
 fn frames_are_final_unmasked_and_have_the_shortest_length() {

@@ -2,8 +2,9 @@
 
 use std::time::Instant;
 
+use ringpost_chat::{NoticeContext, Overdue, Payer};
+
 use super::*;
-use crate::chat::{NoticeContext, Overdue, Payer};
 
 /// The share of the feed, in bytes.
 const SHARE: usize = 100_000;

@@ -1,7 +1,8 @@
 //! `unread` events in rooms with more than 1,000 members.
 
+use ringpost_chat::{NoticeContext, Overdue};
+
 use super::*;
-use crate::chat::{NoticeContext, Overdue};
 
 const NOBODY: [&str; 0] = [];
 

@@ -8,10 +8,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use ringpost_chat::Millis;
 use serde::{Deserialize, Serialize};
 
 use super::rows::GapRow;
-use crate::chat::Millis;
 
 /// Number of writers that are watched: those that have written last.
 pub(super) const WRITERS_MAX: usize = 128;

@@ -15,6 +15,11 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use ringpost_base::error::Outcome;
+use ringpost_base::id::{StreamKey, UserId};
+use ringpost_chat::{ArchivePage, Coverage, MessageName, MessageRecord, Offset};
+use ringpost_messaging::delivery::pages::archive_answer;
+use ringpost_messaging::limits::work;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
@@ -25,13 +30,8 @@ use super::failures::FailureReporter;
 use super::pool::{Pool, PooledConnection};
 use super::process_name;
 use super::schema::Database;
-use crate::base::error::Outcome;
-use crate::base::id::{StreamKey, UserId};
-use crate::chat::{ArchivePage, Coverage, MessageName, MessageRecord, Offset};
-use crate::messaging::delivery::pages::archive_answer;
-use crate::messaging::limits::work;
-use crate::server::router::{ArchiveRequest, Router};
-use crate::server::runtime::saved::Saved;
+use crate::router::{ArchiveRequest, Router};
+use crate::runtime::saved::Saved;
 
 /// Maximum number of sessions for pages and lookups.
 const READ_SESSIONS: usize = 4;

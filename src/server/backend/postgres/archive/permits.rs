@@ -3,12 +3,11 @@
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use ringpost_base::id::UserId;
+use ringpost_base::util::lock::locked;
+use ringpost_base::util::map::Map;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
-
-use crate::base::id::UserId;
-use crate::base::util::lock::locked;
-use crate::base::util::map::Map;
 
 /// Maximum number of requests of one user that wait or are under way: an eighth of those of a node.
 const USER_REQUESTS_MAX: usize = 128;

@@ -4,19 +4,19 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use ringpost_base::id::{SessionId, StreamKey, UserId};
+use ringpost_base::util::json::AsText;
+use ringpost_chat::{
+    EpochId, EventKind, FeedEvent, Mentions, Message, MessageKey, MessageRecord, MessageState,
+    Meta, Millis, OFFSET_END, Position, Reactions, Version,
+};
+use ringpost_messaging::feed::event_id;
+use ringpost_protocol::client::is_request_id;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tokio_postgres::Row;
 
-use crate::base::id::{SessionId, StreamKey, UserId};
-use crate::base::util::json::AsText;
-use crate::chat::{
-    EpochId, EventKind, FeedEvent, Mentions, Message, MessageKey, MessageRecord, MessageState,
-    Meta, Millis, OFFSET_END, Position, Reactions, Version,
-};
-use crate::messaging::feed::event_id;
-use crate::protocol::client::is_request_id;
-use crate::server::backend::postgres::connection::DatabaseError;
+use crate::backend::postgres::connection::DatabaseError;
 
 /// What [`read_record`] needs beside [`CONTENT`].
 pub(super) const COLUMNS: &str = r#"sender, id, state, meta, version, revision, (extract(epoch FROM ts) * 1000)::bigint AS ts_ms,

@@ -1,17 +1,17 @@
 //! The statements on the tables of the archive.
 
+use ringpost_base::id::StreamKey;
+use ringpost_chat::{
+    MessageKey, MessageName, MessageRecord, Millis, Offset, PageQuery, Position, SortKey, Version,
+};
 use tokio_postgres::types::{ToSql, Type};
 
 use super::count_monitor::{WRITERS_MAX, WriterRow};
 use super::rows::{
     Batch, COLUMNS, CONTENT, NO_CONTENT, key_column, read_number, read_position, read_record,
 };
-use crate::base::id::StreamKey;
-use crate::chat::{
-    MessageKey, MessageName, MessageRecord, Millis, Offset, PageQuery, Position, SortKey, Version,
-};
-use crate::server::backend::postgres::connection::{Connection, DatabaseError, literal};
-use crate::server::backend::postgres::pool::Pool;
+use crate::backend::postgres::connection::{Connection, DatabaseError, literal};
+use crate::backend::postgres::pool::Pool;
 
 /// The condition that no mark covers the row `m`.
 const IS_KEPT: &str = "m.version > ALL (SELECT r.version FROM ringpost_removals r

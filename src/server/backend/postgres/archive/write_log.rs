@@ -8,8 +8,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use ringpost_chat::{EventKind, FeedEvent, Millis, Version};
+
 use super::rows::GapRow;
-use crate::chat::{EventKind, FeedEvent, Millis, Version};
 
 const MINUTE_MS: Millis = 60_000;
 const MIB: usize = 1024 * 1024;
@@ -280,16 +281,17 @@ impl WriteLog {
 
 #[cfg(test)]
 mod tests {
+    use ringpost_base::id::{StreamKey, UserId};
+    use ringpost_chat::{Key, Message, MessageRecord, Position};
+
     use super::*;
-    use crate::base::id::{StreamKey, UserId};
-    use crate::chat::{Key, Message, MessageRecord, Position};
 
     /// Returns the event with this number, which is also its time.
     fn event(class: Class, number: u64, text_bytes: usize) -> Arc<FeedEvent> {
         let (user, at) = (UserId::new("ann").unwrap(), Version::at_ms(number));
         let record = |message| MessageRecord {
             cause: None,
-            reactions: crate::chat::Reactions::default(),
+            reactions: ringpost_chat::Reactions::default(),
             message,
             position: Position::default(),
             version: at,

@@ -4,6 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use ringpost_base::id::StreamKey;
+use ringpost_base::util::json;
+use ringpost_chat::{Consumer, EventKind, FeedEvent, Key, Version};
+use ringpost_cluster::ring::view::MemberState;
+use ringpost_messaging::feed::{Health, QueueConfig, Response};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -13,16 +18,11 @@ use super::rows::{Batch, GapRow};
 use super::tables::{self, Survey};
 use super::write_log::{Missing, WriteLog};
 use super::{Archive, NOT_WHOLE};
-use crate::base::id::StreamKey;
-use crate::base::util::json;
-use crate::chat::{Consumer, EventKind, FeedEvent, Key, Version};
-use crate::cluster::ring::view::MemberState;
-use crate::messaging::feed::{Health, QueueConfig, Response};
-use crate::server::backend::postgres::connection::DatabaseError;
-use crate::server::backend::postgres::process_name;
-use crate::server::router::{FeedReader, TICK};
-use crate::server::runtime::saved::Saved;
-use crate::server::runtime::supervisor::propagate_panic;
+use crate::backend::postgres::connection::DatabaseError;
+use crate::backend::postgres::process_name;
+use crate::router::{FeedReader, TICK};
+use crate::runtime::saved::Saved;
+use crate::runtime::supervisor::propagate_panic;
 
 /// A batch is one transaction.
 const QUEUE: QueueConfig = QueueConfig {

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio_postgres::types::Type;
 
-use crate::server::backend::postgres::connection::DatabaseError;
-use crate::server::backend::postgres::pool::Pool;
+use crate::backend::postgres::connection::DatabaseError;
+use crate::backend::postgres::pool::Pool;
 
 /// Interval at which the relay renews the lease, and at which the other nodes try to take it.
 pub(super) const RENEWAL: Duration = Duration::from_millis(400);

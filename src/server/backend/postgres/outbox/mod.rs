@@ -17,6 +17,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use ringpost_base::error::ErrorCode;
+use ringpost_base::metrics::gauges::Gauges;
+use ringpost_base::util::lock::locked;
+use ringpost_protocol::api::body_bytes_max;
+use ringpost_protocol::api::order::Item;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -28,14 +33,9 @@ use super::failures::FailureReporter;
 use super::pool::Pool;
 use super::process_name;
 use super::schema::Database;
-use crate::base::error::ErrorCode;
-use crate::base::metrics::gauges::Gauges;
-use crate::base::util::lock::locked;
-use crate::protocol::api::body_bytes_max;
-use crate::protocol::api::order::Item;
-use crate::server::router::Router;
-use crate::server::runtime::log_throttle::LogThrottle;
-use crate::server::service::{BackendService, Readiness};
+use crate::router::Router;
+use crate::runtime::log_throttle::LogThrottle;
+use crate::service::{BackendService, Readiness};
 
 /// Pause after a failure, and between two looks at the waiting messages.
 const POLL: Duration = Duration::from_secs(1);

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::base::error::ErrorCode;
-use crate::protocol::api::order::{Item, parse, split};
-use crate::protocol::api::{Fault, bad, body_bytes_max};
-use crate::protocol::client::{Qos, Receipt, Recipient};
+use ringpost_base::error::ErrorCode;
+use ringpost_protocol::api::order::{Item, parse, split};
+use ringpost_protocol::api::{Fault, bad, body_bytes_max};
+use ringpost_protocol::client::{Qos, Receipt, Recipient};
 
 /// A round takes no further row once it has so many messages.
 pub(super) const MESSAGES_MAX: usize = 1000;

@@ -4,8 +4,8 @@ use tokio_postgres::types::Type;
 
 use super::lease::IS_HELD;
 use super::round::{BYTES_MAX, MESSAGES_MAX, OutboxRow, Round, RowMessage, Status};
-use crate::server::backend::postgres::connection::DatabaseError;
-use crate::server::backend::postgres::pool::Pool;
+use crate::backend::postgres::connection::DatabaseError;
+use crate::backend::postgres::pool::Pool;
 
 /// Messages that have rounds of their own, so that the slower ones do not hold up the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

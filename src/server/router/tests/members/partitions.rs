@@ -1,10 +1,11 @@
 //! Memberships and user lists during and after a network partition.
 
+use ringpost_chat::SendCondition;
+use ringpost_cluster::map::fixture;
+
 use super::*;
-use crate::chat::SendCondition;
-use crate::cluster::map::fixture;
-use crate::server::router::tests::counting::link;
-use crate::server::router::tests::{map_of, publish, view_of};
+use crate::router::tests::counting::link;
+use crate::router::tests::{map_of, publish, view_of};
 
 /// Breaks the connection between the nodes, and opens a new one.
 fn reconnect(pair: &mut Pair) {

@@ -2,7 +2,7 @@
 //!
 //! The ring is cut into equal arcs. All inboxes and rooms on one arc are a *partition*: they have
 //! one owner, one order of operations and one set of copies. `docs/concepts/replication.md` describes the
-//! protocol, its invariants, and the reasons. The data of a copy is in [`crate::chat`].
+//! protocol, its invariants, and the reasons. The data of a copy is in [`ringpost_chat`].
 //!
 //! | | |
 //! | --- | --- |
@@ -17,6 +17,10 @@
 //! | `set`, `backups` | the partitions of one shard, as the router uses them; what they remember of backups |
 //! | `placement`, `owner_table`, `context` | which node owns which partition; the settings and the state of the node |
 //! | `availability` | how many partitions wait or are being copied, for operators |
+
+// Time and random seeds are arguments in this crate; see clippy.toml.
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+#![allow(missing_docs, clippy::missing_errors_doc, reason = "not a public API")]
 
 mod availability;
 mod backups;
@@ -42,7 +46,7 @@ mod transfers;
 mod waiters;
 
 pub use self::availability::Availability;
-pub(crate) use self::context::Context;
+pub use self::context::Context;
 pub use self::context::{FeedConfig, PartitionConfig};
 pub use self::conversation::Conversation;
 pub use self::machine::Partition;
@@ -51,11 +55,11 @@ pub use self::message::{
     Attempt, Follow, IfBehind, Order, ReplicaMessage, Report, SnapshotChunk, TransferStart,
 };
 pub use self::owner_table::OwnerTable;
-pub(crate) use self::placement::{Owners, Placement};
+pub use self::placement::{Owners, Placement};
 pub use self::set::StreamCounts;
 pub use self::set::members::{MemberUpdate, ReadError, UserIndex};
 pub use self::set::removal::MarkScope;
 pub use self::set::targets::Lookup;
-pub(crate) use self::set::{Effect, PartitionSet, Registered, Shortfall};
+pub use self::set::{Effect, PartitionSet, Registered, Shortfall};
 pub use self::step::{HolderStatus, LocalDisk, Members, Output, Step};
 pub use self::transfers::{ChunkPriority, ChunkRequest, Transfers};

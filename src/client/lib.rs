@@ -14,6 +14,7 @@
 //! see [`Options::root_certificates`].
 //!
 //! ```no_run
+//! # mod ringpost { pub use ringpost_client as client; }
 //! use ringpost::client::{Client, Event, Options, Recipient, SendOptions};
 //!
 //! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
@@ -46,7 +47,6 @@ mod requests;
 mod text;
 mod websocket;
 
-pub use crate::base::tls::{InvalidCertificates, RootCertificates};
 #[doc(hidden)]
 pub use address::encoded;
 pub use address::{InvalidTarget, Target};
@@ -60,3 +60,4 @@ pub use messages::{
     Reaction, Receipt, Recipient, RoomPage, Stats,
 };
 pub use options::{ChangeOptions, Options, Qos, SendOptions, Token};
+pub use ringpost_base::tls::{InvalidCertificates, RootCertificates};

@@ -37,6 +37,10 @@
 //! | `journal`, `checkpoint`, `replay` | the changes and the whole copies for the disk, and the copies that they restore |
 //! | `backup` | what a backup saves, and the operations that restore it |
 
+// Time and random seeds are arguments in this crate; see clippy.toml.
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+#![allow(missing_docs, clippy::missing_errors_doc, reason = "not a public API")]
+
 mod amendments;
 mod archive_page;
 mod backup;
@@ -85,41 +89,40 @@ mod version;
 
 pub use self::archive_page::{ArchivePage, Coverage, PageQuery};
 pub use self::backup::{Bookmark, Cursor, Part, SavedEntry, SavedMessage, SavedStream, Skipped};
-pub(crate) use self::backup::{ClockReading, Listing, SAVED_BYTES};
-#[cfg(test)]
-pub(crate) use self::budget::{Account, Shortage};
+pub use self::backup::{ClockReading, Listing, SAVED_BYTES};
+pub use self::budget::{Account, Shortage};
 pub use self::budget::{Budget, FeedUsage, Usage};
 pub use self::checkpoint::PART_BYTES;
-pub(crate) use self::counting::Arrival;
+pub use self::counting::Arrival;
 pub use self::data::{Alerts, Data, MEMBER_DATA_BYTES_MAX, Prefs, PrefsPatch, ROOM_DATA_BYTES_MAX};
 pub use self::eviction::Eviction;
-pub(crate) use self::eviction::Evictor;
+pub use self::eviction::Evictor;
 pub use self::feed::{Feed, FeedEntry, FeedOffsets, Lane};
 pub use self::feed_event::{
     Consumer, EventKind, FeedEvent, FeedFilter, Gap, MessageRecord, Payer, SortKey, UnreadCount,
 };
 pub use self::feed_trim::FeedTrim;
-pub(crate) use self::feed_trim::{DroppedEvents, FeedSurvey};
+pub use self::feed_trim::{DroppedEvents, FeedSurvey};
 pub use self::history::{CopyExtent, Epoch, EpochId, History, Offset, Position, Process};
 pub use self::journal::{CopyChange, CopyId, Journal, JournalBatch, JournalRecord, RecordLocation};
 pub use self::kept::KeptOperation;
 pub use self::keyed::{Forgotten, Key, KeyedEntry, MessageName, Value, Versioned};
-pub(crate) use self::keyed::{size_of_entry, size_of_member};
+pub use self::keyed::{size_of_entry, size_of_member};
 pub use self::limits::{LimitRules, Millis, StreamLimits, WhenFull, share};
 pub use self::log::PartitionLog;
 pub use self::member::{
     Details, Grant, IndexChange, MemberDetails, Membership, MembershipRecord, Rights,
     SendCondition, Summary,
 };
-pub(crate) use self::members::{membership, record};
+pub use self::members::{membership, record};
 pub use self::message::{Message, MessageKey, StreamHash};
-pub(crate) use self::meta::MetaFlags;
+pub use self::meta::MetaFlags;
 pub use self::meta::{ChangeKind, Mentions, MessageChange, MessageState, Meta, OpenTimeout};
 pub use self::number_set::NumberSet;
-pub(crate) use self::open_body::{Addition, can_grow};
+pub use self::open_body::{Addition, can_grow};
 pub use self::operation::{Operation, Reported};
 pub use self::reactions::{REACTION_NAME_BYTES_MAX, Reaction, Reactions, Stamp, is_reaction_name};
-pub(crate) use self::read::next_messages;
+pub use self::read::next_messages;
 pub use self::read::{Served, StreamHistory, Viewer, later_half};
 pub use self::replay::Replay;
 pub use self::resume::{OFFSET_END, Resume, Resumed, is_epoch};
@@ -130,5 +133,5 @@ pub use self::snapshot::{Chunk, ResumePoint, SnapshotMeta, StreamState};
 pub use self::stream::{Entry, Stream};
 pub use self::tally::{Count, Milestone, Number, Recount, Run, Sender, TRAIL_MAX, Tally};
 pub use self::timeline::{AgePoint, Timeline};
-pub(crate) use self::unread::{NoticeContext, Overdue};
+pub use self::unread::{NoticeContext, Overdue};
 pub use self::version::Version;

@@ -9,7 +9,7 @@ pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// Passes on a checked JSON value. Only [`write`](crate::protocol::client::json::objects::write) writes it as it is.
+/// Passes on a checked JSON value. Only [`write`](crate::client::json::objects::write) writes it as it is.
 pub fn serialize<S: Serializer>(bytes: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_bytes(bytes)
 }
