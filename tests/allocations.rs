@@ -99,7 +99,11 @@ fn count(
         };
         let frames: Vec<_> = (0..together).flat_map(send).collect();
         let before = ALLOCATOR.stats();
-        (sender.0.get_mut().write_all(&frames)).expect("the node reads");
+        sender
+            .0
+            .get_mut()
+            .write_all(&frames)
+            .expect("the node reads");
         for _ in 0..together {
             receiver.expect(&body);
             if qos == 1 {
@@ -126,7 +130,9 @@ fn a_message_between_two_nodes_needs_few_allocations() {
         (config.limits.message_rate, config.limits.message_burst) = (1_000_000, 1_000_000);
         (config.inbox.messages_max, config.inbox.bytes_max) = (100_000, 1 << 24);
         (config.inbox.dedupe_ids_max, config.min_members) = (100_000, 2);
-        (runtime.block_on(Node::start(config))).expect("the node starts")
+        runtime
+            .block_on(Node::start(config))
+            .expect("the node starts")
     };
     let first = start("n1", Vec::new());
     let second = start("n2", vec![first.ready().peer.clone()]);

@@ -289,7 +289,9 @@ fn no_number_of_rolling_restarts_makes_a_node_stand_aside() {
             ]
         };
         let order = [0; 4].into_iter().chain((0..nodes).cycle().take(4 * nodes));
-        (Scenario::new(nodes, 3).started(nodes)).then(order.flat_map(restart))
+        Scenario::new(nodes, 3)
+            .started(nodes)
+            .then(order.flat_map(restart))
     });
 }
 

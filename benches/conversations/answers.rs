@@ -66,7 +66,11 @@ impl Load {
                 .map(|number| format!("{room}-{number}"))
                 .collect();
             backend::add_members(&cluster.nodes[0], room, &members);
-            readers.extend((members.iter()).map(|user| Reader::connect(&cluster.nodes[0], user)));
+            readers.extend(
+                members
+                    .iter()
+                    .map(|user| Reader::connect(&cluster.nodes[0], user)),
+            );
             let mut first = backend::message("assistant", room, "answer", "");
             first["open"] = json!(self.form == Words::Appends);
             backend::send(&cluster.nodes[0], &[first]);

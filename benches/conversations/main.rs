@@ -63,8 +63,9 @@ impl Scale {
 }
 
 fn main() -> ExitCode {
-    let (flags, words): (Vec<_>, Vec<_>) =
-        (std::env::args().skip(1)).partition(|argument| argument.starts_with("--"));
+    let (flags, words): (Vec<_>, Vec<_>) = std::env::args()
+        .skip(1)
+        .partition(|argument| argument.starts_with("--"));
     let is_test = flags.iter().any(|flag| flag == "--test");
     let scale = if is_test { Scale::Test } else { Scale::Full };
     let mut missed = Vec::new();

@@ -38,7 +38,9 @@ pub fn measure(scale: Scale) -> bool {
         );
         bytes
     });
-    let ratios = (costs.iter()).map(|[own, other]| own.cpu_time.div_duration_f64(other.cpu_time));
+    let ratios = costs
+        .iter()
+        .map(|[own, other]| own.cpu_time.div_duration_f64(other.cpu_time));
     let (ratio, more) = (
         median(ratios.collect()),
         bytes.saturating_sub(baseline_bytes),

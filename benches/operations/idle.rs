@@ -17,7 +17,10 @@ pub fn measure(settings: &Settings, report: &mut Report) {
     let times = || -> Vec<_> { deployment.cluster.running().map(Node::cpu_time).collect() };
     let (before, start) = (times(), Instant::now());
     thread::sleep(settings.seconds(30));
-    let used = (times().into_iter().zip(before)).map(|(now, before)| now.saturating_sub(before));
+    let used = times()
+        .into_iter()
+        .zip(before)
+        .map(|(now, before)| now.saturating_sub(before));
     let percents: Vec<_> = used
         .map(|time| 100.0 * time.div_duration_f64(start.elapsed()))
         .collect();

@@ -138,7 +138,10 @@ impl Summary {
 
     /// Describes the sends that were not accepted.
     pub fn failures(&self) -> String {
-        let kinds = (self.failures.iter()).map(|(code, count)| format!("; {count} {code}"));
+        let kinds = self
+            .failures
+            .iter()
+            .map(|(code, count)| format!("; {count} {code}"));
         let failed = self.sends - self.times.len();
         format!("{failed} of {}{}", self.sends, kinds.collect::<String>())
     }

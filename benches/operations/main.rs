@@ -103,13 +103,16 @@ impl Settings {
 
 fn variable<T: FromStr>(name: &str, default: T) -> T {
     env::var(name).map_or(default, |text| {
-        (text.parse().ok()).unwrap_or_else(|| panic!("{name} is not valid: {text}"))
+        text.parse()
+            .ok()
+            .unwrap_or_else(|| panic!("{name} is not valid: {text}"))
     })
 }
 
 fn main() -> ExitCode {
-    let (flags, names): (Vec<_>, Vec<_>) =
-        (env::args().skip(1)).partition(|argument| argument.starts_with("--"));
+    let (flags, names): (Vec<_>, Vec<_>) = env::args()
+        .skip(1)
+        .partition(|argument| argument.starts_with("--"));
     let settings = Settings::new(flags.iter().any(|flag| flag == "--test"));
     let is_chosen = |name: &str| names.is_empty() || names.iter().any(|chosen| chosen == name);
     if !SCENARIOS.iter().any(|(name, _)| is_chosen(name)) {

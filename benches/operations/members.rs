@@ -44,7 +44,9 @@ struct Crowd {
 
 impl Crowd {
     fn served_by(&self) -> MutexGuard<'_, Vec<Option<String>>> {
-        (self.served_by.lock()).unwrap_or_else(PoisonError::into_inner)
+        self.served_by
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn rooms_of(&self, member: usize) -> BTreeSet<String> {
@@ -100,7 +102,10 @@ impl Crowd {
 
     /// Returns whether the list has each of the member's rooms with its message, or names it as unavailable.
     fn names_all_rooms(&self, member: usize, list: &Conversations) -> bool {
-        let whole = (list.rooms.iter()).filter(|room| room.unread == 1 && room.last.is_some());
+        let whole = list
+            .rooms
+            .iter()
+            .filter(|room| room.unread == 1 && room.last.is_some());
         let named = whole.map(|room| &room.room).chain(&list.unavailable);
         named
             .collect::<BTreeSet<_>>()
@@ -112,11 +117,11 @@ impl Crowd {
     fn wait_served(&self, phase: &str, since: Instant, dead: Option<&str>, report: &mut Report) {
         let served = || {
             let nodes = self.served_by();
-            (nodes
+            nodes
                 .iter()
                 .flatten()
-                .filter(|node| Some(node.as_str()) != dead))
-            .count()
+                .filter(|node| Some(node.as_str()) != dead)
+                .count()
         };
         let is_served = within(SERVED_MAX, || served() == self.members).is_some();
         report.check(

@@ -99,7 +99,7 @@ impl Report {
             ["scenario", "what", "measured", "target", "verdict"],
             ["---"; 5],
         ];
-        let rows = (self.rows.iter()).map(|row| {
+        let rows = self.rows.iter().map(|row| {
             [
                 row.scenario,
                 &row.what,

@@ -129,8 +129,9 @@ impl Senders {
                 loops.spawn_on(send_until_end, self.runtime.handle());
             }
         }
-        let ended =
-            (self.runtime).block_on(async { time::timeout(PATIENCE, loops.join_all()).await });
+        let ended = self
+            .runtime
+            .block_on(async { time::timeout(PATIENCE, loops.join_all()).await });
         ended.expect("all sends are answered");
         self.ledger.accepted_in(&(start..end)) as f64 / time.as_secs_f64()
     }

@@ -86,11 +86,11 @@ impl Timeline {
         let seconds: Vec<_> = seconds.take_while(|second| second.end <= end).collect();
         let series = |name: &str, values: Vec<Option<f64>>| Series {
             name: name.to_owned(),
-            points: (seconds
+            points: seconds
                 .iter()
-                .map(|second| second.start - start + SECOND / 2))
-            .zip(values)
-            .collect(),
+                .map(|second| second.start - start + SECOND / 2)
+                .zip(values)
+                .collect(),
             has_dots: false,
         };
         let rate = |name: &str, events: &mut dyn Iterator<Item = Counted>| {

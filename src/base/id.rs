@@ -85,11 +85,11 @@ impl UserId {
         };
         let account = digits(account, ACCOUNT_BYTES - ANONYMOUS_PREFIX.len());
         Self(
-            (ANONYMOUS_PREFIX
+            ANONYMOUS_PREFIX
                 .chars()
                 .chain(account)
-                .chain(digits(random, 11)))
-            .collect(),
+                .chain(digits(random, 11))
+                .collect(),
         )
     }
 

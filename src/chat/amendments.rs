@@ -35,8 +35,10 @@ impl PartitionLog {
     /// have that message. The caller then has to look for it in the archive.
     pub fn absent_target(&self, key: &StreamKey, change: &Message) -> Option<MessageName> {
         let (kind, from, id) = change.target()?;
-        let is_here =
-            || (self.stream(key)).is_some_and(|stream| stream.named(from, id).next().is_some());
+        let is_here = || {
+            self.stream(key)
+                .is_some_and(|stream| stream.named(from, id).next().is_some())
+        };
         ((matches!(kind, ChangeKind::Edit | ChangeKind::Delete) || kind.is_reaction())
             && !is_here())
         .then(|| MessageName::new(from, id))
@@ -103,7 +105,7 @@ impl PartitionLog {
         } else if change.is_reaction() {
             self.admit_reaction(stream, change, target.version)?;
             // The amendment has the whole message, and the user pays for it.
-            (self.budget).check_fits((
+            self.budget.check_fits((
                 change.author,
                 target.message.size() + target.reactions.size(),
             ))
@@ -189,8 +191,10 @@ impl PartitionLog {
             .limit_amendments_operation(stream)
             .into_iter()
             .collect();
-        let position = (self.history()).position(self.end() + operations.len() as Offset + 1);
-        let reacted = (record.cause.clone()).map(|change| {
+        let position = self
+            .history()
+            .position(self.end() + operations.len() as Offset + 1);
+        let reacted = record.cause.clone().map(|change| {
             event(EventKind::Reacted(MessageRecord::new(
                 change, position, version,
             )))
@@ -255,8 +259,9 @@ impl Served<'_> {
     /// offset, the target and the change. A live reader gets each reaction by itself. Otherwise there is
     /// one change for each message, with its latest state.
     pub(super) fn amended(&self, after: Offset, is_live: bool) -> Vec<(Offset, Entry, Message)> {
-        let Some((lane, (_, first))) =
-            (self.amendments).and_then(|lane| Some((lane, lane.range(after + 1..).next()?)))
+        let Some((lane, (_, first))) = self
+            .amendments
+            .and_then(|lane| Some((lane, lane.range(after + 1..).next()?)))
         else {
             return Vec::new();
         };

@@ -104,7 +104,9 @@ impl ArchivePage {
             is_known: true,
             records: BTreeMap::new(),
             read_to: None,
-            target: (query.around.as_ref())
+            target: query
+                .around
+                .as_ref()
                 .and_then(|name| served.named(name))
                 .map(|entry| SortKey {
                     version: entry.version,
@@ -138,7 +140,9 @@ impl ArchivePage {
         };
         self.is_known = history.knows(at);
         if self.is_known {
-            let mut later = (copy.stream(key).into_iter())
+            let mut later = copy
+                .stream(key)
+                .into_iter()
                 .flat_map(|stream| stream.after(at.offset.saturating_sub(1)));
             // A message that a restore has appended may be older than some before the position.
             let next = later.find(|entry| entry.offset == at.offset || !entry.is_restored());
@@ -164,10 +168,10 @@ impl ArchivePage {
     /// from this offset on ([`Self::offer`]).
     pub fn sought(&self) -> Option<Offset> {
         let search = self.search.as_ref()?;
-        (search
+        search
             .best
-            .is_none_or(|(offset, ..)| offset > search.offset))
-        .then_some(search.offset)
+            .is_none_or(|(offset, ..)| offset > search.offset)
+            .then_some(search.offset)
     }
 
     /// Offers the messages that are on their way to the archive.
@@ -209,7 +213,9 @@ impl ArchivePage {
     /// Returns true if the page should be around a message that is unknown, removed or hidden.
     pub fn lacks_target(&self) -> bool {
         let last = self.records.values().next_back();
-        (self.query.around.as_ref())
+        self.query
+            .around
+            .as_ref()
             .is_some_and(|name| !last.is_some_and(|record| name.is_of(&record.message)))
     }
 
@@ -234,7 +240,7 @@ impl ArchivePage {
         }
         let oldest = self.records.keys().next();
         key.version >= self.query.visible_from
-            && (self.end.as_ref()).is_none_or(|end| key < end.sort_key())
+            && self.end.as_ref().is_none_or(|end| key < end.sort_key())
             && (self.records.len() <= self.query.count || oldest <= Some(&key))
     }
 
@@ -275,8 +281,12 @@ impl ArchivePage {
         };
         let mut is_rest_hidden = false;
         // Each side is read away from the target, so that no record is made only to be dropped again.
-        let split = (self.target).map_or(served.committed, |key| key.offset.min(served.committed));
-        let later = (stream.after(split)).take_while(|entry| entry.offset <= served.committed);
+        let split = self
+            .target
+            .map_or(served.committed, |key| key.offset.min(served.committed));
+        let later = stream
+            .after(split)
+            .take_while(|entry| entry.offset <= served.committed);
         for entry in stream.through(split).rev().chain(later) {
             let (version, offset) = (entry.version, entry.offset);
             is_rest_hidden |= version < self.query.visible_from && is_sure(entry);
@@ -336,7 +346,10 @@ impl ArchivePage {
         for row in rows {
             self.add(served, sent, row);
         }
-        self.read_to = (rows.last().filter(|_| may_have_more)).map(MessageRecord::sort_key);
+        self.read_to = rows
+            .last()
+            .filter(|_| may_have_more)
+            .map(MessageRecord::sort_key);
         // If the archive lags, all these rows may be messages that were removed since. The caller
         // must then read on, because an empty page gives the client no position from which to
         // continue.
@@ -359,14 +372,19 @@ impl ArchivePage {
         for row in rows {
             self.add(served, sent, row);
         }
-        self.later_read_to = (rows.last().filter(|_| may_have_more)).map(MessageRecord::sort_key);
+        self.later_read_to = rows
+            .last()
+            .filter(|_| may_have_more)
+            .map(MessageRecord::sort_key);
         self.later_read_to.is_none() || self.later_records().next().is_some()
     }
 
     /// Returns the records after the target, up to the first place where unread rows could leave a hole.
     fn later_records(&self) -> impl Iterator<Item = &MessageRecord> {
         let end = self.later_read_to.map_or(Bound::Unbounded, Bound::Included);
-        (self.later.range((Bound::Unbounded, end))).map(|(_, record)| record)
+        self.later
+            .range((Bound::Unbounded, end))
+            .map(|(_, record)| record)
     }
 
     /// See [`later_half`].
@@ -393,8 +411,10 @@ impl ArchivePage {
             ..record.clone()
         };
         let (message, version) = (&record.message, record.version);
-        let mut namesakes =
-            (served.stream.iter()).flat_map(|stream| stream.named(message.from(), message.id()));
+        let mut namesakes = served
+            .stream
+            .iter()
+            .flat_map(|stream| stream.named(message.from(), message.id()));
         // If the stream has this message, the page has it already, unless it arrived after the
         // stream was read. The record may still have the later text, because a restore can bring
         // back an old one.
@@ -403,10 +423,12 @@ impl ArchivePage {
         }) = namesakes.find(|entry| entry.version.is_within(dedupe_ms, version))
         {
             let key = SortKey { version, offset };
-            (self.side(key).entry(key)).and_modify(|known| _ = known.update(record));
+            self.side(key)
+                .entry(key)
+                .and_modify(|known| _ = known.update(record));
             return;
         }
-        if (self.end.iter()).any(|end| end.is_same(record, dedupe_ms))
+        if self.end.iter().any(|end| end.is_same(record, dedupe_ms))
             || served.copy.keyed.removes(key, message, version)
             || sent.covers(message, version)
         {

@@ -465,7 +465,9 @@ impl PartitionLog {
         // Ids are forgotten in the order of their messages. So if the copy remembers the id of the
         // stream's first message, it remembers all, and unknown ids prove that the part is new.
         // This saves a scan of a long stream for each of its parts.
-        let has_all_ids = (stream.entries.front())
+        let has_all_ids = stream
+            .entries
+            .front()
             .is_some_and(|first| self.accepted(&first.message.key(key)) == Some(first.offset));
         if has_all_ids
             && keys
@@ -474,7 +476,9 @@ impl PartitionLog {
         {
             return offsets;
         }
-        let indexes: HashMap<_, _> = (messages.iter().enumerate())
+        let indexes: HashMap<_, _> = messages
+            .iter()
+            .enumerate()
             .map(|(index, saved)| {
                 (
                     (saved.version, saved.message.from(), saved.message.id()),

@@ -344,7 +344,8 @@ impl Budget {
     pub(super) fn replace_feed(&self, before: FeedUsage, after: FeedUsage) {
         self.replace(Usage::promised(before.bytes), Usage::promised(after.bytes));
         let expendable = after.expendable_bytes.wrapping_sub(before.expendable_bytes);
-        (self.feed).fetch_add(after.bytes.wrapping_sub(before.bytes), Ordering::Relaxed);
+        self.feed
+            .fetch_add(after.bytes.wrapping_sub(before.bytes), Ordering::Relaxed);
         self.expendable.fetch_add(expendable, Ordering::Relaxed);
     }
 

@@ -93,13 +93,14 @@ impl Message {
 
     /// Returns true for a change that adds text to its target.
     pub fn is_append(&self) -> bool {
-        (self.change())
+        self.change()
             .is_some_and(|change| matches!(change.kind, ChangeKind::Append | ChangeKind::Finish))
     }
 
     /// Returns true for a change that leaves its target deleted.
     pub(super) fn deletes(&self) -> bool {
-        (self.change()).is_some_and(|change| change.kind == ChangeKind::Delete || self.is_deleted())
+        self.change()
+            .is_some_and(|change| change.kind == ChangeKind::Delete || self.is_deleted())
     }
 
     /// Returns true for a deleted message, and for a change that replaces its target by a deleted
@@ -187,7 +188,9 @@ impl Entry {
         let steps = self.steps_through(through).iter().rev();
         let mut edits = steps.take_while(|step| !step.change.is_append());
         let edited = edits.find_map(|step| step.change.mentions());
-        (edited.or(self.message.mentions())).filter(|_| !self.is_deleted_as_of(through))
+        edited
+            .or(self.message.mentions())
+            .filter(|_| !self.is_deleted_as_of(through))
     }
 
     /// Returns true if the message mentions a user after its changes up to an offset.
@@ -200,7 +203,9 @@ impl Entry {
     fn mention_keys(&self) -> impl Iterator<Item = (Author, Offset)> {
         let changes = self.steps().iter().map(|step| &step.change);
         let lists = changes.chain([&self.message]).filter_map(Message::mentions);
-        (lists.flat_map(Mentions::users)).map(|user| (Author::user(user), self.offset))
+        lists
+            .flat_map(Mentions::users)
+            .map(|user| (Author::user(user), self.offset))
     }
 
     /// Returns true if a change up to this offset is not folded yet.
@@ -307,7 +312,8 @@ impl Entry {
 
     /// Like [`Self::as_of`], with what a reader sees of the reactions.
     pub fn shown(&self, through: Offset, reader: Option<&UserId>) -> Message {
-        (self.as_of(through)).with_reactions(&self.reactions_as_of(through), reader)
+        self.as_of(through)
+            .with_reactions(&self.reactions_as_of(through), reader)
     }
 
     /// Like [`Self::shown`], but a body over [`PREVIEW_BYTES`] is replaced by its preview. Only
@@ -352,7 +358,11 @@ impl Entry {
 
     pub(super) fn add_step(&mut self, step: ChangeStep) {
         if step.change.is_reaction() {
-            return (self.revision_mut().reactions.get_or_insert_default()).add_step(step);
+            return self
+                .revision_mut()
+                .reactions
+                .get_or_insert_default()
+                .add_step(step);
         }
         let body_len = body_len_after(self.body_len(), &step.change);
         let ends = self.is_open() && step.state() != Some(MessageState::Open);
@@ -540,8 +550,12 @@ impl Stream {
         }
         if let Some(revision) = entry.revision() {
             let index = changes.get_or_insert_default();
-            (index.targets).extend(revision.offsets().map(|offset| (offset, entry.offset)));
-            (index.endings).extend(revision.ending.map(|ending| (ending.offset, entry.offset)));
+            index
+                .targets
+                .extend(revision.offsets().map(|offset| (offset, entry.offset)));
+            index
+                .endings
+                .extend(revision.ending.map(|ending| (ending.offset, entry.offset)));
             index.bytes += revision.size();
             index.step_bytes += revision.all_step_bytes();
         }
@@ -566,16 +580,17 @@ impl Stream {
             index.bytes -= revision.size();
             index.step_bytes -= revision.all_step_bytes();
         }
-        (entry.mention_keys()).for_each(|key| _ = index.mentions.remove(&key));
+        entry
+            .mention_keys()
+            .for_each(|key| _ = index.mentions.remove(&key));
         index.bytes -= entry.message.mention_bytes();
         changes.take_if(|index| index.bytes == 0 && index.active.is_empty());
     }
 
     fn entry_index_of(&self, offset: Offset) -> Option<usize> {
-        (self
-            .entries
-            .binary_search_by_key(&offset, |entry| entry.offset))
-        .ok()
+        self.entries
+            .binary_search_by_key(&offset, |entry| entry.offset)
+            .ok()
     }
 
     /// Returns the message that has this offset.
@@ -585,7 +600,9 @@ impl Stream {
 
     /// Returns true if a message is open, or has changes that are not folded.
     pub(super) fn is_changing(&self) -> bool {
-        (self.changes.as_ref()).is_some_and(|index| !index.active.is_empty())
+        self.changes
+            .as_ref()
+            .is_some_and(|index| !index.active.is_empty())
     }
 
     /// Returns the messages that are open, or have changes that are not folded.
@@ -601,10 +618,15 @@ impl Stream {
         user: &'a UserId,
         after: Offset,
     ) -> impl DoubleEndedIterator<Item = &'a Entry> {
-        let index = (self.changes.iter()).filter(|index| !index.mentions.is_empty());
+        let index = self
+            .changes
+            .iter()
+            .filter(|index| !index.mentions.is_empty());
         let keys = index.flat_map(move |index| {
             let key = Author::user(user.as_str());
-            (index.mentions).range((key, after.saturating_add(1))..=(key, Offset::MAX))
+            index
+                .mentions
+                .range((key, after.saturating_add(1))..=(key, Offset::MAX))
         });
         keys.filter_map(|(_, offset)| self.entry(*offset))
     }
@@ -699,9 +721,13 @@ impl Stream {
         index.step_bytes += step.size();
         index.bytes -= entry.revision_bytes();
         let mentioned = step.change.mentions().into_iter().flat_map(Mentions::users);
-        (index.mentions).extend(mentioned.map(|user| (Author::user(user), entry.offset)));
+        index
+            .mentions
+            .extend(mentioned.map(|user| (Author::user(user), entry.offset)));
         entry.add_step(step);
-        (index.endings).extend(entry.ending().map(|ending| (ending.offset, entry.offset)));
+        index
+            .endings
+            .extend(entry.ending().map(|ending| (ending.offset, entry.offset)));
         index.bytes += entry.revision_bytes();
     }
 
@@ -721,7 +747,9 @@ impl Stream {
 impl PartitionLog {
     /// Returns the streams that have open messages, or changes that are not folded.
     pub fn changing_streams(&self) -> impl Iterator<Item = (&StreamKey, &Stream)> {
-        (self.changing.iter()).filter_map(|key| Some((key, self.stream(key)?)))
+        self.changing
+            .iter()
+            .filter_map(|key| Some((key, self.stream(key)?)))
     }
 
     /// Returns true if a message is open, or has changes that are not folded.

@@ -48,7 +48,8 @@ impl PartitionLog {
     /// Writes the whole copy to the journal, and all its changes from now on.
     pub fn record(&mut self, now: Millis, journal: &Arc<Journal>, partition: PartitionId) {
         let recorder = Recorder::new(journal, partition);
-        (self.as_changes(now, PART_BYTES)).for_each(|change| recorder.add(change));
+        self.as_changes(now, PART_BYTES)
+            .for_each(|change| recorder.add(change));
         self.recorder = Some(recorder);
     }
 
@@ -63,7 +64,8 @@ impl PartitionLog {
         let parts = parts.map(move |chunk| CopyChange::Part { now, chunk });
         let begin = std::iter::once(CopyChange::Begin);
         let kept: Vec<_> = self.kept_after(0).cloned().collect();
-        let kept: Vec<_> = (kept.chunks(KEPT_PART_MAX))
+        let kept: Vec<_> = kept
+            .chunks(KEPT_PART_MAX)
             .map(|part| CopyChange::Kept(part.to_vec()))
             .collect();
         let head = CopyChange::Head(self.extent.clone());
@@ -131,7 +133,8 @@ impl PartitionLog {
         (self.forgotten, self.timeline) = (meta.forgotten, meta.timeline);
         let before = self.floors.len();
         self.floors.extend(meta.floors);
-        (self.budget).replace(floors(before), floors(self.floors.len()));
+        self.budget
+            .replace(floors(before), floors(self.floors.len()));
     }
 }
 

@@ -83,12 +83,13 @@ impl Stream {
 
     /// Like [`Self::all_endings`], without silent messages.
     pub(super) fn endings(&self, after: Offset) -> impl DoubleEndedIterator<Item = Arrival<'_>> {
-        (self.all_endings(after)).filter(|ending| !ending.entry.message.is_silent())
+        self.all_endings(after)
+            .filter(|ending| !ending.entry.message.is_silent())
     }
 
     /// Returns the messages that have come or ended after an offset, in that order. One that has ended is only at its end.
     pub(super) fn in_order_of_ending(&self, after: Offset) -> impl Iterator<Item = Arrival<'_>> {
-        let others = (self.after(after)).filter(|entry| entry.ending().is_none());
+        let others = self.after(after).filter(|entry| entry.ending().is_none());
         let mut others = others
             .map(|entry| Arrival {
                 offset: entry.offset,
@@ -106,7 +107,7 @@ impl Stream {
 
     /// Returns the arrivals after an offset, the oldest first. Those of deleted messages are among them.
     pub fn arrivals(&self, after: Offset) -> impl Iterator<Item = Arrival<'_>> {
-        (self.in_order_of_ending(after))
+        self.in_order_of_ending(after)
             .filter(|arrival| !arrival.entry.message.is_silent() && !arrival.entry.is_open())
     }
 }
@@ -150,7 +151,9 @@ impl<F: Fn(Number, Number) -> u64> Counter<'_, F> {
         };
         let stored = self.stream.into_iter();
         let stored = stored.flat_map(|stream| stream.may_mention(user, member.read));
-        let begun = (self.begun(user, member)).filter(|entry| entry.mentions(user, self.through));
+        let begun = self
+            .begun(user, member)
+            .filter(|entry| entry.mentions(user, self.through));
         (stored.filter(is_news).count() + begun.count()) as u64
             + self.counted_of(dropped.runs(), member)
     }
@@ -164,7 +167,10 @@ impl<F: Fn(Number, Number) -> u64> Counter<'_, F> {
 
     /// Returns the messages of which a member has read the beginning, but not the end.
     fn begun(&self, user: &UserId, member: &MembershipRecord) -> impl Iterator<Item = &Entry> {
-        let later = (self.endings.iter()).take_while(|ending| ending.offset > member.read);
+        let later = self
+            .endings
+            .iter()
+            .take_while(|ending| ending.offset > member.read);
         let begun = later
             .filter(|ending| ending.entry.number <= member.count && ending.is_for(user, member));
         begun.map(|ending| ending.entry)
@@ -228,11 +234,14 @@ impl PartitionLog {
         let Some((first, stream)) = first.zip(self.stream(room)) else {
             return;
         };
-        let passed = (stream.after(first.offset)).take_while(|entry| entry.number <= member.count);
+        let passed = stream
+            .after(first.offset)
+            .take_while(|entry| entry.number <= member.count);
         let own = passed
             .filter(|entry| entry.message.from() == user.as_str() && !entry.message.is_silent());
-        member.details =
-            (member.details).with(|details| own.for_each(|entry| details.own.insert(entry.number)));
+        member.details = member
+            .details
+            .with(|details| own.for_each(|entry| details.own.insert(entry.number)));
         member.count = member.count.min(first.number.saturating_sub(1));
     }
 
@@ -288,8 +297,9 @@ impl PartitionLog {
                     let (member, _) = changed
                         .entry(key)
                         .or_insert_with(|| (member.clone(), version));
-                    member.details =
-                        (member.details).with(|details| details.mentioned.insert(entry.number));
+                    member.details = member
+                        .details
+                        .with(|details| details.mentioned.insert(entry.number));
                 }
             }
         }

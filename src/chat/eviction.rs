@@ -289,7 +289,10 @@ impl Evictor {
         }
         if !survey.oldest.is_empty() {
             let mut youngest = ClassTimes::default();
-            (survey.oldest.iter()).for_each(|victim| youngest.include(victim.rank));
+            survey
+                .oldest
+                .iter()
+                .for_each(|victim| youngest.include(victim.rank));
             state.awaited.get_or_insert(AwaitedVictims {
                 youngest,
                 due_ms: now + OVERDUE_MS,

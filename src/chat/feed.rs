@@ -129,24 +129,30 @@ impl Feed {
             after.map_or(0, |entry| entry.consumer as usize),
             after.cloned(),
         );
-        (lanes.into_iter().skip(first).flatten()).flat_map(move |(consumer, stream, lane)| {
-            let done = (after.as_ref())
-                .filter(|entry| (entry.consumer, &entry.event.stream) == (consumer, stream));
-            let done = done.map_or(0, |entry| entry.offset);
-            lane.range(done + 1..)
-                .map(move |(offset, event)| FeedEntry {
-                    consumer,
-                    offset: *offset,
-                    event: Arc::clone(event),
-                })
-        })
+        lanes
+            .into_iter()
+            .skip(first)
+            .flatten()
+            .flat_map(move |(consumer, stream, lane)| {
+                let done = after
+                    .as_ref()
+                    .filter(|entry| (entry.consumer, &entry.event.stream) == (consumer, stream));
+                let done = done.map_or(0, |entry| entry.offset);
+                lane.range(done + 1..)
+                    .map(move |(offset, event)| FeedEntry {
+                        consumer,
+                        offset: *offset,
+                        event: Arc::clone(event),
+                    })
+            })
     }
 
     /// Adds an event, or replaces the one with the same consumer, stream and offset.
     pub(super) fn insert(&mut self, entry: FeedEntry) {
         let (stream, after) = (entry.event.stream.clone(), Arc::clone(&entry.event));
         if let EventKind::Gap(_) = entry.event.kind {
-            (self.gaps).insert((entry.consumer, stream.clone(), entry.offset));
+            self.gaps
+                .insert((entry.consumer, stream.clone(), entry.offset));
         }
         let lane = self.lanes[entry.consumer as usize]
             .entry(stream)

@@ -121,7 +121,8 @@ impl FeedSurvey {
             }
         }
         if !copy.feed.is_empty() {
-            (self.ends).insert(partition, copy.history().position(copy.end()));
+            self.ends
+                .insert(partition, copy.history().position(copy.end()));
         }
     }
 
@@ -275,7 +276,9 @@ impl PartitionLog {
 /// one event. Some of them may be gaps themselves.
 fn gap_for(events: &[&Arc<FeedEvent>]) -> FeedEvent {
     let (stream, mut at) = (events[0].stream.clone(), events[0].at);
-    let only = (events[0].record()).filter(|_| events.len() == 1 && events[0].parts() == 1);
+    let only = events[0]
+        .record()
+        .filter(|_| events.len() == 1 && events[0].parts() == 1);
     let mut gap = Gap {
         count: 0,
         until: at,

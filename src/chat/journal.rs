@@ -215,7 +215,8 @@ struct ChangeCounter {
 impl ChangeQueue {
     fn counter(&mut self, partition: PartitionId) -> &mut ChangeCounter {
         if self.partitions.len() <= partition.get() {
-            (self.partitions).resize(partition.get() + 1, ChangeCounter::default());
+            self.partitions
+                .resize(partition.get() + 1, ChangeCounter::default());
         }
         &mut self.partitions[partition.get()]
     }
@@ -346,7 +347,9 @@ impl Journal {
         let left = waiting.changes.len();
         // Give back the memory that a burst has taken.
         if left == 0 {
-            (waiting.changes).shrink_to(URGENT_BYTES / size_of::<Queued>());
+            waiting
+                .changes
+                .shrink_to(URGENT_BYTES / size_of::<Queued>());
         }
         let count = waiting.through - left as u64;
         drop(waiting);

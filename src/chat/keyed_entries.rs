@@ -209,7 +209,10 @@ impl KeyedEntries {
             .groups
             .get(stream)
             .map(|group| group.entries.after(after));
-        (entries.into_iter().flatten()).map(|(key, (state, offset))| (key, state, *offset))
+        entries
+            .into_iter()
+            .flatten()
+            .map(|(key, (state, offset))| (key, state, *offset))
     }
 
     /// Returns the entries in their order, from the first one or from the one that follows `after`.
@@ -295,7 +298,9 @@ impl KeyedEntries {
     /// none up to `after`.
     fn find_covered(&mut self, stream: &StreamKey, after: Option<&Key>) {
         let erased = self.erased(stream);
-        let first = (self.of(stream, after)).find(|(_, state, _)| is_covered(state, erased));
+        let first = self
+            .of(stream, after)
+            .find(|(_, state, _)| is_covered(state, erased));
         match first.map(|(key, ..)| key.clone()) {
             Some(first) => self.covering.insert(stream.clone(), first),
             None => self.covering.remove(stream),
@@ -348,7 +353,9 @@ impl KeyedEntries {
                 (record.read, record.count, record.has_read) = (at, count.number, true);
                 record.details = record.details.between(count.number, Number::MAX);
             } else {
-                record.details = (record.details).with(|details| details.own.insert(count.number));
+                record.details = record
+                    .details
+                    .with(|details| details.own.insert(count.number));
             }
             self.bytes += record.details.size();
             *offset = at;
@@ -374,12 +381,18 @@ impl KeyedEntries {
     ) -> impl Iterator<Item = (&MessageName, Version, Offset)> + use<'_> {
         let group = self.groups.get(stream).filter(|group| group.marks > 0);
         // `Key::Message` sorts last, so starting there skips the members.
-        let entries =
-            group.map(|group| (group.entries).after(Some(&Key::Message(MessageName::new("", "")))));
-        (entries.into_iter().flatten()).filter_map(|(key, (state, offset))| match key {
-            Key::Message(name) => Some((name, state.version, *offset)),
-            _ => None,
-        })
+        let entries = group.map(|group| {
+            group
+                .entries
+                .after(Some(&Key::Message(MessageName::new("", ""))))
+        });
+        entries
+            .into_iter()
+            .flatten()
+            .filter_map(|(key, (state, offset))| match key {
+                Key::Message(name) => Some((name, state.version, *offset)),
+                _ => None,
+            })
     }
 
     /// Returns the streams that have the mark of a message which was deleted up to an offset.

@@ -237,21 +237,27 @@ impl PartitionLog {
             version: Version,
             reactions: &'a Reactions,
         ) -> impl Iterator<Item = (&'a StreamKey, &'a str, Version)> {
-            let reactions =
-                (reactions.iter()).map(move |own| (key, own.user.as_str(), own.stamp.version));
+            let reactions = reactions
+                .iter()
+                .map(move |own| (key, own.user.as_str(), own.stamp.version));
             reactions.chain([(key, message.from(), version)])
         }
         let stored = self.streams().flat_map(|(key, stream)| {
-            (stream.after(0))
+            stream
+                .after(0)
                 .flat_map(move |entry| parts(key, &entry.message, entry.version, entry.reactions()))
         });
-        let records =
-            (self.feed.events()).filter_map(|event| Some((&event.stream, event.record()?)));
+        let records = self
+            .feed
+            .events()
+            .filter_map(|event| Some((&event.stream, event.record()?)));
         let reported = records.flat_map(|(key, record)| {
             parts(key, &record.message, record.version, &record.reactions)
         });
         let deleted = self.keyed.streams().flat_map(|key| {
-            (self.keyed.deleted(key)).map(move |(name, version, _)| (key, name.sender(), version))
+            self.keyed
+                .deleted(key)
+                .map(move |(name, version, _)| (key, name.sender(), version))
         });
         stored.chain(reported).chain(deleted)
     }
@@ -259,7 +265,9 @@ impl PartitionLog {
     /// Returns true if a new mark of removal with this key would replace the mark of a deleted
     /// message.
     pub fn replaces_marks(&self, stream: &StreamKey, removal: &Key) -> bool {
-        (self.keyed.deleted(stream)).any(|(name, ..)| removal.is_about_sender(name.sender()))
+        self.keyed
+            .deleted(stream)
+            .any(|(name, ..)| removal.is_about_sender(name.sender()))
     }
 
     /// Returns the state of a keyed entry, which may be a mark.
@@ -508,7 +516,10 @@ impl PartitionLog {
         let at = epoch.last;
         if is_complete {
             self.extent.whole = at;
-        } else if let Some(point) = (self.resume_point.as_mut()).filter(|point| point.end == before)
+        } else if let Some(point) = self
+            .resume_point
+            .as_mut()
+            .filter(|point| point.end == before)
         {
             // The data from earlier chunks stays up to date as long as the copy applies every
             // operation, so the resume point moves along.
@@ -604,7 +615,8 @@ impl PartitionLog {
             Operation::ForgetFloors(through) => {
                 let before = self.floors.len();
                 self.floors.retain(|_, floor| *floor > *through);
-                (self.budget).replace(floors(before), floors(self.floors.len()));
+                self.budget
+                    .replace(floors(before), floors(self.floors.len()));
                 shrink(&mut self.floors);
                 self.horizon = self.horizon.max(*through);
             }
@@ -711,7 +723,9 @@ impl PartitionLog {
         // the other order the wider mark would have replaced it, so leave it out, and both orders
         // give the same copy.
         if let Key::Message(name) = &entry.key
-            && (self.keyed).removes_from(&entry.stream, name.sender(), entry.state.version)
+            && self
+                .keyed
+                .removes_from(&entry.stream, name.sender(), entry.state.version)
         {
             return;
         }
@@ -739,7 +753,11 @@ impl PartitionLog {
             let is_covered = |name: &MessageName, version| {
                 version <= through && removal.is_about_sender(name.sender())
             };
-            if (self.keyed.deleted(&stream)).any(|(name, version, _)| is_covered(name, version)) {
+            if self
+                .keyed
+                .deleted(&stream)
+                .any(|(name, version, _)| is_covered(name, version))
+            {
                 self.remove_marks(
                     &stream,
                     |key, version, _| matches!(key, Key::Message(name) if is_covered(name, version)),
@@ -1008,7 +1026,7 @@ impl PartitionLog {
         if let Some(last) = chunk.streams.last().filter(|_| !self.is_complete())
             // The resume point only moves forward: a resumed transfer first repeats earlier streams
             // that have changed since.
-            && (self.resume_point.as_ref()).is_none_or(|point| (&point.stream, point.through) <= (&last.key, last.through))
+            && self.resume_point.as_ref().is_none_or(|point| (&point.stream, point.through) <= (&last.key, last.through))
         {
             self.resume_point = Some(ResumePoint {
                 stream: last.key.clone(),
@@ -1030,7 +1048,8 @@ impl PartitionLog {
         // Streams that are still to come keep the floor that they had here.
         self.floors.retain(|hash, _| there.contains(hash));
         self.floors.extend(meta.floors);
-        (self.budget).replace(floors(before), floors(self.floors.len()));
+        self.budget
+            .replace(floors(before), floors(self.floors.len()));
         self.horizon = meta.horizon;
         self.feed.retain(&meta.feed);
         self.clock = self.clock.max(meta.clock);
@@ -1079,7 +1098,7 @@ impl PartitionLog {
         }
         self.change(key, state.last, |stream, budget| {
             let unchanged = state.unchanged.iter();
-            (state.entries).extend(
+            state.entries.extend(
                 unchanged
                     .filter_map(|offset| stream.entry(*offset))
                     .cloned(),

@@ -169,7 +169,9 @@ impl PartitionLog {
         let stream = self.stream(room);
         let stored =
             stream.and_then(|stream| stream.through(offset).rfind(|entry| entry.number > 0));
-        (dropped.map_or(0, |point| point.number)).max(stored.map_or(0, |entry| entry.number))
+        dropped
+            .map_or(0, |point| point.number)
+            .max(stored.map_or(0, |entry| entry.number))
     }
 
     /// Returns the number of a room's first stored message, or the next number.
@@ -261,7 +263,9 @@ impl PartitionLog {
         user_percent: u8,
         committed: Offset,
     ) -> Option<Operation> {
-        let there = (self.stream(key)).filter(|stream| stream.has_surplus(limits))?;
+        let there = self
+            .stream(key)
+            .filter(|stream| stream.has_surplus(limits))?;
         let kept = (self.droppable(key, committed), self.spared(key, committed));
         let offsets = there.surplus(limits, user_percent, kept);
         let (stream, through) = (key.clone(), *offsets.last()?);
@@ -289,7 +293,7 @@ impl PartitionLog {
             Some(self.keyed.offset(room, &Key::Tally)) <= abandoned || !self.is_conversation(room)
         };
         // The data goes first, because only its tally makes a room idle.
-        (self.keyed.idle().filter(is_forgotten)).flat_map(|room| {
+        self.keyed.idle().filter(is_forgotten).flat_map(|room| {
             [Key::Data, Key::Tally].into_iter().filter_map(|key| {
                 let state = self
                     .keyed(room, &key)
@@ -660,7 +664,7 @@ impl PartitionLog {
             let first = first.map_or(Number::MAX, |entry| entry.number);
             let last = tally.trail.iter().take_while(is_covered).last();
             let last = last.map(|point| point.number.min(first - 1));
-            (recount.uncounted).extend(
+            recount.uncounted.extend(
                 last.filter(|offset| *offset > 0)
                     .map(|last| Run { first: 1, last }),
             );

@@ -72,9 +72,11 @@ impl PartitionLog {
         let after = PrefsPatch::of_body(patch.body()).ok_or(Outcome::WrongForm)?;
         let after = after.apply(before)?;
         let growth = after.data.size().saturating_sub(before.data.size());
-        (self.budget).check_fits((patch.author, ID_BYTES + DETAILS_BYTES + growth))?;
+        self.budget
+            .check_fits((patch.author, ID_BYTES + DETAILS_BYTES + growth))?;
         Ok((after != *before).then(|| {
-            let details = (member.details)
+            let details = member
+                .details
                 .with(|details| (details.prefs, details.prefs_version) = (after, version));
             // Only a backend's call for the membership itself gives that a new version.
             let record = MembershipRecord { details, ..*member };

@@ -168,7 +168,9 @@ impl Entry {
 
     /// Returns the reactions after the changes up to an offset.
     pub fn reactions_as_of(&self, through: Offset) -> Reactions {
-        let log = (self.reaction_log()).filter(|_| !self.is_deleted_as_of(through));
+        let log = self
+            .reaction_log()
+            .filter(|_| !self.is_deleted_as_of(through));
         log.map(|log| log.as_of(through)).unwrap_or_default()
     }
 
@@ -241,7 +243,10 @@ impl PartitionLog {
             return Vec::new();
         };
         let (version, mut operations) = (self.next_version(clock), Vec::new());
-        for entry in (self.messages(stream)).filter(|entry| !entry.is_deleted_as_of(Offset::MAX)) {
+        for entry in self
+            .messages(stream)
+            .filter(|entry| !entry.is_deleted_as_of(Offset::MAX))
+        {
             let (all, mut after) = (entry.reactions(), entry.last_change());
             for reaction in all.of(user).filter(|own| own.stamp.version <= mark.version) {
                 let change = unreaction(entry, reaction, version);

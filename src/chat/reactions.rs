@@ -107,7 +107,9 @@ impl Reactions {
     /// Returns all reactions, name by name.
     pub fn iter(&self) -> impl Iterator<Item = Reaction<'_>> {
         self.groups().iter().flat_map(|(name, users)| {
-            (users.iter()).map(|(user, &stamp)| Reaction { name, user, stamp })
+            users
+                .iter()
+                .map(|(user, &stamp)| Reaction { name, user, stamp })
         })
     }
 
@@ -275,7 +277,8 @@ impl<'de> Visitor<'de> for GroupsInOrder {
 impl<'a> FromIterator<Reaction<'a>> for Reactions {
     fn from_iter<I: IntoIterator<Item = Reaction<'a>>>(all: I) -> Self {
         let mut reactions = Self::default();
-        (all.into_iter()).for_each(|reaction| reactions.insert(reaction));
+        all.into_iter()
+            .for_each(|reaction| reactions.insert(reaction));
         reactions
     }
 }
@@ -296,9 +299,9 @@ mod tests {
             is_of_backend: false,
         };
         let all: Vec<_> = all.map(|(name, number)| (name, user(number))).collect();
-        (all.iter()
-            .map(|(name, user)| Reaction { name, user, stamp }))
-        .collect()
+        all.iter()
+            .map(|(name, user)| Reaction { name, user, stamp })
+            .collect()
     }
 
     #[test]

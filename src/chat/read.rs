@@ -42,7 +42,9 @@ impl Served<'_> {
     /// Returns the last committed message with this name.
     pub fn named(&self, name: &MessageName) -> Option<&Entry> {
         let named = self.stream?.named(name.sender(), name.id());
-        (named.filter(|entry| entry.offset <= self.committed)).max_by_key(|entry| entry.offset)
+        named
+            .filter(|entry| entry.offset <= self.committed)
+            .max_by_key(|entry| entry.offset)
     }
 
     /// Returns true for a position in the present epoch that is after the last committed operation.
@@ -60,8 +62,9 @@ impl Served<'_> {
                 .after(0)
                 .rfind(|entry| entry.offset <= self.committed)?;
             let changed = stream.last_change(self.committed);
-            let amended =
-                (self.amendments).and_then(|lane| lane.range(..=self.committed).next_back());
+            let amended = self
+                .amendments
+                .and_then(|lane| lane.range(..=self.committed).next_back());
             let changed = amended.map_or(changed, |(offset, _)| changed.max(*offset));
             Some(last.offset.max(changed).max(stream.floor))
         });
@@ -143,7 +146,9 @@ pub fn next_messages(
     let (mut messages, mut bytes) = (Vec::new(), 0);
     let stream = served.stream.into_iter();
     let start = |stream: &Stream| cursor.max(stream.hidden_through(served.viewer.visible_from));
-    let mut stored = (stream.flat_map(|stream| stream.events_after(start(stream)))).peekable();
+    let mut stored = stream
+        .flat_map(|stream| stream.events_after(start(stream)))
+        .peekable();
     let mut amended = served
         .amended(cursor, exact_after.is_some())
         .into_iter()

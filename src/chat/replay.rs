@@ -136,7 +136,9 @@ impl Replay {
     /// journal has earlier changes of that partition. The missing changes may have removed text
     /// that is still in the journal.
     pub fn is_ahead_of_journal(&self) -> bool {
-        (self.partitions.values()).any(|restored| (1..restored.applied).contains(&restored.seen))
+        self.partitions
+            .values()
+            .any(|restored| (1..restored.applied).contains(&restored.seen))
     }
 
     /// Returns all copies that have not ended, the oldest first. Their next changes are recorded.

@@ -203,10 +203,9 @@ impl PartitionLog {
             Key::MessagesFrom(message.sender()),
             Key::Message(MessageName::new(message.from(), message.id())),
         ];
-        (keys
-            .iter()
-            .filter_map(|key| self.mark_on(stream, key, record)))
-        .min()
+        keys.iter()
+            .filter_map(|key| self.mark_on(stream, key, record))
+            .min()
     }
 
     /// Returns an event without the text and the reactions that a mark of this copy has removed.
@@ -288,7 +287,9 @@ impl PartitionLog {
             let lane = self.feed.lane(consumer, &mark.stream).into_iter();
             let spare = |(&offset, event): (&Offset, &Arc<FeedEvent>)| {
                 // The mark takes off all reactions up to its version, also those after `through`.
-                let record = (event.record()).filter(|record| !record.message.is_reaction())?;
+                let record = event
+                    .record()
+                    .filter(|record| !record.message.is_reaction())?;
                 let is_new = |at: Position| {
                     at.offset > through && self.history().operation(at.offset) == Some(at)
                 };

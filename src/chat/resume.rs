@@ -109,7 +109,9 @@ impl PartitionLog {
         // Move on to just before the next message or change that the client lacks, so that its
         // position stays known for longer.
         let stored = stream.and_then(|stream| stream.events_after(after).next());
-        let amended = (self.amendments(key)).and_then(|lane| lane.range(after + 1..).next());
+        let amended = self
+            .amendments(key)
+            .and_then(|lane| lane.range(after + 1..).next());
         let next = stored.map(|(offset, _)| offset).into_iter();
         let next = next.chain(amended.map(|(offset, _)| *offset)).min();
         Resumed {

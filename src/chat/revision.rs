@@ -220,7 +220,9 @@ impl Revision {
     pub(super) fn offsets(&self) -> impl Iterator<Item = Offset> {
         let reacted = self.reactions.as_ref().map_or(0, |log| log.offset);
         let folded = [self.folded.offset, reacted].into_iter();
-        (folded.filter(|offset| *offset > 0)).chain(self.all_steps().map(|step| step.offset))
+        folded
+            .filter(|offset| *offset > 0)
+            .chain(self.all_steps().map(|step| step.offset))
     }
 }
 

@@ -81,7 +81,9 @@ impl SentMarks {
     /// Adds a mark. Returns false if the index has it already, or a later one.
     pub fn add(&self, now: Millis, mark: &SentMark) -> bool {
         let mut all = locked(&self.by_sender);
-        let is_new = (all.get(&mark.sender)).is_none_or(|known| known.version < mark.version);
+        let is_new = all
+            .get(&mark.sender)
+            .is_none_or(|known| known.version < mark.version);
         if is_new {
             let (version, until_ms) = (mark.version, now + mark.left_ms);
             all.insert(mark.sender.clone(), IndexedMark { version, until_ms });

@@ -48,7 +48,10 @@ impl StreamState {
 
     /// Returns the approximate size in memory and on the wire, in bytes.
     pub fn size(&self) -> usize {
-        let entries = (self.entries.iter()).map(|entry| Self::ENTRY_BYTES + entry.size());
+        let entries = self
+            .entries
+            .iter()
+            .map(|entry| Self::ENTRY_BYTES + entry.size());
         Self::header_bytes(&self.key)
             + entries.sum::<usize>()
             + Self::UNCHANGED_BYTES * self.unchanged.len()

@@ -178,7 +178,10 @@ impl Stream {
     /// Returns the number of messages from a time on, in milliseconds since the Unix epoch. It is
     /// an estimate if the clocks of the senders' nodes differ.
     pub fn count_since(&self, unix_ms: u64) -> usize {
-        self.entries.len() - (self.entries).partition_point(|entry| entry.message.ts_ms < unix_ms)
+        self.entries.len()
+            - self
+                .entries
+                .partition_point(|entry| entry.message.ts_ms < unix_ms)
     }
 
     /// Returns the messages up to an offset, the oldest first.
@@ -197,7 +200,9 @@ impl Stream {
             self.index_after(self.hidden_through(visible_from)),
             self.index_after(through),
         );
-        (self.entries.range(start.min(end)..end)).filter(move |entry| entry.version >= visible_from)
+        self.entries
+            .range(start.min(end)..end)
+            .filter(move |entry| entry.version >= visible_from)
     }
 
     fn lookup(&self) -> &MessageLookup {
@@ -238,7 +243,11 @@ impl Stream {
     /// Returns the offset up to which all messages have a version before `visible_from`. A restore
     /// may have put more such messages after it.
     pub(super) fn hidden_through(&self, visible_from: Version) -> Offset {
-        if (self.entries.front()).is_none_or(|first| first.version >= visible_from) {
+        if self
+            .entries
+            .front()
+            .is_none_or(|first| first.version >= visible_from)
+        {
             return 0;
         }
         // Versions rise only within a run. Find the first run that ends with a visible message, and
@@ -293,8 +302,13 @@ impl Stream {
     /// Returns the messages that the budget counts as history, the oldest first.
     pub(super) fn history(&self, key: &StreamKey) -> impl Iterator<Item = &Entry> + use<'_> {
         let end = self.history_end(key);
-        let count = (self.entries.len()).saturating_sub(usize::from(self.keeps_last));
-        (self.entries.range(..count)).take_while(move |entry| entry.offset <= end)
+        let count = self
+            .entries
+            .len()
+            .saturating_sub(usize::from(self.keeps_last));
+        self.entries
+            .range(..count)
+            .take_while(move |entry| entry.offset <= end)
     }
 
     /// Returns the author and the memory of a conversation's last message, which is never evicted.
@@ -731,13 +745,17 @@ pub(super) struct Streams {
 impl Streams {
     /// Returns the stream with this key.
     pub(super) fn get(&self, key: &StreamKey) -> Option<&Stream> {
-        let found = (self.table).find(self.hasher.hash_one(key), |stream| stream.0 == *key);
+        let found = self
+            .table
+            .find(self.hasher.hash_one(key), |stream| stream.0 == *key);
         found.map(|stream| &stream.1)
     }
 
     /// Returns the stream with this key, to change it.
     pub(super) fn get_mut(&mut self, key: &StreamKey) -> Option<&mut Stream> {
-        let found = (self.table).find_mut(self.hasher.hash_one(key), |stream| stream.0 == *key);
+        let found = self
+            .table
+            .find_mut(self.hasher.hash_one(key), |stream| stream.0 == *key);
         found.map(|stream| &mut stream.1)
     }
 
@@ -745,7 +763,8 @@ impl Streams {
     pub(super) fn insert(&mut self, key: StreamKey, stream: Stream) {
         let (hash, hasher) = (self.hasher.hash_one(&key), &self.hasher);
         let new = Box::new((key, stream));
-        (self.table).insert_unique(hash, new, |stream| hasher.hash_one(&stream.0));
+        self.table
+            .insert_unique(hash, new, |stream| hasher.hash_one(&stream.0));
     }
 
     /// Removes and returns a stream. Releases memory of the table when it has become much smaller.
@@ -754,7 +773,8 @@ impl Streams {
         let found = self.table.find_entry(hash, |stream| stream.0 == *key);
         let (removed, _) = found.ok()?.remove();
         if self.table.len() < self.table.capacity() / 8 {
-            (self.table).shrink_to_fit(|stream| hasher.hash_one(&stream.0));
+            self.table
+                .shrink_to_fit(|stream| hasher.hash_one(&stream.0));
         }
         Some(removed.1)
     }

@@ -104,7 +104,7 @@ impl Tally {
         let later = &self.uncounted[self.uncounted.partition_point(|run| run.last <= read)..];
         let within = |run: &Run| (run.last.min(last) + 1).saturating_sub(run.first.max(read + 1));
         let uncounted = later.iter().take_while(|run| run.first <= last).map(within);
-        (last.saturating_sub(read)).saturating_sub(uncounted.sum())
+        last.saturating_sub(read).saturating_sub(uncounted.sum())
     }
 
     /// Returns a function like [`Self::unread`] for many members. The runs are added up once, and
@@ -116,7 +116,9 @@ impl Tally {
         }
         let counted_through = move |number: Number| {
             let before = runs.partition_point(|run| run.last <= number);
-            let begun = (runs.get(before)).map_or(0, |run| (number + 1).saturating_sub(run.first));
+            let begun = runs
+                .get(before)
+                .map_or(0, |run| (number + 1).saturating_sub(run.first));
             number.saturating_sub(sums[before] + begun)
         };
         move |read, last| counted_through(last).saturating_sub(counted_through(read))
@@ -152,8 +154,11 @@ impl Tally {
         }
         self.uncounted.extend(&recount.uncounted);
         join(&mut self.uncounted);
-        let unstored = (self.uncounted).partition_point(|run| run.last < recount.stored_from);
-        (self.uncounted).drain(..unstored.saturating_sub(UNSTORED_RUNS_MAX));
+        let unstored = self
+            .uncounted
+            .partition_point(|run| run.last < recount.stored_from);
+        self.uncounted
+            .drain(..unstored.saturating_sub(UNSTORED_RUNS_MAX));
         self.uncounted.shrink_to_fit();
     }
 }

@@ -111,7 +111,9 @@ impl<'a> Reader<'a> {
 
     fn has_not_read(self, arrival: &Arrival<'_>, after: Offset) -> bool {
         arrival.offset > after.max(self.read)
-            && (self.member).is_none_or(|(member, _)| arrival.is_for(self.user, member))
+            && self
+                .member
+                .is_none_or(|(member, _)| arrival.is_for(self.user, member))
     }
 
     /// Returns the newest of these arrivals after an offset that the user has not read, and wants to be
@@ -132,7 +134,9 @@ impl<'a> Reader<'a> {
 
     /// Like [`Self::newest`], for the arrivals that mention the user, whatever it wants.
     fn newest_mention<'e>(self, all: &Arrivals<'e>, after: Offset) -> Option<Arrival<'e>> {
-        let mentions = (all.stream).may_mention(self.user, all.before(after.max(self.read)));
+        let mentions = all
+            .stream
+            .may_mention(self.user, all.before(after.max(self.read)));
         let arrivals = mentions.filter_map(|entry| {
             all.reads.set(all.reads.get() + 1);
             let offset = entry.ending().map_or(entry.offset, |ending| ending.offset);
@@ -164,7 +168,9 @@ struct Arrivals<'a> {
 impl<'a> Arrivals<'a> {
     /// Returns those between two offsets.
     fn between(stream: &'a Stream, after: Offset, through: Offset) -> Self {
-        let all = (stream.arrivals(after)).take_while(|arrival| arrival.offset <= through);
+        let all = stream
+            .arrivals(after)
+            .take_while(|arrival| arrival.offset <= through);
         let list: Vec<_> = all
             .filter(|arrival| !arrival.is_deleted(Offset::MAX) && !arrival.is_empty_answer())
             .collect();
@@ -369,7 +375,9 @@ impl PartitionLog {
         let mut readers = self.recipients(notice, lost);
         let all = Arrivals::of(stream, &readers, notice);
         let mut of_others = Arrivals::of(stream, &readers, Offset::MAX);
-        (of_others.list).retain(|arrival| arrival.entry.message.from() != record.message.from());
+        of_others
+            .list
+            .retain(|arrival| arrival.entry.message.from() != record.message.from());
         // If the event had not the newest message, it was a substitute itself. It gets none, or a full feed would never shrink.
         readers.retain(|reader| reader.newest(&all, arrived).is_none());
         for reader in &mut readers {

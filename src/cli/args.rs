@@ -137,7 +137,9 @@ pub fn with_common_help(serve: Command) -> Command {
     let hint = "These are the settings that most nodes need. --help-all shows the rest, by topic.";
     let serve = serve.after_help(format!("{hint}\n\n{rest}"));
     serve.mut_args(|arg| {
-        let is_common = (arg.get_long()).is_some_and(|flag| COMMON_FLAGS.contains(&flag));
+        let is_common = arg
+            .get_long()
+            .is_some_and(|flag| COMMON_FLAGS.contains(&flag));
         arg.hide(!is_common).help_heading(None)
     })
 }

@@ -151,7 +151,9 @@ pub fn parsed(node: &Target, answer: &str) -> Result<Value, Failure> {
 
 /// The text of a field, without quotes.
 pub fn text(field: &Value) -> String {
-    (field.as_str()).map_or_else(|| field.to_string(), str::to_owned)
+    field
+        .as_str()
+        .map_or_else(|| field.to_string(), str::to_owned)
 }
 
 /// `ringpost send`: sends one message, and prints its receipt.

@@ -36,7 +36,11 @@ pub async fn run(args: ServeArgs, settings: &Settings) -> CommandResult {
     if args.check {
         Node::check_environment(&config).map_err(refusal)?;
         log_filter(LevelFilter::INFO).map_err(refused)?;
-        let rules = (config.access.rules.iter()).filter_map(|file| access::rules(file).ok());
+        let rules = config
+            .access
+            .rules
+            .iter()
+            .filter_map(|file| access::rules(file).ok());
         let of_rules = rules.flat_map(|rules| rules.warnings(config.users.anonymous));
         let of_urls = Node::check_key_urls(&config).await.map_err(refusal)?;
         let warnings = config.warnings().into_iter().chain(misspelt).chain(of_urls);

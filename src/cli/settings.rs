@@ -169,7 +169,9 @@ impl Settings {
 
     /// The key and the value of each setting.
     pub fn values(&self) -> impl Iterator<Item = (String, Option<Value>)> {
-        (settings().into_iter()).map(|arg| (arg.get_id().to_string(), self.value(&arg)))
+        settings()
+            .into_iter()
+            .map(|arg| (arg.get_id().to_string(), self.value(&arg)))
     }
 
     /// The value of a setting in TOML. The name of the value in the help says which type it has.

@@ -37,7 +37,10 @@ pub(super) fn joined(high: Option<u16>, low: Option<u16>) -> impl Iterator<Item 
 
 impl TextPiece {
     fn from_wtf8(mut bytes: &[u8]) -> Self {
-        let low = (bytes.get(..3).and_then(surrogate)).filter(|unit| *unit >= 0xDC00);
+        let low = bytes
+            .get(..3)
+            .and_then(surrogate)
+            .filter(|unit| *unit >= 0xDC00);
         if low.is_some() {
             bytes = &bytes[3..];
         }

@@ -102,7 +102,7 @@ pub struct Context<'a> {
 impl<'a> Context<'a> {
     /// Returns the number of copies that a message needs now.
     pub fn min_copies(&self) -> usize {
-        (self.placement).min_copies(self.config.min_copies)
+        self.placement.min_copies(self.config.min_copies)
     }
 
     /// Returns the partition that a stream belongs to.
@@ -121,7 +121,9 @@ impl<'a> Context<'a> {
                 .filter(|member| entry.is_in_sync(member.holder))
         };
         let is_dead = |member: &HolderStatus| {
-            (self.view.member(&member.node)).is_none_or(|seen| seen.state == MemberState::Down)
+            self.view
+                .member(&member.node)
+                .is_none_or(|seen| seen.state == MemberState::Down)
         };
         let is_awaited = |member: &HolderStatus| entry.mentions(&member.node) && is_dead(member);
         let mut missing = self.placement.missing.iter();
@@ -162,7 +164,10 @@ impl<'a> Context<'a> {
     /// Returns the time after which a client's position may be too old, even if its stream has had
     /// no message since.
     pub fn position_ms(&self) -> u64 {
-        (self.config.inboxes.age_max_ms).max(self.config.rooms.age_max_ms)
+        self.config
+            .inboxes
+            .age_max_ms
+            .max(self.config.rooms.age_max_ms)
     }
 
     /// Returns how long a partition remembers what is not a message.
@@ -212,7 +217,7 @@ impl<'a> Context<'a> {
     /// ring.
     pub fn holders(&self, name: &str) -> impl Iterator<Item = &'a Member> {
         let partition = self.view.partition(name);
-        let owner = (self.placement).owner(self.view, self.owners, partition);
+        let owner = self.placement.owner(self.view, self.owners, partition);
         let others = self.view.preference(name);
         let others = others.filter(move |other| owner.is_none_or(|owner| owner.id != other.id));
         let all = owner.into_iter().chain(others);

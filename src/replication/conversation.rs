@@ -136,13 +136,17 @@ impl Conversation<'_> {
         let runs = self.log.uncounted(&self.room);
         let before = (!runs.is_empty()).then(|| tally.with_counted_again(runs));
         let tally = before.as_ref().unwrap_or(tally);
-        let counter = (self.copy).counter_for_one(tally, &self.room, member, self.committed);
+        let counter = self
+            .copy
+            .counter_for_one(tally, &self.room, member, self.committed);
         let unread = counter.unread(user, member);
         // The stream loses a message before its drop is committed. Only the latest membership has that mention then.
         // But a read that is not committed has taken mentions out of it, which only the committed one still has.
-        let latest = (self.copy).member_record(&self.room, &Key::Member(user.clone()));
+        let latest = self
+            .copy
+            .member_record(&self.room, &Key::Member(user.clone()));
         let latest = latest.map_or(member, |(latest, _)| latest);
-        let dropped = (member.details.mentioned).union(&latest.details.mentioned);
+        let dropped = member.details.mentioned.union(&latest.details.mentioned);
         (unread, counter.mentions(user, member, &dropped).min(unread))
     }
 
@@ -154,7 +158,9 @@ impl Conversation<'_> {
         let visible_from = membership(state, None)?.visible_from();
         let stream = self.copy.stream(&self.room);
         let last = stream.and_then(|stream| {
-            (stream.visible(visible_from, self.committed)).rfind(|entry| !entry.message.is_silent())
+            stream
+                .visible(visible_from, self.committed)
+                .rfind(|entry| !entry.message.is_silent())
         });
         let (unread, mentions) = self.unread(user, record);
         let served = Served {
@@ -192,6 +198,7 @@ impl Conversation<'_> {
         if self.copy.members_changed(&self.room) <= after {
             return Some(Vec::new());
         }
-        (self.log).between(&self.room, after, through.min(self.committed))
+        self.log
+            .between(&self.room, after, through.min(self.committed))
     }
 }

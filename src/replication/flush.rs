@@ -120,6 +120,8 @@ impl<T> Flushes<T> {
 
     /// Ends all waits with an unknown outcome, because the owner stops.
     pub fn abandon(self) -> impl Iterator<Item = Output<T>> {
-        (self.0.into_iter()).map(|waiter| waiter.settle(Outcome::Unknown))
+        self.0
+            .into_iter()
+            .map(|waiter| waiter.settle(Outcome::Unknown))
     }
 }

@@ -124,7 +124,9 @@ impl Follower {
     ) {
         let KeptOperation { before, operation } = kept;
         self.told_committed = committed;
-        if let Some(Output::Send { message, .. }) = (step.out.iter_mut())
+        if let Some(Output::Send { message, .. }) = step
+            .out
+            .iter_mut()
             .rfind(|output| matches!(output, Output::Send { to, .. } if *to == self.process))
             && let ReplicaMessage::Append {
                 operations,

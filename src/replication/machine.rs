@@ -187,7 +187,7 @@ impl<T> Partition<T> {
 
     /// Returns true if the map gives an owner that lives and is in sync.
     pub fn has_owner(&self, members: &Members<'_>) -> bool {
-        (self.entry.owner).is_some_and(|owner| {
+        self.entry.owner.is_some_and(|owner| {
             members.is_live(owner.process) && self.entry.is_in_sync(owner.holder)
         })
     }
@@ -255,10 +255,15 @@ impl<T> Partition<T> {
         let (copy, committed) = self.served()?;
         // An uncommitted removal may be undone by a failover. A reader that began now would then
         // have skipped these messages.
-        if (copy.uncommitted_removals(committed)).any(|(of, _)| of == stream) {
+        if copy
+            .uncommitted_removals(committed)
+            .any(|(of, _)| of == stream)
+        {
             return None;
         }
-        let from = (from.position()).map_or(from, |at| Resume::After(copy.with_epoch(at)));
+        let from = from
+            .position()
+            .map_or(from, |at| Resume::After(copy.with_epoch(at)));
         let is_ahead = |at: Position| {
             if copy.history().knows(at) {
                 return at.offset > committed;
@@ -372,8 +377,9 @@ impl<T> Partition<T> {
         };
         match self.as_owner_mut().filter(|owner| owner.is_answering()) {
             Some(owner) => {
-                let removals =
-                    (owner.copy).uncommitted_removals(owner.committed.unwrap_or_default());
+                let removals = owner
+                    .copy
+                    .uncommitted_removals(owner.committed.unwrap_or_default());
                 waiter.last = removals.last().map_or(0, |(_, offset)| offset);
                 waiter.question = owner.ask_replicas(step);
                 owner.wait(step, waiter);
@@ -616,7 +622,10 @@ impl<T> Partition<T> {
                 committed,
                 operations,
             } => {
-                if !(self.replica).append(step, (from, attempt), (before, committed), &operations) {
+                if !self
+                    .replica
+                    .append(step, (from, attempt), (before, committed), &operations)
+                {
                     step.send(from, ReplicaMessage::Refused { attempt });
                 }
             }
@@ -628,7 +637,11 @@ impl<T> Partition<T> {
                 step.send(from, answer);
             }
             ReplicaMessage::Flush { attempt, offset } => {
-                if (self.replica.followed(from, attempt)).is_some_and(|copy| copy.end() >= offset) {
+                if self
+                    .replica
+                    .followed(from, attempt)
+                    .is_some_and(|copy| copy.end() >= offset)
+                {
                     let to = Some(from);
                     step.out.push(Output::Flush {
                         to,

@@ -131,7 +131,8 @@ impl MemberLog {
                     .tally(stream)
                     .map(|tally| tally.still_counted(&recount.uncounted));
                 let room = stream.clone();
-                (self.uncounted).extend(runs.map(|runs| Uncounted { offset, room, runs }));
+                self.uncounted
+                    .extend(runs.map(|runs| Uncounted { offset, room, runs }));
                 return;
             }
             _ => return,
@@ -169,7 +170,9 @@ impl MemberLog {
             // out the changes of all other rooms. Raising `from` makes the readers check all their
             // members.
             self.from = offset;
-            (self.rooms.entry(room.clone())).and_modify(|known| known.from = offset);
+            self.rooms
+                .entry(room.clone())
+                .and_modify(|known| known.from = offset);
             return;
         }
         let mut add = |user: &UserId, kind| {
@@ -177,7 +180,8 @@ impl MemberLog {
                 self.forget(1);
             }
             let user = user.clone();
-            (self.changes).push_back((now, room.clone(), MemberChange { offset, user, kind }));
+            self.changes
+                .push_back((now, room.clone(), MemberChange { offset, user, kind }));
         };
         if *key == Key::Data {
             // A mark comes only when the room has no members, or had some until a moment ago.

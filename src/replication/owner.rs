@@ -152,7 +152,8 @@ impl<T> Owner<T> {
         self.awaited.clone_from(&self.named);
         if let Some(EntryChangeKind::Name(proposed)) = proposal {
             let proposed = proposed.iter().map(|copy| copy.holder);
-            (self.awaited).extend(proposed.filter(|holder| !entry.names(*holder)));
+            self.awaited
+                .extend(proposed.filter(|holder| !entry.names(*holder)));
         }
     }
 
@@ -165,7 +166,9 @@ impl<T> Owner<T> {
     }
 
     fn named_followers(&self) -> impl Iterator<Item = &Follower> {
-        (self.followers.iter()).filter(|follower| self.named.contains(&follower.holder))
+        self.followers
+            .iter()
+            .filter(|follower| self.named.contains(&follower.holder))
     }
 
     /// Returns true if the owner has opened, and can expect its copies to answer.
@@ -231,8 +234,10 @@ impl<T> Owner<T> {
             "an owner appends only after it has made the named copies equal"
         );
         let mut preceding = self.copy.unreact_operations(operation, step.clock);
-        preceding
-            .extend((self.copy).report_unfinished_operations(operation, step.feed, step.clock));
+        preceding.extend(
+            self.copy
+                .report_unfinished_operations(operation, step.feed, step.clock),
+        );
         preceding.extend(self.copy.keep_mentions_operations(operation));
         for preceding in &preceding {
             self.append_one(step, preceding);
@@ -243,12 +248,15 @@ impl<T> Owner<T> {
     }
 
     fn append_one(&mut self, step: &mut Step<'_, T>, operation: &Operation) -> Offset {
-        (self.member_log).note(step.now, &self.copy, operation.plain());
+        self.member_log
+            .note(step.now, &self.copy, operation.plain());
         let reported = self
             .copy
             .reported_operation(operation, step.feed, step.clock);
         let before = self.copy.end();
-        let offset = (self.copy).apply(step.now, reported.as_ref().unwrap_or(operation));
+        let offset = self
+            .copy
+            .apply(step.now, reported.as_ref().unwrap_or(operation));
         let kept = self
             .copy
             .kept_after(before)
@@ -396,7 +404,8 @@ impl<T> Owner<T> {
             }
             let holders = |offset| self.holders(offset);
             let positions = waiter.positions(&self.copy);
-            (step.out).push(waiter.settle(step.min_copies, step.replicas, holders, positions));
+            step.out
+                .push(waiter.settle(step.min_copies, step.replicas, holders, positions));
         }
         if self.waiters.is_empty() {
             // Free the capacity: a node has thousands of idle partitions.
@@ -609,7 +618,8 @@ impl<T> Owner<T> {
             let is_needed = home.contains(&member.process) || self.awaited.contains(&member.holder);
             if is_needed && self.follower(member.holder).is_none() {
                 self.followers.reserve_exact(1);
-                (self.followers).push(Follower::new(step.now, member.holder, member.process));
+                self.followers
+                    .push(Follower::new(step.now, member.holder, member.process));
             }
         }
         let all: Vec<Process> = self

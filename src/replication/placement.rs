@@ -153,14 +153,17 @@ impl Placement {
         }
         for (place, member) in view.members.iter().enumerate() {
             let process = Process::from(member);
-            let has_joined =
-                (all.holders.iter()).any(|joined| joined.is_live && joined.process == process);
+            let has_joined = all
+                .holders
+                .iter()
+                .any(|joined| joined.is_live && joined.process == process);
             all.processes.push(process);
             all.has_joined.push(has_joined);
             if member.state == MemberState::Down {
                 continue;
             }
-            (all.zones).extend(member.zone.clone().map(|zone| (process, zone)));
+            all.zones
+                .extend(member.zone.clone().map(|zone| (process, zone)));
             all.sorted.push((fingerprint(process), place));
             // The nodes differ in `--replicas` during a rolling change of it. The highest value
             // counts.

@@ -177,7 +177,7 @@ impl Replica {
             return step.send(owner, ReplicaMessage::Refused { attempt });
         }
         self.following = Some(Following { owner, attempt });
-        self.may_recall = (self.former.as_ref()).is_some_and(|former| {
+        self.may_recall = self.former.as_ref().is_some_and(|former| {
             is_usable(former, follow) && follow.if_behind == IfBehind::KeepFormer
         });
         self.acknowledge(step, false);
@@ -372,7 +372,9 @@ impl Replica {
     /// Ends the transfer from a node, and returns true if there was one. The next tick begins
     /// another one if it is still needed.
     pub(super) fn end_transfer(&mut self, from: Process) -> bool {
-        (self.transfer.take_if(|transfer| transfer.from == from)).is_some()
+        self.transfer
+            .take_if(|transfer| transfer.from == from)
+            .is_some()
     }
 
     /// Like [`Self::end_transfer`], for a node that sends nothing. If that node is a stand-in, the
@@ -514,7 +516,12 @@ fn is_usable(copy: &PartitionLog, follow: &Follow) -> bool {
     // After a loss the owner may have gone on from a copy with a gap. It may then lack data that
     // this copy has, and a snapshot of later changes would not make them equal.
     let known = copy.history().position(0).epoch;
-    let mut unknown = (follow.history.0.iter().rev()).take_while(|epoch| epoch.id != known);
+    let mut unknown = follow
+        .history
+        .0
+        .iter()
+        .rev()
+        .take_while(|epoch| epoch.id != known);
     let is_before_loss = unknown.any(|epoch| epoch.lossy && whole + 1 < epoch.first);
     let is_awaited = follow.if_behind == IfBehind::Refuse;
     copy.history().is_prefix_of(&follow.history) && (is_awaited || !(is_outdated || is_before_loss))

@@ -601,7 +601,8 @@ impl<T> PartitionSet<T> {
             self.changes_written(ctx);
         }
         self.listings.expire(now);
-        (self.member_logs).retain(|id| self.all[id.get() / self.step].expire_member_log(now));
+        self.member_logs
+            .retain(|id| self.all[id.get() / self.step].expire_member_log(now));
         self.visit_changing(ctx);
         self.report_unread(ctx);
         self.targets.expire(now);
@@ -746,8 +747,9 @@ fn writable<'a, T>(
     machine: &'a Partition<T>,
 ) -> Result<(&'a PartitionLog, Offset), Outcome> {
     let serving = machine.served().zip(machine.accepting());
-    let (served, (_, copies)) =
-        (serving.filter(|_| ctx.has_majority)).ok_or_else(|| refusal(ctx, partition))?;
+    let (served, (_, copies)) = serving
+        .filter(|_| ctx.has_majority)
+        .ok_or_else(|| refusal(ctx, partition))?;
     check_copies(ctx, copies).map(|()| served)
 }
 

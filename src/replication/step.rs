@@ -82,11 +82,15 @@ impl<'a> Members<'a> {
     /// Returns the live members of the map, without this node.
     pub(super) fn others(&self) -> impl Iterator<Item = &'a HolderStatus> + use<'a> {
         let me = self.me;
-        (self.holders.iter()).filter(move |member| member.is_live && Some(member.holder) != me)
+        self.holders
+            .iter()
+            .filter(move |member| member.is_live && Some(member.holder) != me)
     }
 
     fn live(&self, process: Process) -> Option<&'a HolderStatus> {
-        (self.holders.iter()).find(|member| member.process == process && member.is_live)
+        self.holders
+            .iter()
+            .find(|member| member.process == process && member.is_live)
     }
 
     /// Returns true if this process lives, and has joined the map.
@@ -96,17 +100,20 @@ impl<'a> Members<'a> {
 
     /// Like [`Self::is_live`], for the process of a holder.
     pub(super) fn is_holder_live(&self, holder: Holder) -> bool {
-        (self.holders.iter()).any(|member| member.holder == holder && member.is_live)
+        self.holders
+            .iter()
+            .any(|member| member.holder == holder && member.is_live)
     }
 
     /// Returns the member that has this holder, unless the holder is gone.
     pub(super) fn of_holder(&self, holder: Holder) -> Option<&'a HolderStatus> {
-        (self.holders.iter()).find(|member| member.holder == holder)
+        self.holders.iter().find(|member| member.holder == holder)
     }
 
     /// Returns what the node of a holder is about to do.
     pub(super) fn intent_of(&self, holder: Holder) -> Intent {
-        (self.of_holder(holder)).map_or(Intent::Stay, |member| member.intent)
+        self.of_holder(holder)
+            .map_or(Intent::Stay, |member| member.intent)
     }
 
     /// Returns true if this node drains, and is expected back.

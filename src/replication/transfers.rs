@@ -103,11 +103,14 @@ impl Window {
     /// Returns the bytes that may still be asked for.
     fn free_bytes(&mut self, now: Millis) -> usize {
         let period_ms = self.round_trip_ms + QUEUE_MS;
-        let old = (self.arrived).partition_point(|(at, _)| at + period_ms <= now);
+        let old = self
+            .arrived
+            .partition_point(|(at, _)| at + period_ms <= now);
         self.arrived.drain(..old);
         let size: usize = self.arrived.iter().map(|(_, bytes)| bytes).sum();
         let asked: usize = self.asked.iter().map(|request| request.bytes).sum();
-        (size.clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX)).saturating_sub(asked)
+        size.clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX)
+            .saturating_sub(asked)
     }
 
     fn is_stalled(&self, now: Millis) -> bool {
@@ -191,7 +194,10 @@ impl Transfers {
         let Some(window) = self.windows.get_mut(&from) else {
             return;
         };
-        let index = (window.asked.iter()).position(|request| request.partition == partition);
+        let index = window
+            .asked
+            .iter()
+            .position(|request| request.partition == partition);
         if let Some(request) = index.and_then(|index| window.asked.remove(index)) {
             let taken_ms = now.saturating_sub(request.asked_ms);
             window.round_trip_ms = window.round_trip_ms.min(taken_ms);

@@ -84,7 +84,9 @@ fn large_messages_are_compressed_for_clients_that_can_read_them() {
     for (id, body) in [("large", &*body), ("small", "hello")] {
         let to = json!({"room": "lobby"});
         let send = json!({"type": "send", "id": id, "to": to, "body": body, "qos": 0});
-        (members[0].send(&compressed(&send.to_string()))).expect("frame sent");
+        members[0]
+            .send(&compressed(&send.to_string()))
+            .expect("frame sent");
         for (member, (offer, reads_large)) in members.iter_mut().zip(offers) {
             let (message, is_compressed) = next_of(member, "message");
             assert_eq!(message["body"], body, "{offer}");
@@ -103,7 +105,9 @@ fn a_client_can_receive_more_compressed_messages_than_fit_into_its_queue() {
         let body = format!("{number} ").repeat(15_000);
         let to = json!({"user": "u"});
         let send = json!({"type": "send", "id": "m", "to": to, "body": body, "qos": 0});
-        (client.send(&compressed(&send.to_string()))).expect("frame sent");
+        client
+            .send(&compressed(&send.to_string()))
+            .expect("frame sent");
         let (message, is_compressed) = next_of(&mut client, "message");
         assert!(is_compressed && message["body"] == body, "{number}");
     }
@@ -122,7 +126,9 @@ fn centrifugo_clients_get_large_messages_compressed() {
     ] {
         let mut command = command;
         command["id"] = id.into();
-        (client.send(&compressed(&command.to_string()))).expect("frame sent");
+        client
+            .send(&compressed(&command.to_string()))
+            .expect("frame sent");
     }
     let (push, is_compressed) = loop {
         let (reply, is_compressed) = next(&mut client);
@@ -159,7 +165,9 @@ fn an_invalid_or_too_large_compressed_message_closes_the_connection() {
         let mut client = connect(node, "/ws?user=u", "permessage-deflate");
         next_of(&mut client, "welcome");
         // The first violation closes the connection, so the metric does not count the second one.
-        (client.send_raw(&[&bytes[..], &bytes].concat())).expect("frame sent");
+        client
+            .send_raw(&[&bytes[..], &bytes].concat())
+            .expect("frame sent");
         let close = client.read_frame().expect("a frame").expect("a frame");
         assert_eq!((close.opcode, close.close_code()), (CLOSE, Some(code)));
     }

@@ -298,7 +298,8 @@ fn the_drawn_ring_matches_the_ring_of_the_nodes() {
     assert_eq!(ring["digest"], cluster["digest"]);
     let (nodes, parts) = (&ring["nodes"], ring["parts"].as_array().unwrap());
     for member in cluster["members"].as_array().unwrap() {
-        let drawn = (parts.iter())
+        let drawn = parts
+            .iter()
             .filter(|part| nodes[part_index(part)] == member["id"])
             .count();
         let drawn = f64::from(u32::try_from(drawn).unwrap()) / 720.0;

@@ -62,7 +62,10 @@ fn includes(found: &Value, recorded: &Value, ignored: &[&str]) -> bool {
         }),
         (Value::Array(found), Value::Array(recorded)) => {
             found.len() == recorded.len()
-                && (found.iter().zip(recorded)).all(|(new, old)| includes(new, old, ignored))
+                && found
+                    .iter()
+                    .zip(recorded)
+                    .all(|(new, old)| includes(new, old, ignored))
         }
         _ => found == recorded,
     }

@@ -85,7 +85,10 @@ fn a_removal_is_on_disk_when_it_is_answered() {
             .iter_mut()
             .for_each(|node| node.signal(signal));
         if matches!(signal, Signal::Terminate) {
-            (cluster.nodes.iter_mut()).for_each(|node| _ = node.wait_exit(4 * PATIENCE));
+            cluster
+                .nodes
+                .iter_mut()
+                .for_each(|node| _ = node.wait_exit(4 * PATIENCE));
         }
         cluster.start_in_order(&[0, 1]);
         cluster.wait_settled(4 * PATIENCE);
@@ -132,7 +135,9 @@ fn a_disk_that_has_missed_a_forgotten_removal_does_not_undo_it() {
     let node = &cluster.nodes[0];
     remove(node, &format!("/v1/users/{bob}/messages"));
     wait_until(3 * PATIENCE, "the mark is forgotten", || {
-        (cluster.running()).all(|node| node.metric("ringpost_removal_marks") == 0)
+        cluster
+            .running()
+            .all(|node| node.metric("ringpost_removal_marks") == 0)
     });
     send(node, "shop", &json!({"user": bob}), "later");
     start(&mut cluster, &[1]);

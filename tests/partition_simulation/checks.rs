@@ -138,8 +138,10 @@ impl World {
         for node in self.cluster.nodes.iter().flatten() {
             let (slot, id) = (&node.slots[partition.get()], &node.id);
             let is_wanted = wanted.contains(&node.process);
-            let is_in_sync =
-                (node.placement.me).is_some_and(|me| slot.state.entry().is_in_sync(me));
+            let is_in_sync = node
+                .placement
+                .me
+                .is_some_and(|me| slot.state.entry().is_in_sync(me));
             if slot.state.all_copies().count() != usize::from(is_wanted) || is_in_sync != is_wanted
             {
                 return Some(format!("is not where the ring wants it, for {id}"));

@@ -135,7 +135,9 @@ impl World {
             if outcome == Some(Outcome::Done) {
                 (sender.id, sender.left) = (sender.id + 1, sender.left - 1);
             }
-            (sender.asked).take_if(|_| outcome.is_some() || now >= at + REPEAT_MS);
+            sender
+                .asked
+                .take_if(|_| outcome.is_some() || now >= at + REPEAT_MS);
         }
         if sender.left == 0 {
             return;
@@ -370,7 +372,9 @@ impl World {
             return;
         };
         let may_forget = slot.state.may_forget_marks();
-        let sweep = (slot.retention).sweep(now, copy, committed, &policy, may_forget, |_| limits);
+        let sweep = slot
+            .retention
+            .sweep(now, copy, committed, &policy, may_forget, |_| limits);
         for operation in sweep.operations {
             self.append(machine, partition, &operation);
         }
@@ -436,7 +440,11 @@ impl World {
     fn holders(&self, owner: usize, partition: PartitionId, key: MessageKey) -> usize {
         let node = self.cluster.node(owner);
         let entry = node.of(partition).entry();
-        let named = (node.placement.holders.iter()).filter(|member| entry.names(member.holder));
+        let named = node
+            .placement
+            .holders
+            .iter()
+            .filter(|member| entry.names(member.holder));
         let running = named.filter_map(|member| self.cluster.find(member.process));
         let copies = running.filter_map(|machine| self.cluster.node(machine).of(partition).copy());
         // A later owner may have reset the copy since.

@@ -54,7 +54,9 @@ impl Cluster {
     /// Returns the machines that have a process.
     pub fn running(&self) -> Vec<usize> {
         let machines = 0..self.nodes.len();
-        (machines.filter(|machine| self.nodes[*machine].is_some())).collect()
+        machines
+            .filter(|machine| self.nodes[*machine].is_some())
+            .collect()
     }
 
     /// Returns the machine of a process, if that still runs.

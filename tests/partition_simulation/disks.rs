@@ -67,7 +67,9 @@ impl Disk {
     pub fn load(&mut self, node: &mut Node, now: Millis, is_strict: bool) {
         let journal = Arc::new(Journal::new(is_strict));
         let mut replay = Replay::new(&journal, &node.budget, 0);
-        (self.records.drain(..)).for_each(|record| replay.repeat(record));
+        self.records
+            .drain(..)
+            .for_each(|record| replay.repeat(record));
         let mut copies = replay.end();
         for (partition, slot) in PARTITIONS.all().zip(&mut node.slots) {
             let copies = copies.remove(&partition).unwrap_or_default();
@@ -95,7 +97,10 @@ impl World {
         must_wait: bool,
     ) {
         let node = self.cluster.node_mut(machine);
-        let is_unwritten = (node.journal.iter()).any(|journal| journal.count() > journal.written());
+        let is_unwritten = node
+            .journal
+            .iter()
+            .any(|journal| journal.count() > journal.written());
         if (must_wait && is_unwritten) || !node.unwritten.is_empty() {
             node.unwritten.push((partition, step));
         } else {
@@ -106,7 +111,10 @@ impl World {
     /// Begins a write if there are changes, unless one is in progress.
     pub fn begin_write(&mut self, machine: usize) {
         let node = self.cluster.node_mut(machine);
-        let is_unwritten = (node.journal.iter()).any(|journal| journal.count() > journal.written());
+        let is_unwritten = node
+            .journal
+            .iter()
+            .any(|journal| journal.count() > journal.written());
         if !is_unwritten || std::mem::replace(&mut node.is_writing, true) {
             return;
         }
@@ -175,7 +183,9 @@ impl World {
             Ending::Clean => return,
             Ending::Crash if journal.is_strict => return,
             Ending::Crash => {}
-            Ending::Damage => (disk.records).truncate(self.rng.index(disk.records.len() + 1)),
+            Ending::Damage => disk
+                .records
+                .truncate(self.rng.index(disk.records.len() + 1)),
             Ending::Wipe => (disk.records, disk.number) = (Vec::new(), self.rng.next()),
             Ending::Restore => (disk.records, disk.number) = (disk.backup.clone(), self.rng.next()),
         }

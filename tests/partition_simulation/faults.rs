@@ -86,7 +86,7 @@ impl World {
             }
             10..12 => {
                 self.log(|| format!("the connections of n{one} BREAK"));
-                (all.filter(|machine| *machine != one))
+                all.filter(|machine| *machine != one)
                     .for_each(|machine| self.reconnect(one, machine));
             }
             12 | 13 if one != other => self.block(one, other, time),
@@ -153,7 +153,11 @@ impl World {
 
     /// Sometimes plans a fault of a node that is in the middle of a change.
     pub fn strike_perhaps(&mut self, machine: usize) {
-        if (self.setup.strike_one_in).is_some_and(|count| self.rng.one_in(count)) {
+        if self
+            .setup
+            .strike_one_in
+            .is_some_and(|count| self.rng.one_in(count))
+        {
             let delay = self.rng.below(2) * self.rng.below(200);
             self.after(delay, Event::Strike(machine));
         }

@@ -90,7 +90,9 @@ pub fn view_of(me: usize, rumours: &[Rumour]) -> View {
     };
     let members = rumours.iter().map(member).collect();
     let mut view = View::new(node_id(me), Seed(7), PARTITIONS, members);
-    let on_ring = (rumours.iter()).filter(|other| !other.is_down && other.phase == Phase::Running);
+    let on_ring = rumours
+        .iter()
+        .filter(|other| !other.is_down && other.phase == Phase::Running);
     let on_ring = on_ring.map(|rumour| rumour.machine).collect();
     let mut rings = RINGS.lock().expect("not poisoned");
     view.ring = Arc::clone(rings.entry(on_ring).or_insert(view.ring));
@@ -134,7 +136,9 @@ impl Placement {
         });
         let holders: Vec<HolderStatus> = holders.collect();
         let has_joined = |process: &Process| {
-            (holders.iter()).any(|member| member.is_live && member.process == *process)
+            holders
+                .iter()
+                .any(|member| member.is_live && member.process == *process)
         };
         let preference = |partition| {
             let on_ring = node.view.home(partition);
@@ -177,7 +181,10 @@ impl Placement {
             missing: &self.missing,
             has_majority: moment.has_majority,
             awaits_leases: self.awaits_leases,
-            preference: (self.preferences.get(partition.get())).map_or(&[], Vec::as_slice),
+            preference: self
+                .preferences
+                .get(partition.get())
+                .map_or(&[], Vec::as_slice),
             zones: &[],
             replicas: self.replicas,
             min_copies: self.min_copies,
@@ -290,7 +297,9 @@ impl Node {
 
     /// Returns true if gossip says that a process lives. Otherwise this node has no link to it.
     pub fn sees(&self, process: Process) -> bool {
-        (self.rumours.iter()).any(|rumour| rumour.process == process && !rumour.is_down)
+        self.rumours
+            .iter()
+            .any(|rumour| rumour.process == process && !rumour.is_down)
     }
 
     pub fn moment(&self, now: Millis, chunk_bytes: usize) -> Moment {

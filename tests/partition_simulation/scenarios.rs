@@ -28,7 +28,9 @@ fn ring(machines: impl IntoIterator<Item = usize>) -> Vec<usize> {
     };
     let rumours: Vec<Rumour> = machines.into_iter().map(rumour).collect();
     let view = view_of(0, &rumours);
-    (view.home(PARTITION).map(|place| rumours[place].machine)).collect()
+    view.home(PARTITION)
+        .map(|place| rumours[place].machine)
+        .collect()
 }
 
 /// Returns a settled cluster that has message 1, and its machines in the ring's order.

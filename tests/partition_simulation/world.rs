@@ -134,7 +134,8 @@ impl World {
     pub fn after(&mut self, delay: Millis, event: Event) {
         self.events += 1;
         assert!(self.events < EVENTS_MAX, "an endless exchange of messages");
-        (self.queue).insert((self.cluster.now + delay, self.events), event);
+        self.queue
+            .insert((self.cluster.now + delay, self.events), event);
     }
 
     pub fn log(&self, text: impl FnOnce() -> String) {
@@ -580,7 +581,9 @@ impl World {
         let mut step = Step::new(node.placement.members(partition, moment));
         let slot = &mut node.slots[partition.get()];
         let served = |state: &Partition<Asker>| {
-            (state.served()).map(|(copy, committed)| copy.history().position(committed))
+            state
+                .served()
+                .map(|(copy, committed)| copy.history().position(committed))
         };
         let before = served(&slot.state);
         let result = change(&mut slot.state, &mut step);

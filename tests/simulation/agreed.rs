@@ -295,7 +295,10 @@ impl Agreed {
     /// Does all that is due. `unix_us` is the wall clock. The standings of nodes that are awake may have changed afterwards.
     pub fn step(&mut self, now: Duration, unix_us: u64, world: &impl Surroundings) -> Vec<News> {
         let mut news = Vec::new();
-        if (self.coordinator()).is_some_and(|leader| !self.can_lead(leader, world)) {
+        if self
+            .coordinator()
+            .is_some_and(|leader| !self.can_lead(leader, world))
+        {
             self.depose();
         }
         if self.leader.is_none() {
@@ -521,11 +524,12 @@ impl Agreed {
         leader.decided = Some((now, index, view));
         let news = (!records.is_empty()).then(|| News::Decided(leader.node.clone()));
         let due = now + self.delay();
-        (self.submissions).extend(records.into_iter().map(|record| Submission {
-            due,
-            record,
-            is_decision: true,
-        }));
+        self.submissions
+            .extend(records.into_iter().map(|record| Submission {
+                due,
+                record,
+                is_decision: true,
+            }));
         news
     }
 

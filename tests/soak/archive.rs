@@ -95,7 +95,8 @@ impl Expiry {
         within(promised(FEED_TIME), || {
             let rows = self.session.run(&query);
             let ledger = self.ledger.lock();
-            (rows.iter()).all(|row| ledger.removed_at(parse(row).0).is_none())
+            rows.iter()
+                .all(|row| ledger.removed_at(parse(row).0).is_none())
         });
     }
 

@@ -229,7 +229,8 @@ impl Ledger {
 
     /// Returns true if the cluster had a fault at some moment since this time.
     pub fn had_fault_since(&self, time: Instant) -> bool {
-        (self.fault).is_some_and(|fault| fault.ended.is_none_or(|ended| time <= ended))
+        self.fault
+            .is_some_and(|fault| fault.ended.is_none_or(|ended| time <= ended))
     }
 
     /// Records a new message, and returns it.
@@ -420,13 +421,20 @@ impl Ledger {
             message, missing, ..
         } = open;
         if self.unanswered.remove(&message.number) {
-            return (self.findings.refused).add(format!("{message:?} has got no receipt"));
+            return self
+                .findings
+                .refused
+                .add(format!("{message:?} has got no receipt"));
         }
         if !open.is_at_webhook {
-            (self.findings.not_at_webhook).add(format!("{message:?} has no event"));
+            self.findings
+                .not_at_webhook
+                .add(format!("{message:?} has no event"));
         }
         if open.lacks_row() {
-            (self.findings.not_archived).add(format!("{message:?} has no row"));
+            self.findings
+                .not_archived
+                .add(format!("{message:?} has no row"));
         }
         if *missing == 0 {
             return;

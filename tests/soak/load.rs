@@ -85,7 +85,9 @@ pub fn is_user(name: &str) -> bool {
 pub fn stream(name: &str) -> Stream {
     let stream = match name.strip_prefix("inbox:") {
         Some(user) => user_named(user).map(Stream::Inbox),
-        None => (name.strip_prefix("room:r")).and_then(|room| room.parse().ok().map(Stream::Room)),
+        None => name
+            .strip_prefix("room:r")
+            .and_then(|room| room.parse().ok().map(Stream::Room)),
     };
     stream.expect("the stream is one of the load")
 }

@@ -196,7 +196,9 @@ impl Room {
         let is_fresh =
             |step: &Step| now < self.messages[step].changed.start + CANCEL_TIME.start / 2;
         // The assistant abandons an answer that a fault has held up, and some others.
-        self.answer = (self.answer).filter(|step| is_fresh(step) && !rand::random_ratio(1, 50));
+        self.answer = self
+            .answer
+            .filter(|step| is_fresh(step) && !rand::random_ratio(1, 50));
         let others = users.iter().filter(|user| !self.members.contains_key(user));
         let add = others.choose(random).copied().map(Action::Add);
         if self.members.len() < MEMBERS_MIN {
@@ -443,9 +445,12 @@ impl Room {
     /// Applies an event `message` or `changed` by the rules of `docs/reference/webhooks.md`.
     pub fn take_event(&mut self, event_id: String, version: u64, shown: Shown) {
         let is_deleted = |shown: &Shown| shown.state == Some(MessageState::Deleted);
-        let counts = (self.at_webhook.get(&shown.id)).is_none_or(|(known_version, known)| {
-            is_deleted(&shown) || !is_deleted(known) && version >= *known_version
-        });
+        let counts = self
+            .at_webhook
+            .get(&shown.id)
+            .is_none_or(|(known_version, known)| {
+                is_deleted(&shown) || !is_deleted(known) && version >= *known_version
+            });
         if self.events.insert(event_id) && counts {
             self.at_webhook.insert(shown.id, (version, shown));
         }

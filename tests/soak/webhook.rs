@@ -80,7 +80,9 @@ fn answer(mut connection: &TcpStream, ledger: &SharedLedger, office: &Office) ->
             }
             Err(error) => {
                 let findings = &mut ledger.lock().findings;
-                (findings.not_at_webhook).add(format!("an invalid request: {error}"));
+                findings
+                    .not_at_webhook
+                    .add(format!("an invalid request: {error}"));
             }
         }
         thread::sleep(ANSWER_TIME);
@@ -110,7 +112,9 @@ fn record(event: Event, ledger: &SharedLedger, office: &Office) {
         "message" if is_of_load => {
             let number = event.message_id.and_then(|id| id.parse().ok());
             let has_body = event.body.is_some_and(|text| text.len() == BODY_BYTES - 2);
-            (ledger.lock()).reach(number.expect("the id is a number"), Sink::Webhook, has_body);
+            ledger
+                .lock()
+                .reach(number.expect("the id is a number"), Sink::Webhook, has_body);
         }
         "message" | "changed" => office.take_event(event),
         "gap" => {

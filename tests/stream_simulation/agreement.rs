@@ -94,7 +94,7 @@ impl World {
             blocked: &self.blocked,
         };
         let now = Duration::from_micros(self.clock.unix_us());
-        for news in (self.agreement.log).step(now, self.clock.unix_us(), &cluster) {
+        for news in self.agreement.log.step(now, self.clock.unix_us(), &cluster) {
             self.note_news(news);
         }
         for pid in self.pids() {
@@ -200,7 +200,9 @@ impl World {
             blocked: &self.blocked,
         };
         let now = Duration::from_micros(self.clock.unix_us());
-        (self.agreement.log).submit(now, &node_id(pid.machine), record, &cluster);
+        self.agreement
+            .log
+            .submit(now, &node_id(pid.machine), record, &cluster);
     }
 
     /// Returns the losses of a stream's partition, the oldest first.
@@ -220,7 +222,8 @@ impl World {
 
     /// Returns the number of losses that a stream had up to an epoch. All epochs with the same number have one history.
     pub fn losses_until(&self, stream: Target, epoch: EpochId) -> usize {
-        (self.losses(stream)).partition_point(|loss| loss.epoch <= epoch)
+        self.losses(stream)
+            .partition_point(|loss| loss.epoch <= epoch)
     }
 
     /// Passes the copy of a stream's partition and its last committed offset to `look`, if the map's owner has opened it.
@@ -239,7 +242,9 @@ impl World {
     ) -> Option<R> {
         let entry = self.agreement.log.map().entries.of(id);
         let holder = entry.owner?.holder;
-        let owner = (self.processes()).find(|process| process.standing.holder == Some(holder))?;
+        let owner = self
+            .processes()
+            .find(|process| process.standing.holder == Some(holder))?;
         owner.router.look_at(id, |partition| {
             let (copy, committed) = partition.served()?;
             (partition.entry().epoch == entry.epoch).then(|| look(owner, copy, committed))

@@ -43,8 +43,10 @@ fn read_around(
             page.set_target(target);
         }
         page.read_stream(served);
-        let (mut later, earlier): (Vec<_>, Vec<_>) =
-            (rows.iter().cloned()).partition(|row| Some(row.sort_key()) > page.rows_after());
+        let (mut later, earlier): (Vec<_>, Vec<_>) = rows
+            .iter()
+            .cloned()
+            .partition(|row| Some(row.sort_key()) > page.rows_after());
         later.reverse();
         page.read_later_rows(served, sent, &later, false);
         page.read_rows(served, sent, &earlier, false);

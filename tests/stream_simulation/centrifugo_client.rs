@@ -123,7 +123,10 @@ impl World {
             let session = &mut self.centrifugo_client(client).session;
             session.subscribing.retain(|_, asked| *asked != room);
             session.unsubscribing.insert(command, room);
-            (self.connections[id].observed.rooms).insert(room, Subscription::Leaving);
+            self.connections[id]
+                .observed
+                .rooms
+                .insert(room, Subscription::Leaving);
         }
     }
 
@@ -148,7 +151,10 @@ impl World {
             let mut request = since.map_or_else(|| json!({}), recovery_from);
             request["channel"] = channel_of(Target::Room(room)).into();
             let command = self.command(id, "subscribe", request);
-            (self.centrifugo_client(client).session.subscribing).insert(command, room);
+            self.centrifugo_client(client)
+                .session
+                .subscribing
+                .insert(command, room);
         }
     }
 

@@ -210,7 +210,9 @@ impl World {
             (true, true) => &[None],
         };
         let rooms = 0..self.scenario.rooms.max(self.scenario.conversations);
-        (rooms.map(|_| choices[self.rng.random_range(0..choices.len())])).collect()
+        rooms
+            .map(|_| choices[self.rng.random_range(0..choices.len())])
+            .collect()
     }
 
     /// Lets a program do its next action.
@@ -363,7 +365,11 @@ impl World {
             return Target::Room(self.rng.random_range(0..rooms));
         }
         // Some users get more messages than others.
-        Target::User((self.rng.random_range(0..users)).min(self.rng.random_range(0..users)))
+        Target::User(
+            self.rng
+                .random_range(0..users)
+                .min(self.rng.random_range(0..users)),
+        )
     }
 
     /// Sends a new stored message.
@@ -499,7 +505,8 @@ impl World {
 
     /// Returns whether the Rust client has given up, and takes no more requests.
     pub fn has_library_ended(&mut self, client: usize) -> bool {
-        (self.rust_client(client)).is_none_or(|library| library.machine.end.is_some())
+        self.rust_client(client)
+            .is_none_or(|library| library.machine.end.is_some())
     }
 
     /// Handles an event of the Rust client.
@@ -556,7 +563,9 @@ impl World {
     pub fn begin_fresh(&mut self, client: usize) {
         let client = &mut self.clients[client];
         client.fresh = (self.now, self.ledger.messages.len());
-        (client.began_anew).insert(Target::User(client.user), self.now);
+        client
+            .began_anew
+            .insert(Target::User(client.user), self.now);
     }
 
     /// Handles the news that messages of a stream may be missing.
@@ -609,7 +618,10 @@ impl World {
             has_failed,
             ..
         } = self.ledger.messages[number];
-        let last = (self.clients[client].last_of.entry((sender, to))).or_insert(number);
+        let last = self.clients[client]
+            .last_of
+            .entry((sender, to))
+            .or_insert(number);
         *last = number.max(*last);
         let last = *last;
         if last > number

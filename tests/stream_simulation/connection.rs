@@ -83,7 +83,7 @@ impl World {
             observed: Observed::default(),
         });
         self.clients[client].connections.push(id);
-        (self.trace).say(format_args!(
+        self.trace.say(format_args!(
             "client {client} connects to {pid:?} as connection {id}"
         ));
         self.send_to_node(id, ToNode::Handshake(handshake), 15 * MS);
@@ -125,7 +125,9 @@ impl World {
     fn hang_up(&mut self, id: usize, delay_max: u64) {
         let connection = &mut self.connections[id];
         connection.has_ended = true;
-        (self.clients[connection.client].connections).retain(|other| *other != id);
+        self.clients[connection.client]
+            .connections
+            .retain(|other| *other != id);
         self.send_to_node(id, ToNode::End, delay_max);
     }
 
@@ -144,7 +146,9 @@ impl World {
             }
             match &received {
                 Received::Text(text) => self.show_text(id, "hears", text.as_bytes()),
-                other => (self.trace).say(format_args!("connection {id} hears {other:?}")),
+                other => self
+                    .trace
+                    .say(format_args!("connection {id} hears {other:?}")),
             }
             match received {
                 Received::Upgrade | Received::Text(_) => {}
@@ -169,7 +173,7 @@ impl World {
         if self.trace.is_shown() {
             let (client, text) = (self.connections[id].client, String::from_utf8_lossy(text));
             let text: String = text.replace("____", "").chars().take(1500).collect();
-            (self.trace).say(format_args!(
+            self.trace.say(format_args!(
                 "client {client}, connection {id} {verb} {text}"
             ));
         }
@@ -220,7 +224,9 @@ impl World {
         // Each client has an address of its own, because nodes limit the handshakes of each.
         let address = Ipv4Addr::new(10, 0, 0, u8::try_from(client).expect("few clients"));
         let remote = SocketAddr::from((address, 1));
-        (process.tasks).run(|| process.client_side.accept(of_node, remote));
+        process
+            .tasks
+            .run(|| process.client_side.accept(of_node, remote));
         process.connections.push(id);
         self.connections[id].socket = Some(socket);
     }

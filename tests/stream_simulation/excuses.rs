@@ -88,7 +88,10 @@ impl World {
     pub fn note_who_is_apart(&mut self) {
         let pids = self.pids();
         for &one in &pids {
-            if (pids.iter()).any(|&other| one != other && !self.can_talk(one, other)) {
+            if pids
+                .iter()
+                .any(|&other| one != other && !self.can_talk(one, other))
+            {
                 self.apart_at.insert(one, self.now);
             }
         }
@@ -121,9 +124,14 @@ impl World {
         let key = stream.key();
         let id = self.rings.partition(&key);
         let floors = self.processes().filter_map(|process| {
-            (process.router).look_at(id, |partition| Some(partition.copy()?.floor(&key)))
+            process
+                .router
+                .look_at(id, |partition| Some(partition.copy()?.floor(&key)))
         });
-        (floors.chain(self.floors.get(&stream).copied()).max()).unwrap_or(0)
+        floors
+            .chain(self.floors.get(&stream).copied())
+            .max()
+            .unwrap_or(0)
     }
 
     /// Remembers the floors of all streams before a node ends. What it has told its clients may still be on its way.
@@ -142,8 +150,9 @@ impl World {
             (waiting, owner.pid)
         });
         waiting.is_some_and(|(waiting, owner)| {
-            let promised =
-                (self.process(owner)).map_or(0, |owner| owner.router.stats().memory().promised);
+            let promised = self
+                .process(owner)
+                .map_or(0, |owner| owner.router.stats().memory().promised);
             matches!(key, StreamKey::Inbox(_)) && waiting >= self.scenario.inbox_max
                 || promised > self.scenario.memory / 4 * 3
         })

@@ -195,7 +195,7 @@ impl Told {
                             Alerts::All => true,
                             Alerts::Mentions => {
                                 message.state().is_none()
-                                    && (message.mentions()).is_some_and(|all| {
+                                    && message.mentions().is_some_and(|all| {
                                         all.users().any(|one| one == user.as_str())
                                     })
                             }

@@ -120,7 +120,8 @@ impl Rings {
                 MemberState::Alive
             },
         });
-        let on_ring: Vec<usize> = (known.iter())
+        let on_ring: Vec<usize> = known
+            .iter()
             .filter(|(_, record)| !record.down && !record.draining)
             .map(|(machine, _)| *machine)
             .collect();
@@ -299,7 +300,9 @@ impl World {
 
     /// Returns whether every node sees exactly the running nodes, in their current state.
     pub fn all_see_all(&self) -> bool {
-        let live: Vec<(usize, Record)> = (self.pids().into_iter())
+        let live: Vec<(usize, Record)> = self
+            .pids()
+            .into_iter()
             .filter_map(|pid| Some((pid.machine, self.process(pid)?.me())))
             .collect();
         self.pids().into_iter().all(|pid| {

@@ -228,7 +228,9 @@ impl World {
 
     /// Joins the cluster: merges the records of a seed into those of the new node, and announces the node.
     pub fn find_seed(&mut self, pid: Pid) {
-        let mut seeds: Vec<Pid> = (self.pids().into_iter())
+        let mut seeds: Vec<Pid> = self
+            .pids()
+            .into_iter()
             .filter(|seed| seed.machine != pid.machine && !self.is_paused(*seed))
             .filter(|seed| self.reaches(pid.machine, seed.machine))
             .filter(|seed| self.reaches(seed.machine, pid.machine))

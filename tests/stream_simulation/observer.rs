@@ -77,7 +77,8 @@ impl World {
     pub fn wrong(&mut self, id: usize, what: &str, value: &Value) {
         let client = self.connections[id].client;
         let value = value.to_string().replace("____", "");
-        (self.ledger).fail(format!("client {client}, connection {id}: {what}: {value}"));
+        self.ledger
+            .fail(format!("client {client}, connection {id}: {what}: {value}"));
     }
 
     /// Notes the position in the URL of a new connection.
@@ -132,9 +133,9 @@ impl World {
 
     /// Checks what has arrived on a connection of Ringpost's own protocol.
     pub fn observe_received(&mut self, id: usize, received: &Received) {
-        let expires = (self.clients[self.connections[id].client]
+        let expires = self.clients[self.connections[id].client]
             .habits
-            .token_seconds)
+            .token_seconds
             .is_some();
         match received {
             Received::Text(text) => {
@@ -315,7 +316,8 @@ impl World {
             return;
         };
         let copies = receipt["copies"].as_u64().unwrap_or_default();
-        (self.ledger).is_accepted(number, copies, self.scenario.replicas);
+        self.ledger
+            .is_accepted(number, copies, self.scenario.replicas);
         if copies == 1 && self.scenario.min_copies == MinCopies::Auto {
             let is_small = self.agreement.small_until > self.ledger.messages[number].made_at;
             if !self.excuse(Excuse::AloneInSmallCluster, is_small) {
@@ -325,9 +327,9 @@ impl World {
     }
 
     fn observe_error(&mut self, id: usize, error: &Value) {
-        let expires = (self.clients[self.connections[id].client]
+        let expires = self.clients[self.connections[id].client]
             .habits
-            .token_seconds)
+            .token_seconds
             .is_some();
         match (
             number_in(text_of(&error["room"]), "r"),

@@ -205,7 +205,9 @@ impl World {
 
     /// Returns the removals of all that a user has sent. One whose mark may be lost counts as not confirmed.
     pub fn erasures_of_sent(&self, user: usize) -> Vec<Fact> {
-        let of_user = (self.removals.iter())
+        let of_user = self
+            .removals
+            .iter()
             .filter(|removal| matches!(removal.scope, Scope::SentBy(by) if by == user));
         let fact_of = |removal: &Removal| {
             let mut fact = Fact::begin(removal.began);

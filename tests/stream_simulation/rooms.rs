@@ -228,7 +228,9 @@ impl World {
             return;
         }
         let outcomes: Vec<_> = match request["rooms"].as_array() {
-            Some(rooms) => (rooms.iter().zip(0..))
+            Some(rooms) => rooms
+                .iter()
+                .zip(0..)
                 .map(|(room, index)| (room, &receipt["rooms"][index]))
                 .collect(),
             None => vec![(request, receipt)],
@@ -353,8 +355,12 @@ impl World {
             return self.wrong(id, "unwanted news of a room", value);
         }
         let devices = || self.clients.iter().filter(|client| client.user == user);
-        let leaves =
-            |client: &Client| (client.has_left.get(&room)).is_some_and(|at| at + HASTY > self.now);
+        let leaves = |client: &Client| {
+            client
+                .has_left
+                .get(&room)
+                .is_some_and(|at| at + HASTY > self.now)
+        };
         if has_joined || devices().any(leaves) {
             return;
         }

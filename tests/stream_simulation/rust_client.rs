@@ -118,7 +118,8 @@ impl World {
             (outcome, permit.expect("there is no limit")),
         );
         if let Err(error) = result {
-            (self.ledger).fail(format!("client {client} cannot make {call:?}: {error}"));
+            self.ledger
+                .fail(format!("client {client} cannot make {call:?}: {error}"));
         }
     }
 
@@ -161,7 +162,10 @@ impl World {
             let events: Vec<_> = std::iter::from_fn(|| library.machine.take_event(now)).collect();
             let outcomes = library.take_outcomes();
             let attempt = library.machine.attempt.take();
-            let is_due = (library.machine.next_deadline()).is_some_and(|deadline| deadline <= now);
+            let is_due = library
+                .machine
+                .next_deadline()
+                .is_some_and(|deadline| deadline <= now);
             if events.is_empty() && outcomes.is_empty() && attempt.is_none() {
                 if !is_due {
                     self.write_links(client);

@@ -165,12 +165,17 @@ impl World {
         for id in 0..self.clients.len() {
             let [connection] = self.clients[id].connections[..] else {
                 let connections = &self.clients[id].connections;
-                return (self.ledger)
+                return self
+                    .ledger
                     .fail(format!("client {id} has the connections {connections:?}"));
             };
             let unanswered = self.connections[connection].observed.unanswered.keys();
             for name in unanswered.cloned().collect::<Vec<_>>() {
-                if !(self.ledger.find(&name)).is_some_and(|number| self.may_wait(number)) {
+                if !self
+                    .ledger
+                    .find(&name)
+                    .is_some_and(|number| self.may_wait(number))
+                {
                     return self
                         .ledger
                         .fail(format!("{name} of client {id} has no reply"));
@@ -197,7 +202,10 @@ impl World {
         let is_meant = match message.to {
             Target::User(user) => user == client.user,
             Target::Room(room) => {
-                (client.rooms.get(&room)).is_some_and(|wanted| wanted.from <= number)
+                client
+                    .rooms
+                    .get(&room)
+                    .is_some_and(|wanted| wanted.from <= number)
                     && (message.echo || message.client != id)
             }
         };

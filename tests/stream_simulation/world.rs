@@ -360,7 +360,9 @@ impl World {
 
     /// Returns all running nodes.
     pub fn processes(&self) -> impl Iterator<Item = &Process> {
-        (self.machines.iter()).filter_map(|machine| machine.process.as_ref())
+        self.machines
+            .iter()
+            .filter_map(|machine| machine.process.as_ref())
     }
 
     pub fn pids(&self) -> Vec<Pid> {

@@ -29,7 +29,9 @@ pub fn try_send(node: &Node, messages: &[Value]) -> Vec<Value> {
             error => vec![error; messages.len()],
         }
     });
-    (receipts.filter(|receipt| receipt["status"] != "accepted")).collect()
+    receipts
+        .filter(|receipt| receipt["status"] != "accepted")
+        .collect()
 }
 
 /// Sends messages or changes, all of which must be accepted.

@@ -54,7 +54,9 @@ pub fn has_stopped(pid: u32) -> bool {
     threads.flatten().all(|thread| {
         let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
         // The state comes after the name, which may contain any character.
-        (stat.rsplit(')').next()).is_none_or(|rest| rest.trim_start().starts_with('T'))
+        stat.rsplit(')')
+            .next()
+            .is_none_or(|rest| rest.trim_start().starts_with('T'))
     })
 }
 

@@ -85,7 +85,9 @@ impl Desks {
 
     /// Tells the backends whether a node stands still. They give up calls there, and go on elsewhere.
     pub fn set_paused(&self, index: usize, is_paused: bool) {
-        (self.shared.nodes[index].is_paused).store(is_paused, Ordering::Relaxed);
+        self.shared.nodes[index]
+            .is_paused
+            .store(is_paused, Ordering::Relaxed);
     }
 
     /// Waits for some more changes.
@@ -201,7 +203,7 @@ impl Desk {
 
     fn change(&mut self) {
         self.calls += 1;
-        let target = (self.messages.len()).checked_sub(1 + self.random.below(10));
+        let target = self.messages.len().checked_sub(1 + self.random.below(10));
         let target = target.filter(|place| !self.messages[*place].1.is_null());
         let body = json!(format!("text {}", self.calls));
         match (self.random.below(20), target) {
@@ -402,7 +404,7 @@ impl Session {
             self.0 = Handshake::to(&url).try_connect().ok().and_then(Result::ok);
         }
         let mut frames = Vec::new();
-        while let Some(event) = (self.0.as_mut()).and_then(|client| client.event(PACE / 30)) {
+        while let Some(event) = self.0.as_mut().and_then(|client| client.event(PACE / 30)) {
             match event {
                 Event::Text(text) => frames.push(serde_json::from_str(&text).expect("JSON")),
                 Event::Close(..) | Event::End(_) => self.0 = None,
@@ -414,6 +416,7 @@ impl Session {
 
     fn send(&mut self, frame: &Value) {
         let text = frame.to_string();
-        (self.0).take_if(|client| client.try_send_frame(true, TEXT, text.as_bytes()).is_err());
+        self.0
+            .take_if(|client| client.try_send_frame(true, TEXT, text.as_bytes()).is_err());
     }
 }

@@ -79,7 +79,8 @@ impl Ledger {
         let accepted = self.accepted().into_iter().enumerate();
         let missing = accepted.filter_map(|(user, messages)| {
             let record = self.of(user);
-            let missing: Vec<_> = (messages.into_iter())
+            let missing: Vec<_> = messages
+                .into_iter()
                 .filter(|message| !record.seen.contains(message))
                 .collect();
             (!missing.is_empty()).then_some((user, missing))
@@ -102,7 +103,10 @@ impl Ledger {
         for (user, accepted) in accepted.iter().enumerate() {
             let record = self.of(user);
             faults.extend(record.wrong.iter().map(|what| format!("u{user}: {what}")));
-            let strange: Vec<_> = (record.received.iter().copied())
+            let strange: Vec<_> = record
+                .received
+                .iter()
+                .copied()
                 .filter(|message| !accepted.contains(message))
                 .collect();
             drop(record);

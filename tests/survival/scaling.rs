@@ -174,7 +174,8 @@ fn a_node_finds_the_only_live_seed_among_silent_ones() {
     like_pods(&mut cluster, &hosts);
     let (joining, live) = (0, 9);
     // These seeds accept connections but never answer.
-    let silent: Vec<TcpListener> = (cluster.nodes[1..live].iter())
+    let silent: Vec<TcpListener> = cluster.nodes[1..live]
+        .iter()
         .map(|node| TcpListener::bind(node.peer).expect("the address is free"))
         .collect();
     cluster.start_in_order(&[live]);

@@ -143,7 +143,9 @@ fn host_and_port(authority: &str) -> Result<(&str, Option<u16>), &'static str> {
         }
         _ => (authority, None),
     };
-    let inner = (host.strip_prefix('[')).and_then(|host| host.strip_suffix(']'));
+    let inner = host
+        .strip_prefix('[')
+        .and_then(|host| host.strip_suffix(']'));
     let of_name = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_');
     let is_host = match inner {
         Some(ip) => ip.parse::<Ipv6Addr>().is_ok(),

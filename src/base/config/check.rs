@@ -253,7 +253,10 @@ impl Config {
     fn check_login_headers(&self, flag: &'static str, names: &[String]) -> Checked {
         let reason = if names.is_empty() {
             return Ok(());
-        } else if (names.iter()).any(|name| hyper::header::HeaderName::try_from(name).is_err()) {
+        } else if names
+            .iter()
+            .any(|name| hyper::header::HeaderName::try_from(name).is_err())
+        {
             "it must be names of HTTP headers, such as cookie,x-session"
         } else if self.insecure_users {
             "it contradicts --insecure-users: leave out one or the other"
@@ -337,7 +340,9 @@ impl Config {
             &[("admin-tls-cert", admin_cert), ("admin-tls-key", admin_key)],
         ];
         for group in groups {
-            let given = (group.iter()).find_map(|(key, file)| Some((*key, file.as_ref()?)));
+            let given = group
+                .iter()
+                .find_map(|(key, file)| Some((*key, file.as_ref()?)));
             let missing = group.iter().find(|(_, file)| file.is_none());
             if let (Some((key, file)), Some((other, _))) = (given, missing) {
                 let reason = format!("it is of no use without --{other}");

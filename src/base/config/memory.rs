@@ -24,7 +24,9 @@ pub fn limit() -> Option<u64> {
 
 fn of_machine() -> Option<u64> {
     let machine = read_to_string("/proc/meminfo").ok()?;
-    let kib = (machine.lines()).find_map(|line| line.strip_prefix("MemTotal:")?.strip_suffix("kB"));
+    let kib = machine
+        .lines()
+        .find_map(|line| line.strip_prefix("MemTotal:")?.strip_suffix("kB"));
     Some(kib?.trim().parse::<u64>().ok()? * 1024)
 }
 

@@ -223,7 +223,7 @@ pub(super) fn min_copies(text: &str) -> Result<MinCopies, ValueError> {
 
 /// Reads a whole number that fits into `T`.
 pub(super) fn number<T: TryFrom<u64>>(text: &str) -> Result<T, ValueError> {
-    let number: u64 = (text.parse()).map_err(|_| ValueError::Number)?;
+    let number: u64 = text.parse().map_err(|_| ValueError::Number)?;
     let bits = 8 * size_of::<T>();
     T::try_from(number).map_err(|_| ValueError::TooLarge(bits))
 }

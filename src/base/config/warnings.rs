@@ -72,8 +72,14 @@ impl Config {
             ("admin-tls-key", &self.admin_tls_key),
             ("webhook-secret-file", &self.webhook.secret_file),
         ];
-        let secrets = (secrets.into_iter()).filter_map(|(flag, path)| Some((flag, path.as_ref()?)));
-        let of_users = (self.users.jwt_secrets.iter()).map(|path| ("jwt-secret-file", path));
+        let secrets = secrets
+            .into_iter()
+            .filter_map(|(flag, path)| Some((flag, path.as_ref()?)));
+        let of_users = self
+            .users
+            .jwt_secrets
+            .iter()
+            .map(|path| ("jwt-secret-file", path));
         for (flag, path) in secrets.chain(of_users) {
             if is_for_everybody(path) {
                 let path = path.display();
@@ -88,7 +94,10 @@ impl Config {
 
     /// Sentences about settings that make others useless. [`Self::warnings`] includes them.
     pub fn contradictions(&self) -> Vec<String> {
-        let is_everybody = (self.trusted_proxies.iter()).any(|network| network.prefix_len() == 0);
+        let is_everybody = self
+            .trusted_proxies
+            .iter()
+            .any(|network| network.prefix_len() == 0);
         let everybody = is_everybody.then_some(
             "--trusted-proxies: this is everybody, so each client can claim any address, and has no limits for it; \
              give the addresses of your proxies",

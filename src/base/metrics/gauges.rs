@@ -30,7 +30,8 @@ pub struct Gauge(AtomicUsize);
 impl Gauge {
     /// Records that one part has changed from `before` to `after`.
     pub fn replace(&self, before: usize, after: usize) {
-        (self.0).fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
+        self.0
+            .fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
     }
 
     /// Sets a gauge that has only one part.

@@ -79,7 +79,10 @@ impl Aging {
                 may_forget_marks,
                 limits,
             );
-            (sweep.operations.iter()).for_each(|operation| _ = copy.apply(self.now, operation));
+            sweep
+                .operations
+                .iter()
+                .for_each(|operation| _ = copy.apply(self.now, operation));
         }
     }
 

@@ -213,7 +213,9 @@ impl<R: Read> Reader<R> {
         self.totals.bytes += (frame.len() + checksum.len()) as u64;
         let record = BackupRecord::decode(Bytes::from(frame).slice(prefix.len()..));
         let record = record.map_err(|error| FileError::Invalid(at, error.into()))?;
-        (record.kind).ok_or(FileError::Invalid(at, WireError::UnknownKind("record")))
+        record
+            .kind
+            .ok_or(FileError::Invalid(at, WireError::UnknownKind("record")))
     }
 }
 

@@ -39,7 +39,9 @@ fn is_question(message: &Value) -> bool {
     let from = message["from"].as_str();
     let is_customer = from.is_some_and(|from| from != AGENT && from != ASSISTANT);
     // While the conversation is being created, the customer has the last word for a moment.
-    let is_scripted = (message["id"].as_str()).is_some_and(|id| id.starts_with(SCRIPTED_PREFIX));
+    let is_scripted = message["id"]
+        .as_str()
+        .is_some_and(|id| id.starts_with(SCRIPTED_PREFIX));
     is_customer && !is_scripted && message["state"] != "deleted"
 }
 

@@ -88,7 +88,9 @@ impl Cluster {
 
     /// The nodes in the cluster, running or not.
     pub fn machines(&self) -> impl Iterator<Item = &Machine> {
-        (self.0.iter()).filter(|machine| machine.state() != State::Absent)
+        self.0
+            .iter()
+            .filter(|machine| machine.state() != State::Absent)
     }
 
     /// Starts the first node that was not added yet.

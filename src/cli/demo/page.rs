@@ -103,7 +103,8 @@ impl Page {
         let host = value(header::HOST).and_then(origin_of);
         let origin = value(header::ORIGIN).and_then(|origin| origin.parse().ok());
         let is_read = matches!(*method, Method::GET | Method::HEAD);
-        (host.as_ref()).is_some_and(|host| self.origins.contains(host))
+        host.as_ref()
+            .is_some_and(|host| self.origins.contains(host))
             && (is_read || origin == host)
     }
 

@@ -193,10 +193,14 @@ fn event_row(event: &Value) -> [String; 4] {
     ];
     let texts = [("- ", &event["detail"]), ("body=", &event["body"])];
     let is_given = |(_, value): &&(&str, &Value)| !value.is_null();
-    let parts =
-        (parts.iter().filter(is_given)).map(|(name, value)| format!("{name}{}", word(value)));
-    let texts =
-        (texts.iter().filter(is_given)).map(|(name, value)| format!("{name}{}", cell(value)));
+    let parts = parts
+        .iter()
+        .filter(is_given)
+        .map(|(name, value)| format!("{name}{}", word(value)));
+    let texts = texts
+        .iter()
+        .filter(is_given)
+        .map(|(name, value)| format!("{name}{}", cell(value)));
     let parts: Vec<_> = parts.chain(texts).collect();
     [
         time(&event["at"]),
@@ -236,7 +240,11 @@ fn section<const N: usize>(
 /// Returns up to `max` names of a list, and says how many of `total` are left out.
 fn names(all: &Value, total: &Value, max: usize) -> String {
     let shown: Vec<_> = list(all).take(max).map(cell).collect();
-    match (total.as_u64().unwrap_or_default()).saturating_sub(shown.len() as u64) {
+    match total
+        .as_u64()
+        .unwrap_or_default()
+        .saturating_sub(shown.len() as u64)
+    {
         _ if shown.is_empty() => "-".to_owned(),
         0 => shown.join(", "),
         more => format!("{} and {more} more", shown.join(", ")),

@@ -383,7 +383,9 @@ impl CatchUp {
             texts.push(request.encode());
         }
         let free = REQUESTS_MAX - self.rooms.values().filter_map(Followed::asked).count();
-        let (active, quiet): (Vec<_>, Vec<_>) = (self.rooms.iter_mut())
+        let (active, quiet): (Vec<_>, Vec<_>) = self
+            .rooms
+            .iter_mut()
             .filter(|(_, room)| room.state == State::Behind)
             .partition(|(_, room)| room.has_skipped);
         for (name, room) in active.into_iter().chain(quiet).take(free) {
@@ -474,7 +476,7 @@ impl CatchUp {
         // Paging misses a room that moves to an earlier page meanwhile. So a missing room
         // loses its membership now, but keeps its position until the next list.
         let memberships = &mut self.memberships;
-        (self.rooms)
+        self.rooms
             .retain(|name, room| room.state != State::Unlisted || memberships.contains_key(name));
         memberships.retain(|_, is_confirmed| *is_confirmed);
     }
@@ -492,7 +494,7 @@ impl CatchUp {
             matches!(&room.state, State::Asked { skipped: Some(at), .. } if !end.covers(at));
         let is_behind = more || lacks_some;
         let is_later = |at: &Position| is_behind && at.epoch == end.epoch && at.offset > end.offset;
-        (self.held).retain(|entry| {
+        self.held.retain(|entry| {
             !is_of(entry, name) || entry.stream_and_position().1.is_some_and(is_later)
         });
         room.has_skipped &= is_behind;

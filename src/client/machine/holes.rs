@@ -86,7 +86,10 @@ impl AppendHoles {
         is_last: bool,
         is_pending: impl Fn(&str) -> bool,
     ) -> Option<Failure> {
-        let hole = (self.0.get(append.target)).filter(|hole| !hole.is_known_to_node)?;
+        let hole = self
+            .0
+            .get(append.target)
+            .filter(|hole| !hole.is_known_to_node)?;
         let before = &hole.failed[..hole.count_before(append)];
         let Failed { id, failure, .. } = before.iter().find(|failed| !is_pending(&failed.id))?;
         let code = match &*failure.code {

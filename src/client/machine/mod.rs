@@ -179,7 +179,7 @@ impl Pending {
     fn is_too_old_for(&self, connection: &Connection) -> bool {
         matches!(self.kind, RequestKind::Change | RequestKind::Append { .. })
             && self.written.is_some()
-            && (self.since).is_some_and(|since| {
+            && self.since.is_some_and(|since| {
                 connection.heard.saturating_duration_since(since) >= connection.dedupe_window
             })
     }
@@ -609,11 +609,14 @@ impl Machine {
         if !self.is_flapping {
             self.backoff.reset();
         }
-        let heartbeat = (welcome.heartbeat_ms).map_or(HEARTBEAT, Duration::from_millis);
+        let heartbeat = welcome
+            .heartbeat_ms
+            .map_or(HEARTBEAT, Duration::from_millis);
         trial.heartbeat = heartbeat.clamp(Duration::from_millis(1), WAIT_MAX);
         trial.message_bytes_max = welcome.max_message_bytes.unwrap_or(usize::MAX);
-        trial.dedupe_window =
-            (welcome.dedupe_window_ms).map_or(Duration::MAX, Duration::from_millis);
+        trial.dedupe_window = welcome
+            .dedupe_window_ms
+            .map_or(Duration::MAX, Duration::from_millis);
         (trial.heard, trial.answer_by) = (now, None);
         if let Some(mut previous) = self.current.replace(trial) {
             // Only one connection can be leaving, so close the one from an earlier move.
@@ -636,7 +639,9 @@ impl Machine {
         self.holes.welcomed();
         self.pace.reset();
         // Send all pending requests again, except those with qos 0 that were already written.
-        self.held = (self.requests.iter())
+        self.held = self
+            .requests
+            .iter()
             .filter(|(_, request)| {
                 request.written.is_none() || request.kind != RequestKind::AtMostOnce
             })
@@ -879,7 +884,9 @@ impl Machine {
 
     /// Returns the time that an overloaded node has named, if the client has to wait for it.
     fn wait_after(&self, failure: &Failure) -> Option<Duration> {
-        (failure.retry_after()).filter(|_| self.options.wait_out_overload)
+        failure
+            .retry_after()
+            .filter(|_| self.options.wait_out_overload)
     }
 
     /// Ends the pause after an overload. As on a new connection, rooms are rejoined before the program's requests are written.
@@ -984,8 +991,11 @@ impl Machine {
         let is_last = matches!(request.kind, RequestKind::Append { is_last: true, .. });
         // A failed append that is being repeated ahead of this request is no obstacle: the
         // node sees both, and enforces the order itself.
-        let is_pending =
-            |id: &str| (self.requests.get(id)).is_some_and(|other| other.number < request.number);
+        let is_pending = |id: &str| {
+            self.requests
+                .get(id)
+                .is_some_and(|other| other.number < request.number)
+        };
         self.holes.refusal(request.append(id)?, is_last, is_pending)
     }
 
@@ -1042,7 +1052,7 @@ impl Machine {
     /// Fails the requests that only `connection` could answer. With `None`, fails all requests.
     fn fail(&mut self, error: &Error, connection: Option<ConnectionId>) {
         let is_lost = |request: &Pending| connection.is_none_or(|id| request.depends_on(id));
-        for (_, mut request) in (self.requests).extract_if(|_, request| is_lost(request)) {
+        for (_, mut request) in self.requests.extract_if(|_, request| is_lost(request)) {
             let failed = match (request.refusal.take(), request.written) {
                 (Some(refusal), _) => SendError::Failed(refusal),
                 (None, Some(_)) => SendError::Unknown(error.clone()),
@@ -1248,7 +1258,10 @@ impl Machine {
         let leaving = self.leaving.as_ref()?;
         let mut requests = self.requests.values();
         let is_needed = requests.any(|request| request.depends_on(leaving.id))
-            || (self.rooms.values()).any(|room| matches!(room.join_state, JoinState::Asked(_)));
+            || self
+                .rooms
+                .values()
+                .any(|room| matches!(room.join_state, JoinState::Asked(_)));
         let linger = if is_needed { LINGER_MAX } else { LINGER_MIN };
         Some(leaving.heard + linger)
     }

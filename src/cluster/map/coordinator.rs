@@ -87,7 +87,8 @@ impl Coordinator {
         has_lease: impl Fn(&NodeId) -> bool,
     ) -> Vec<Record> {
         let mut records = Vec::new();
-        (self.absences).retain(|node, _| map.members.contains_key(node));
+        self.absences
+            .retain(|node, _| map.members.contains_key(node));
         for (node, member) in &map.members {
             let is_live = view.member(node).is_some_and(|seen| {
                 seen.state != MemberState::Down && seen.generation >= member.process

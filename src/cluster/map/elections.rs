@@ -146,8 +146,10 @@ fn successor<'a>(
     // Prefer a node that the entry mentions. That only saves time, because a rebuilding owner hands
     // the partition on if another node has a better copy.
     let is_best = |candidate: &&Candidate<'_>| fitness(candidate) == best;
-    let mentioned =
-        (candidates.clone().filter(is_best)).find(|candidate| entry.mentions(candidate.node));
+    let mentioned = candidates
+        .clone()
+        .filter(is_best)
+        .find(|candidate| entry.mentions(candidate.node));
     let chosen = mentioned.or_else(|| candidates.find(is_best))?;
     Some(chosen.owner.holder)
 }

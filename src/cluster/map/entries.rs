@@ -185,7 +185,9 @@ pub(super) struct MapContext<'a> {
 
 impl<'a> MapContext<'a> {
     fn member(&self, holder: Holder) -> Option<(&'a NodeId, &'a MapMember)> {
-        (self.members.iter()).find(|(_, member)| member.holder == holder)
+        self.members
+            .iter()
+            .find(|(_, member)| member.holder == holder)
     }
 
     fn is_gone(&self, copy: &NamedCopy) -> bool {

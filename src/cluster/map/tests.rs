@@ -200,7 +200,9 @@ fn condensed_records_have_each_change_once_and_no_late_one() {
     let mut map = fixture::elected(&view);
     let begin = |map: &PartitionMap, number| {
         let (partition, is_loss) = (crate::ring::PartitionId(number), false);
-        (map.entries.of(partition)).change(partition, EntryChangeKind::Rebuilt { is_loss })
+        map.entries
+            .of(partition)
+            .change(partition, EntryChangeKind::Rebuilt { is_loss })
     };
     let [late, first, second] = [0, 1, 2].map(|number| begin(&map, number));
     fixture::submit(&mut map, vec![late.clone()]).unwrap();

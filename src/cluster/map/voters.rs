@@ -112,10 +112,12 @@ pub fn choose_voters(
     present: &BTreeSet<Voter>,
     candidates: &[Candidate],
 ) -> Option<BTreeSet<Voter>> {
-    let (voters, learners): (Vec<_>, Vec<_>) =
-        (candidates.iter()).partition(|candidate| present.contains(&candidate.voter));
-    let (retiring, mut order): (Vec<_>, Vec<_>) =
-        (voters.into_iter()).partition(|voter| voter.eligibility == Eligibility::Retires);
+    let (voters, learners): (Vec<_>, Vec<_>) = candidates
+        .iter()
+        .partition(|candidate| present.contains(&candidate.voter));
+    let (retiring, mut order): (Vec<_>, Vec<_>) = voters
+        .into_iter()
+        .partition(|voter| voter.eligibility == Eligibility::Retires);
     // Wait until a late voter has answered or is dead. On a busy machine, votes would otherwise
     // move back and forth.
     if order.iter().any(|voter| voter.health == Health::Late) {
@@ -152,7 +154,9 @@ pub fn choose_voters(
     // come back.
     let is_needed = !retiring.is_empty() || order.iter().any(is_new);
     // If all nodes drain, they expect each other back.
-    let has_future = (order.iter()).any(|candidate| candidate.eligibility == Eligibility::Stays);
+    let has_future = order
+        .iter()
+        .any(|candidate| candidate.eligibility == Eligibility::Stays);
     let chosen = order.iter().map(|candidate| candidate.voter.clone());
     (is_needed && has_future).then(|| chosen.collect())
 }

@@ -135,7 +135,8 @@ pub(super) struct Health {
 impl Health {
     /// Notes that the node's timers have run, and how much later than a busy machine explains.
     pub fn note_timers(&mut self, now: Duration, stall: Duration) {
-        (self.lateness).add(now, stall.min(STALL_MAX).div_duration_f64(FADE));
+        self.lateness
+            .add(now, stall.min(STALL_MAX).div_duration_f64(FADE));
         let is_above = self.lateness.get(now) >= SLOW_SHARE;
         self.slow_since = is_above.then(|| self.slow_since.unwrap_or(now));
     }
@@ -154,7 +155,7 @@ impl Health {
     /// Counts the falls and notes the returns between two views. The end of a member that drains is
     /// no fall.
     pub fn note_view(&mut self, now: Duration, before: &View, after: &View) {
-        (self.falls).retain(|node, falls| {
+        self.falls.retain(|node, falls| {
             falls.is_within(FORGIVE_AFTER, now) && after.member(node).is_some()
         });
         for member in after.members.iter().filter(|member| member.id != after.me) {
@@ -177,7 +178,9 @@ impl Health {
     pub fn opinion_of(&self, now: Duration, node: &NodeId, view: &View) -> Opinion {
         // If many members fall again and again, the cause is this node, the network, or the load on
         // all.
-        let repeaters = (self.falls.values())
+        let repeaters = self
+            .falls
+            .values()
             .filter(|falls| falls.count > 1 && falls.is_within(FORGIVE_AFTER, now));
         let are_few = 2 * repeaters.count() < view.members.len();
         let falls = self.falls.get(node);
@@ -190,7 +193,8 @@ impl Health {
 
     /// Notes what another member has answered.
     pub fn hear(&mut self, now: Duration, from: NodeId, opinion: Opinion) {
-        (self.opinions).retain(|_, (heard_at, _)| now < *heard_at + OPINION_LASTS);
+        self.opinions
+            .retain(|_, (heard_at, _)| now < *heard_at + OPINION_LASTS);
         self.opinions.insert(from, (now, opinion));
     }
 
@@ -202,7 +206,8 @@ impl Health {
     }
 
     fn is_slow(&self, now: Duration) -> bool {
-        (self.slow_since).is_some_and(|since| now >= since + SLOW_AFTER)
+        self.slow_since
+            .is_some_and(|since| now >= since + SLOW_AFTER)
     }
 
     /// Returns true if this node may be unsteady, and so needs the opinions of [`WITNESSES`].
@@ -242,7 +247,7 @@ impl Health {
         let others = view.members.iter().filter(is_other).count();
         // A witness that has not answered counts for this node. One witness alone is not enough,
         // because it may be the unsteady one itself.
-        let witnesses = (self.opinions(now).count()).max(others.clamp(2, WITNESSES));
+        let witnesses = self.opinions(now).count().max(others.clamp(2, WITNESSES));
         let flapping = || self.opinions(now).filter(|opinion| opinion.says_flapping());
         if 2 * flapping().count() > witnesses {
             let falls = flapping().map(|opinion| opinion.falls).min()?;

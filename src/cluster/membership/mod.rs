@@ -719,9 +719,13 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         if self.accepted != self.view.accepted || members != self.view.members {
             let mut view = self.view.with_members(members);
             view.accepted = self.accepted;
-            (self.runtime.health).note_view(self.runtime.now, &self.view, &view);
+            self.runtime
+                .health
+                .note_view(self.runtime.now, &self.view, &view);
             self.view = Arc::new(view);
-            (self.runtime.outputs).push_back(Output::ViewChanged(self.view()));
+            self.runtime
+                .outputs
+                .push_back(Output::ViewChanged(self.view()));
         }
     }
 
@@ -750,7 +754,9 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         } else if first_hand {
             self.runtime.outputs.clear();
             self.left = true;
-            (self.runtime.outputs).push_back(Output::Replaced { by, peer });
+            self.runtime
+                .outputs
+                .push_back(Output::Replaced { by, peer });
         } else if self.runtime.now >= self.ask_rival_at {
             // If that process does not answer, other nodes will find it down, and this node takes
             // its name back.
@@ -785,7 +791,8 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         // Compares texts. So a seed counts as missing if it is a name for several nodes, or not the
         // advertised address.
         let is_member = |seed: &String| {
-            (members.iter())
+            members
+                .iter()
                 .any(|member| *member.peer == **seed && member.state == MemberState::Alive)
         };
         let is_forming = has_changed || !self.seeds.iter().all(is_member);
@@ -821,7 +828,9 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
 
     fn ask(&mut self, target: Target, members: Vec<Record>) {
         let exchange = self.exchange_with(members);
-        (self.runtime.outputs).push_back(Output::Exchange(target, exchange));
+        self.runtime
+            .outputs
+            .push_back(Output::Exchange(target, exchange));
     }
 
     /// Returns this node's side of an exchange.
@@ -936,7 +945,8 @@ impl FocaRuntime {
     pub fn postpone_late_timers(&mut self) {
         let earliest = self.next_timer().unwrap_or(self.now);
         let missed = self.now.saturating_sub(earliest);
-        (self.health).note_timers(self.now, missed.saturating_sub(LATE));
+        self.health
+            .note_timers(self.now, missed.saturating_sub(LATE));
         if missed > LATE {
             let timers = std::mem::take(&mut self.timers).into_iter();
             let later = timers.map(|Reverse((at, timer))| Reverse((at + missed, timer)));
@@ -952,7 +962,8 @@ impl Runtime<Identity> for &mut FocaRuntime {
 
     fn send_to(&mut self, to: Identity, data: &[u8]) {
         let packet = Bytes::copy_from_slice(data);
-        (self.outputs).push_back(Output::Send(to.peer.clone(), packet));
+        self.outputs
+            .push_back(Output::Send(to.peer.clone(), packet));
     }
 
     fn submit_after(&mut self, event: Timer<Identity>, after: Duration) {

@@ -160,7 +160,11 @@ impl Ring {
             seed,
             partitions,
             digest: digest_of(seed, partitions, &nodes),
-            lists: (lists.iter().flat_map(|list| &list[..len]).copied()).collect(),
+            lists: lists
+                .iter()
+                .flat_map(|list| &list[..len])
+                .copied()
+                .collect(),
             len,
             owned,
             nodes,

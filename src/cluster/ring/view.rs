@@ -108,7 +108,8 @@ impl Member {
     /// Returns true if the node can confirm no message, because its disk has failed under
     /// `--sync always`.
     pub fn refuses_copies(&self) -> bool {
-        (self.disk).is_some_and(|disk| disk.state == DiskState::Refusing)
+        self.disk
+            .is_some_and(|disk| disk.state == DiskState::Refusing)
     }
 }
 
@@ -156,7 +157,9 @@ pub struct View {
 /// Returns true if the unsteady members can be left off the ring: the steady ones can hold all
 /// copies, and are the majority. Otherwise the steady ones would become overloaded in their turn.
 fn can_spare_unsteady(members: &[Member]) -> bool {
-    let live = (members.iter()).filter(|member| member.state != MemberState::Down);
+    let live = members
+        .iter()
+        .filter(|member| member.state != MemberState::Down);
     let replicas = live.map(|member| member.replicas).max().unwrap_or(1);
     let able = || members.iter().filter(|member| member.takes_copies());
     let steady = able().filter(|member| member.unsteady.is_none()).count();

@@ -34,7 +34,9 @@ pub(super) fn choose<N, Z: PartialEq>(
         let earlier = earlier.iter().take_while(|_| zone.is_some());
         earlier.filter(|other| zone_of(other) == zone).count()
     };
-    let costs = (remaining.iter()).map(|node| (copies_in_zone(node), is_full(node)));
+    let costs = remaining
+        .iter()
+        .map(|node| (copies_in_zone(node), is_full(node)));
     if let Some((best, _)) = costs.enumerate().min_by_key(|(_, cost)| *cost) {
         remaining[..=best].rotate_right(1);
     }

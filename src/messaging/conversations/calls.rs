@@ -249,7 +249,9 @@ impl Stage {
             Self::Summarising(list, rooms) => Some(list.choose(ctx, rooms, results)),
             Self::Filling(page, chosen, done) => {
                 let page = lists::fill(page, chosen.into_iter().zip(results));
-                (ctx.counters.rooms_unavailable).add_many(page.unavailable.len() as u64);
+                ctx.counters
+                    .rooms_unavailable
+                    .add_many(page.unavailable.len() as u64);
                 end(done, Ok(page))
             }
             Self::ReadingData(done) => match only() {
@@ -292,7 +294,9 @@ impl RoomList {
                 is_subscriber: true,
             };
             let actions = [Action::Join(room), history];
-            (self.asker.as_ref()).is_none_or(|asker| asker.closed(ctx, &actions).is_none())
+            self.asker
+                .as_ref()
+                .is_none_or(|asker| asker.closed(ctx, &actions).is_none())
         };
         let (page, chosen) = lists::choose(
             rooms.into_iter().zip(summaries),

@@ -217,7 +217,7 @@ impl<C> Conversations<C> {
             }
         }
         let writes = writes.into_iter();
-        (self.effects)
+        self.effects
             .extend(writes.map(|(partition, writes)| Effect::WriteIndexes(partition, writes)));
     }
 
@@ -465,7 +465,8 @@ impl<C> Conversations<C> {
         if task == Task::Index {
             // These count as under way until their rooms know. Otherwise a sweep could find them in between, and repeat them.
             let by_room = done.chunk_by(|one, next| one.room == next.room);
-            (self.effects).extend(by_room.map(|changes| Effect::ClearPending(changes.to_vec())));
+            self.effects
+                .extend(by_room.map(|changes| Effect::ClearPending(changes.to_vec())));
         } else {
             self.cleared(done);
         }
@@ -485,7 +486,8 @@ impl<C> Conversations<C> {
             }
             Cause::Sweep(shard) => {
                 ctx.counters.index_repairs.add_many(done.len() as u64);
-                (self.sweep_of(task)).ended(shard, done.len() + failed.len(), failed.len());
+                self.sweep_of(task)
+                    .ended(shard, done.len() + failed.len(), failed.len());
             }
             Cause::Walk(step, last) => {
                 let failed = failed
@@ -530,7 +532,9 @@ impl<C> Conversations<C> {
     /// Sends steps. `owner_ms` is a reading of the owner's wall clock that is not from the future.
     fn send_steps(&mut self, ctx: &Context<'_>, part: Part, owner_ms: Option<u64>) {
         // A standstill before the reading of the owner's clock shows here, and one after it makes the steps late at the owner.
-        let began = (part.deadline).saturating_sub(ctx.settings.limits.request_timeout);
+        let began = part
+            .deadline
+            .saturating_sub(ctx.settings.limits.request_timeout);
         if ctx.now >= part.deadline || owner_ms.is_some() && (ctx.is_stale)(began) {
             self.rounds.give_up(part.round);
             return self.fail_steps(ctx, part.round, part.indexes, Outcome::Unreachable);
@@ -563,7 +567,7 @@ impl<C> Conversations<C> {
     }
 
     fn answer_batch(&mut self, Batch { results, reply_to }: Batch<C>) {
-        (self.effects).push(Effect::Answer(
+        self.effects.push(Effect::Answer(
             reply_to,
             Response::done(Answer::Steps(results)),
         ));

@@ -164,7 +164,8 @@ impl<C> Owner<C> {
                 streams.confirm(ctx, &stream, wait(Written::Nothing(result)));
             }
             Some(result) => {
-                (self.effects).extend(reply_to.map(|to| Effect::Answer(to, response(result))));
+                self.effects
+                    .extend(reply_to.map(|to| Effect::Answer(to, response(result))));
             }
         }
     }
@@ -498,7 +499,9 @@ fn summary_of(
         last_bytes: last.map_or(0, |(_, message)| {
             u32::try_from(message.size()).unwrap_or(u32::MAX)
         }),
-        last: (summary.last.filter(|_| wants_last))
+        last: summary
+            .last
+            .filter(|_| wants_last)
             .map(|(position, message)| StoredMessage { position, message }),
     })
 }

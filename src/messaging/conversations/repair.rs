@@ -136,7 +136,11 @@ impl Walk {
 
     /// Returns the partition of the next step, unless one is under way or the walk has ended.
     pub fn next_partition(&self) -> Option<PartitionId> {
-        (self.remaining.keys().next().copied()).filter(|_| !self.is_under_way)
+        self.remaining
+            .keys()
+            .next()
+            .copied()
+            .filter(|_| !self.is_under_way)
     }
 
     /// Begins the next step, unless one is under way or the walk has ended.

@@ -50,7 +50,8 @@ impl Addition {
                 }
                 _ => Response::done(Answer::Count(0)),
             };
-            (self.conversations).resume(&self.node.ctx(), request.then.unwrap(), response);
+            self.conversations
+                .resume(&self.node.ctx(), request.then.unwrap(), response);
         }
         kinds
     }

@@ -68,7 +68,8 @@ impl<S: SessionHandle> Inboxes<S> {
     /// Adds a session that reads its inbox after `resume`. Without that it gets only transient messages.
     pub fn open(&mut self, ctx: &Context<'_>, session: &Arc<S>, resume: Option<Resume>) {
         let (inbox, id) = (session.inbox(), session.id());
-        (self.readers).open(ctx, (inbox.clone(), id), Arc::clone(session), resume);
+        self.readers
+            .open(ctx, (inbox.clone(), id), Arc::clone(session), resume);
         self.register(ctx, inbox, id);
         if !ctx.is_mine(inbox) {
             self.effects.push(Effect::Guest(Arc::clone(session)));
@@ -88,7 +89,9 @@ impl<S: SessionHandle> Inboxes<S> {
     pub fn replace(&self, inbox: &StreamKey, id: SessionId) {
         if let Some(reader) = self.readers.get(inbox, id) {
             let reason = "replaced by a newer session";
-            (reader.handle).close(Close::new(CloseCode::Replaced.number(), reason));
+            reader
+                .handle
+                .close(Close::new(CloseCode::Replaced.number(), reason));
         }
     }
 
@@ -236,13 +239,18 @@ impl<S: SessionHandle> Inboxes<S> {
 
     /// Gives stored messages to a session. Returns the outcome for the owner.
     pub fn take_delivery(&mut self, ctx: &Context<'_>, delivery: &Delivery) -> Outcome {
-        let taken = (self.readers).take_delivery(delivery, |session| session.has_space_for_inbox());
+        let taken = self
+            .readers
+            .take_delivery(delivery, |session| session.has_space_for_inbox());
         let (reader, had) = match taken {
             Ok(taken) => taken,
             Err(outcome) => return outcome,
         };
         let epoch = delivery.position.epoch;
-        let new = (delivery.messages.iter()).filter(|(offset, _)| *offset > had.offset);
+        let new = delivery
+            .messages
+            .iter()
+            .filter(|(offset, _)| *offset > had.offset);
         let messages = new.map(|&(offset, ref message)| StoredMessage {
             position: Position { epoch, offset },
             message: message.clone(),
@@ -275,23 +283,33 @@ impl<S: SessionHandle> Inboxes<S> {
                 Queued::Closed => {}
             }
         }
-        (ctx.counters).handed(takers, envelope.messages(), envelope.body_bytes());
+        ctx.counters
+            .handed(takers, envelope.messages(), envelope.body_bytes());
         if takers > 0 { Outcome::Done } else { failure }
     }
 
     /// Returns all sessions with their start, in milliseconds since the Unix epoch. Those of one user follow each other.
     pub fn all(&self) -> impl Iterator<Item = (&Arc<S>, u64)> {
-        (self.readers.all()).map(|reader| (&reader.handle, reader.since_ms))
+        self.readers
+            .all()
+            .map(|reader| (&reader.handle, reader.since_ms))
     }
 
     /// Like [`Self::all`], for one user.
     pub fn of(&self, inbox: &StreamKey) -> impl Iterator<Item = (&Arc<S>, u64)> {
-        (self.readers.of(inbox).iter()).map(|reader| (&reader.handle, reader.since_ms))
+        self.readers
+            .of(inbox)
+            .iter()
+            .map(|reader| (&reader.handle, reader.since_ms))
     }
 
     /// Like [`Self::of`], without the sessions that read no stored messages. Those have no memberships either.
     pub(super) fn reading(&self, inbox: &StreamKey) -> impl Iterator<Item = (&Arc<S>, u64)> {
-        let reading = (self.readers.of(inbox).iter()).filter(|reader| reader.resume.is_some());
+        let reading = self
+            .readers
+            .of(inbox)
+            .iter()
+            .filter(|reader| reader.resume.is_some());
         reading.map(|reader| (&reader.handle, reader.since_ms))
     }
 
@@ -302,12 +320,16 @@ impl<S: SessionHandle> Inboxes<S> {
 
     /// Returns whether a session is here, and is not closing.
     pub fn is_open(&self, inbox: &StreamKey, id: SessionId) -> bool {
-        (self.readers.get(inbox, id)).is_some_and(|reader| !reader.handle.is_closing())
+        self.readers
+            .get(inbox, id)
+            .is_some_and(|reader| !reader.handle.is_closing())
     }
 
     /// Returns the number of a session's last registration, or `None` if it has ended.
     pub fn registration(&self, session: &S) -> Option<u64> {
-        (self.readers.get(session.inbox(), session.id())).map(Reader::nonce)
+        self.readers
+            .get(session.inbox(), session.id())
+            .map(Reader::nonce)
     }
 
     /// Returns the admitted sessions of a user, and lists as many as fit into `bytes_max` bytes.

@@ -25,7 +25,9 @@ impl MemberLimit {
     /// Closes a session that has met this limit, because it would miss the messages of its rooms.
     pub fn turn_away(self, ctx: &Context<'_>, session: &impl SessionHandle) {
         ctx.counters.sessions_over_limit.add();
-        (ctx.counters.handshakes_refused).add_many((!session.is_welcomed()).into());
+        ctx.counters
+            .handshakes_refused
+            .add_many((!session.is_welcomed()).into());
         session.refuse(
             ErrorCode::RateLimited,
             &self.to_string(),

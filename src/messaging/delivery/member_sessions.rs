@@ -201,7 +201,9 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
         announcement: &Announcement,
         reply_to: C,
     ) {
-        let wait = (self.waits).begin(1, ctx.now + CHECK_TIME, Wait::Announcement(reply_to));
+        let wait = self
+            .waits
+            .begin(1, ctx.now + CHECK_TIME, Wait::Announcement(reply_to));
         for (session, since_ms) in inboxes.reading(&StreamKey::from(&announcement.user)) {
             let hint = Hint {
                 not_before: long_before(since_ms),
@@ -229,7 +231,8 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
         };
         read.after = page.rooms.last().cloned();
         // The room itself tells a member of each change.
-        (page.rooms).retain(|room| read.session.member_status(room).grant().is_none());
+        page.rooms
+            .retain(|room| read.session.member_status(room).grant().is_none());
         read.rooms.append(&mut page.rooms);
         if page.more {
             self.ask_for_index(ctx, inboxes, read);
@@ -276,7 +279,7 @@ impl<S: SessionHandle, C> MemberSessions<S, C> {
             after: read.after.clone(),
         });
         let awaited = Some(Awaited::Index(Box::new(read)));
-        (self.effects).push(Effect::Request(PeerRequest::new(
+        self.effects.push(Effect::Request(PeerRequest::new(
             ctx, owner, request, awaited,
         )));
     }

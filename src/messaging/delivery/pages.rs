@@ -156,7 +156,9 @@ fn visible_from<W>(
         if knows_better && reader.grant.is_some() && reader.grant != known {
             return check_member(ctx, streams, room, &reader.user, version).map(ControlFlow::Break);
         }
-        version = (known.or(reader.grant)).map_or(version, |grant| grant.hidden_before());
+        version = known
+            .or(reader.grant)
+            .map_or(version, |grant| grant.hidden_before());
     }
     Ok(ControlFlow::Continue(version))
 }
@@ -180,10 +182,10 @@ pub fn check_member<W>(
                 now: conversation.position(conversation.committed),
                 changed: ChangedData {
                     room: conversation.data_after(from),
-                    prefs: (conversation
+                    prefs: conversation
                         .details(user)
-                        .filter(|details| details.prefs_version > from))
-                    .map(|details| details.prefs.clone()),
+                        .filter(|details| details.prefs_version > from)
+                        .map(|details| details.prefs.clone()),
                 },
             }
         }

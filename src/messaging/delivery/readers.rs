@@ -352,7 +352,9 @@ impl<T> Readers<T> {
     fn find(&self, is_wanted: impl Fn(&StreamKey, Option<&NodeId>) -> bool) -> Vec<ReaderId> {
         let mut found = Vec::new();
         for (key, readers) in &self.by_key {
-            let wanted = (readers.iter()).filter(|reader| is_wanted(key, reader.owner.as_ref()));
+            let wanted = readers
+                .iter()
+                .filter(|reader| is_wanted(key, reader.owner.as_ref()));
             found.extend(wanted.map(|reader| (key.clone(), reader.id)));
         }
         found

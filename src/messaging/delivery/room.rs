@@ -216,7 +216,10 @@ impl<H: Clone, J, R> Room<H, J, R> {
         join: impl FnOnce(Option<J>) -> J,
     ) {
         let had = self.had_by(id);
-        let listener = (self.listeners.entry(id)).or_insert_with(|| Listener::new(handle, user));
+        let listener = self
+            .listeners
+            .entry(id)
+            .or_insert_with(|| Listener::new(handle, user));
         let had = listener.note_join(had);
         if !std::mem::replace(&mut listener.is_subscriber, true) {
             self.subscribers += 1;
@@ -298,7 +301,10 @@ impl<H: Clone, J, R> Room<H, J, R> {
         let waiting = self.waiting.iter().filter_map(|id| self.listeners.get(id));
         let joining = waiting.filter(|listener| matches!(listener.stage, Stage::Joining { .. }));
         let late = joining.filter(|listener| {
-            (listener.join.as_ref()).is_some_and(|join| give_up(join, listener.needs_past()))
+            listener
+                .join
+                .as_ref()
+                .is_some_and(|join| give_up(join, listener.needs_past()))
         });
         late.map(|listener| listener.handle.clone()).collect()
     }
@@ -396,7 +402,8 @@ impl<H: Clone, J, R> Room<H, J, R> {
             listener.reads_as_member()
                 || listener.join.as_ref().is_none_or(|join| let_in(join, None))
         };
-        let behind = (waiting.filter(|listener| listener.is_served() && !listener.is_in_doubt()))
+        let behind = waiting
+            .filter(|listener| listener.is_served() && !listener.is_in_doubt())
             .filter(is_in);
         behind.map(|listener| &listener.handle)
     }
@@ -531,7 +538,9 @@ impl<H: Clone, J, R> Room<H, J, R> {
             listener.stage = Stage::CatchingUp { at: upto };
         }
         let has_gap = !is_joining && !page.recovered;
-        (listener.is_served()).then(|| (listener.handle.clone(), has_gap))
+        listener
+            .is_served()
+            .then(|| (listener.handle.clone(), has_gap))
     }
 
     // ---- fan-out --------------------------------------------------------------------------------

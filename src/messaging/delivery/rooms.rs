@@ -197,14 +197,18 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
         for (key, _) in due {
             self.register(ctx, &key);
         }
-        while (self.expected_removals.front()).is_some_and(|(until, ..)| *until <= ctx.now)
+        while self
+            .expected_removals
+            .front()
+            .is_some_and(|(until, ..)| *until <= ctx.now)
             && let Some((_, name, id)) = self.expected_removals.pop_front()
         {
             self.doubt_if_still_member(ctx, &name, id);
         }
         self.awaiting_check.retain(|_, waiters| {
             let late = waiters.extract_if(.., |(until, _)| *until <= ctx.now);
-            (self.effects).extend(late.map(|(_, to)| Effect::Answer(to, Outcome::Unknown.into())));
+            self.effects
+                .extend(late.map(|(_, to)| Effect::Answer(to, Outcome::Unknown.into())));
             !waiters.is_empty()
         });
     }
@@ -223,7 +227,9 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             // The other listeners of a room that waits go on with the next answer to its registration.
             if !is_waiting {
                 self.settle(&name, None);
-            } else if (self.by_name.get_mut(&name))
+            } else if self
+                .by_name
+                .get_mut(&name)
                 .is_some_and(|room| room.let_in_without_past(J::let_in))
             {
                 self.note_unsettled(&name);
@@ -264,7 +270,8 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
     fn open(&mut self, ctx: &Context<'_>, name: &RoomName) -> &mut LocalRoom<S, J, C> {
         if !self.by_name.contains_key(name) {
             let key = StreamKey::Room(name.clone());
-            (self.readers).open(ctx, (key.clone(), LISTENERS), (), Some(Resume::Now));
+            self.readers
+                .open(ctx, (key.clone(), LISTENERS), (), Some(Resume::Now));
             self.register(ctx, &key);
         }
         self.by_name.entry(name.clone()).or_default()
@@ -275,7 +282,9 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             // The senders of queued messages still need their receipts.
             self.fan_out(ctx, name);
             self.by_name.swap_remove(name);
-            let request = (self.readers).close(ctx, &StreamKey::Room(name.clone()), LISTENERS);
+            let request = self
+                .readers
+                .close(ctx, &StreamKey::Room(name.clone()), LISTENERS);
             self.effects.extend(request.map(Effect::Request));
         }
     }
@@ -283,7 +292,7 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
     fn register(&mut self, ctx: &Context<'_>, key: &StreamKey) {
         if let Some(requests) = self.readers.register(ctx, key, LISTENERS) {
             let requests = requests.unregister.into_iter().chain([requests.register]);
-            (self.effects).extend(
+            self.effects.extend(
                 requests.map(|request| Effect::Request(request.map(Awaited::Registration))),
             );
         }
@@ -559,7 +568,8 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             && session.is_lagging()
             && !join().is_some_and(J::is_claimed)
         {
-            (self.budget).charge_page(&**session, fetch.purpose, work::of_history(unused), false);
+            self.budget
+                .charge_page(&**session, fetch.purpose, work::of_history(unused), false);
             answer = Answer::None;
         }
         let has_page = matches!(answer, Answer::History(_));
@@ -623,7 +633,9 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             ticket.let_in(outcome)
         };
         let live = self.live_position(name);
-        let taken = (self.by_name.get_mut(name))
+        let taken = self
+            .by_name
+            .get_mut(name)
             .and_then(|room| room.fetched(fetch, Some(&page), live, let_in));
         self.budget
             .charge_page(session, fetch.purpose, cost, taken.is_some());
@@ -804,7 +816,8 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             (HintSource::Change(None, _), None) if !is_listed => false,
             // A check would end the membership at once, and the member would miss the messages before its removal.
             (HintSource::Change(None, _), Some(_)) => {
-                (self.expected_removals).push_back((ctx.now + REMOVAL_TIME, name.clone(), id));
+                self.expected_removals
+                    .push_back((ctx.now + REMOVAL_TIME, name.clone(), id));
                 true
             }
             (HintSource::Change(rights, _), _) => {
@@ -820,7 +833,10 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             Some(waiter) if is_awaited => {
                 // An owner may be silent for long. The waiter has a shorter deadline of its own.
                 let until = ctx.now + 2 * CHECK_TIME;
-                (self.awaiting_check.entry((name.clone(), id)).or_default()).push((until, waiter));
+                self.awaiting_check
+                    .entry((name.clone(), id))
+                    .or_default()
+                    .push((until, waiter));
             }
             Some(waiter) => self
                 .effects
@@ -870,7 +886,8 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 Found::AtStart
             },
         };
-        (self.open(ctx, name)).add_member((id, Arc::clone(session), session.user()), terms);
+        self.open(ctx, name)
+            .add_member((id, Arc::clone(session), session.user()), terms);
         self.doubt(ctx, name, id, meanwhile);
         self.settle(name, Some(id));
         true
@@ -900,7 +917,8 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
     fn end_waits_for_check(&mut self, name: &RoomName, id: SessionId) {
         let waiters = self.awaiting_check.swap_remove(&(name.clone(), id));
         let waiters = waiters.into_iter().flatten();
-        (self.effects).extend(waiters.map(|(_, to)| Effect::MembershipApplied(to)));
+        self.effects
+            .extend(waiters.map(|(_, to)| Effect::MembershipApplied(to)));
     }
 
     /// Checks a membership whose announced removal has not come with the messages of its room.
@@ -992,7 +1010,8 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 if session
                     .change_subscriptions(|all| all.unwatch_member(&change.user, |of| of == name))
                 {
-                    (self.effects).push(Effect::MembershipEnded(Arc::clone(session), name.clone()));
+                    self.effects
+                        .push(Effect::MembershipEnded(Arc::clone(session), name.clone()));
                 }
             }
         }
@@ -1069,7 +1088,8 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
                 tell_of_membership(&**session, name, false);
             }
             self.end_join_of_member(ctx, &**session, name);
-            (self.effects).push(Effect::MembershipEnded(Arc::clone(session), name.clone()));
+            self.effects
+                .push(Effect::MembershipEnded(Arc::clone(session), name.clone()));
         }
         if checked.has_missed_events && is_welcomed {
             session.offer_event(Shared::new(Event::EventsDropped));
@@ -1121,7 +1141,9 @@ impl<S: SessionHandle, J: JoinTicket, C> Rooms<S, J, C> {
             self.member_listeners.remove(session);
             session.change_subscriptions(|all| all.remove_membership(name));
         } else {
-            let status = (checked.grant).map_or(MemberStatus::NoMember, MemberStatus::Member);
+            let status = checked
+                .grant
+                .map_or(MemberStatus::NoMember, MemberStatus::Member);
             session.change_subscriptions(|all| all.set_member_status(name, status, checked.start));
         }
     }

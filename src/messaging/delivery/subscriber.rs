@@ -119,7 +119,11 @@ impl Progress {
 
     /// Looks for removals among the changes of members that were committed since the last call.
     pub fn note_removals(&mut self, members: &Conversation<'_>) {
-        let after = (self.resumed.cursor.max(self.members_checked)).max(self.members_searched);
+        let after = self
+            .resumed
+            .cursor
+            .max(self.members_checked)
+            .max(self.members_searched);
         self.members_searched = members.committed;
         match member_events(Some(members), after, members.committed) {
             Some(events) => {

@@ -116,7 +116,8 @@ impl<C> Subscribers<C> {
                     self.to_deliver.insert(inbox);
                 }
                 let waiter = self.announcements.end_part(id);
-                (self.effects).extend(waiter.map(|to| Effect::Answer(to, Outcome::Done.into())));
+                self.effects
+                    .extend(waiter.map(|to| Effect::Answer(to, Outcome::Done.into())));
             }
         }
     }
@@ -452,7 +453,10 @@ impl<C> Subscribers<C> {
         let mut subscribers = self.by_key.get(key).into_iter().flatten();
         subscribers.any(|subscriber| {
             subscriber.node == self.me
-                && (subscriber.progress.as_ref()).is_some_and(Progress::is_in_flight)
+                && subscriber
+                    .progress
+                    .as_ref()
+                    .is_some_and(Progress::is_in_flight)
         })
     }
 
@@ -492,11 +496,13 @@ impl<C> Subscribers<C> {
         let inbox = StreamKey::from(&announcement.user);
         let mut nodes = self.other_nodes(&inbox);
         nodes.push(self.me.clone());
-        let id = (self.announcements).begin(nodes.len(), ctx.now + CHECK_TIME, reply_to);
+        let id = self
+            .announcements
+            .begin(nodes.len(), ctx.now + CHECK_TIME, reply_to);
         for node in nodes {
             let request = Request::Announce(Box::new(announcement.clone()));
             let awaited = Some(Awaited::Announcement(inbox.clone(), id));
-            (self.effects).push(Effect::Request(PeerRequest::new(
+            self.effects.push(Effect::Request(PeerRequest::new(
                 ctx, &node, request, awaited,
             )));
         }
@@ -570,7 +576,9 @@ impl<C> Subscribers<C> {
         let inbox = used.map(|served| InboxReport {
             position: served.position(served.committed),
             acked: served.stream.map_or(served.committed, |stream| stream.read),
-            waiting: (served.stream).map_or(0, |stream| stream.waiting().messages as u64),
+            waiting: served
+                .stream
+                .map_or(0, |stream| stream.waiting().messages as u64),
         });
         UserReport { sessions, inbox }
     }
@@ -592,6 +600,8 @@ impl<C> Subscribers<C> {
     }
 
     fn index_of(&self, key: &StreamKey, node: &NodeId, session: SessionId) -> Option<usize> {
-        (self.of(key).iter()).position(|known| known.session == session && known.node == *node)
+        self.of(key)
+            .iter()
+            .position(|known| known.session == session && known.node == *node)
     }
 }

@@ -222,7 +222,7 @@ impl Owner {
             leaving_ms: 0,
         };
         let (ctx, streams) = (self.node.ctx(), &mut self.node.streams());
-        (self.subscribers).register(
+        self.subscribers.register(
             &ctx,
             streams,
             (&node_id(node), registration),
@@ -263,7 +263,8 @@ fn an_outdated_registration_changes_nothing() {
         owner.register(&bob, ("n2", 1), nonce);
     }
     let report =
-        (owner.subscribers)
+        owner
+            .subscribers
             .user_report(&owner.node.ctx(), &owner.node.streams(), &bob, |_, _| true);
     assert_eq!(
         report
@@ -287,7 +288,9 @@ fn only_the_subscribers_of_a_dead_node_are_removed() {
     ] {
         owner.register(&key, (node, 1), 1);
     }
-    let lost = (owner.subscribers).forget_dead_nodes(&TestNode::among(&["n1", "n3"]).ctx());
+    let lost = owner
+        .subscribers
+        .forget_dead_nodes(&TestNode::among(&["n1", "n3"]).ctx());
     assert_eq!(
         lost.iter()
             .map(|(user, _)| user.as_str())

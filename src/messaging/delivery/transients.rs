@@ -262,8 +262,11 @@ impl<C> Transients<C> {
             );
         } else if let Some(sender) = sender {
             let outcome = here;
-            copied =
-                Some((self.copied).begin(nodes.len(), Duration::MAX, Copied { sender, outcome }));
+            copied = Some(self.copied.begin(
+                nodes.len(),
+                Duration::MAX,
+                Copied { sender, outcome },
+            ));
         }
         for node in &nodes {
             let copy = Envelope {
@@ -300,7 +303,7 @@ impl<C> Transients<C> {
         } else {
             self.copied.end_part(awaited.copied)
         };
-        (self.effects)
+        self.effects
             .extend(ended.map(|ended| Effect::AnswerOfGuests(ended.sender, ended.outcome)));
     }
 

@@ -56,7 +56,8 @@ impl Queueable for Event {
 
     fn sender(&self) -> UserId {
         // Use the account, because an anonymous client gets a new id with each session.
-        (self.refused()).map_or_else(|| self.user.clone(), |message| message.sender().account())
+        self.refused()
+            .map_or_else(|| self.user.clone(), |message| message.sender().account())
     }
 
     fn size(&self) -> usize {

@@ -219,7 +219,9 @@ pub fn feed_body(node: &NodeId, events: &[Arc<FeedEvent>], dedupe_ms: Millis) ->
         },
         node: node.as_str(),
         stream: event.only_stream().map(StreamKey::full_name),
-        message: (event.record().filter(|record| !record.message.is_change()))
+        message: event
+            .record()
+            .filter(|record| !record.message.is_change())
             .map(MessageJson::from),
         details: details(event),
     });

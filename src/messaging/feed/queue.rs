@@ -110,7 +110,7 @@ impl Health {
     /// Returns whether the receiver has accepted other events while the event with
     /// these `failures` was failing, and still seems to be up.
     fn takes_others_than(&self, failures: &Failures) -> bool {
-        (self.accepted_at).is_some_and(|at| {
+        self.accepted_at.is_some_and(|at| {
             at >= failures.last_at || at >= failures.first_at && !self.is_in_doubt
         })
     }

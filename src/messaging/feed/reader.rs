@@ -87,7 +87,10 @@ impl PartsDone {
             return true;
         }
         let key = (part.stream.clone(), part.at);
-        let done = (self.0.entry(key.clone())).or_insert_with(|| vec![false; part.parts]);
+        let done = self
+            .0
+            .entry(key.clone())
+            .or_insert_with(|| vec![false; part.parts]);
         done[part.part] = true;
         !done.contains(&false) && self.0.swap_remove(&key).is_some()
     }
@@ -171,7 +174,8 @@ impl Reader {
             // An event that is only held up takes the others of its stream with it, which would overtake it. One that was replaced
             // or given up goes alone, so that the queue keeps what it knows about failures of the others.
             self.queue.withdraw(|event| {
-                (outdated.get(&event.stream))
+                outdated
+                    .get(&event.stream)
                     .is_some_and(|settled| settled.is_none_or(|at| at == event.at))
             });
         }
@@ -195,7 +199,10 @@ impl Reader {
         }
         let mut lanes = HashMap::<_, HashSet<_>>::new();
         for event in self.queue.events() {
-            (lanes.entry(event.stream.clone()).or_default()).insert((event.at, event.part));
+            lanes
+                .entry(event.stream.clone())
+                .or_default()
+                .insert((event.at, event.part));
         }
         let has_space = |queue: &EventQueue<_>| queue.bytes() <= queued_bytes + batch_bytes;
         let mut served = HashSet::new();
@@ -213,7 +220,7 @@ impl Reader {
             shards.with_stream(&stream, |partitions, ctx| {
                 let waiting = partitions.waiting_events(ctx, self.consumer, &stream);
                 let parts = waiting.into_iter().flatten().flat_map(|(at, event)| {
-                    (self.done.left(at, event)).map(move |part| (at, event, part))
+                    self.done.left(at, event).map(move |part| (at, event, part))
                 });
                 for (at, event, part) in parts.take(batch) {
                     if !has_space(&self.queue) {

@@ -82,7 +82,10 @@ impl AnonymousSessions {
     /// Counts a new session until [`Self::close`].
     pub fn open(&mut self, user: &UserId, session: SessionId) -> Result<(), AnonymousLimit> {
         let account = account_of(user.as_str());
-        if (self.accounts.get(account)).is_some_and(|counts| counts.sessions >= self.of_address_max)
+        if self
+            .accounts
+            .get(account)
+            .is_some_and(|counts| counts.sessions >= self.of_address_max)
         {
             return Err(AnonymousLimit::SessionsOfAddress);
         }

@@ -180,7 +180,8 @@ impl<H: Clone> LocalClients<H> {
     pub fn forgotten_by(&mut self, node: &NodeId) {
         let rooms = self.by_room.iter();
         let rooms = rooms.filter(|(_, known)| known.holders.contains(node));
-        (self.outdated).extend(rooms.map(|(room, _)| (room.clone(), node.clone())));
+        self.outdated
+            .extend(rooms.map(|(room, _)| (room.clone(), node.clone())));
         self.chains.retain(|(_, holder), _| holder != node);
     }
 

@@ -137,7 +137,8 @@ impl<S: SessionHandle> Presence<S> {
                 if confirmed == Some(Confirmed::All) {
                     self.mirrors.doubt(ctx.now, &room);
                 }
-                (self.effects).extend(confirmed.map(|who| Effect::Confirmed(room, who)));
+                self.effects
+                    .extend(confirmed.map(|who| Effect::Confirmed(room, who)));
                 self.send_reports(ctx, next);
             }
             Awaited::Watch(key) => {
@@ -236,8 +237,10 @@ impl<S: SessionHandle> Presence<S> {
         self.clients.update_holders(|room| holders(ctx, room));
         let reports = self.clients.take_full_reports();
         self.send_reports(ctx, reports);
-        (self.watchers).retain(|(key, node)| ctx.is_live(node) && ctx.is_mine(key));
-        (self.watches).ask_again(|key, owner| owner != Some(ctx.owner_of(key)));
+        self.watchers
+            .retain(|(key, node)| ctx.is_live(node) && ctx.is_mine(key));
+        self.watches
+            .ask_again(|key, owner| owner != Some(ctx.owner_of(key)));
     }
 
     /// Handles a new connection from a peer, which reports and subscribes to everything again.
@@ -355,7 +358,7 @@ impl<S: SessionHandle> Presence<S> {
                 members,
             };
             let awaited = Some(Awaited::Report(Box::new(id)));
-            (self.effects).push(Effect::Request(PeerRequest::new(
+            self.effects.push(Effect::Request(PeerRequest::new(
                 ctx, &holder, request, awaited,
             )));
         }
@@ -376,7 +379,7 @@ impl<S: SessionHandle> Presence<S> {
             return self.tell_followers_of_gap(room);
         }
         let is_new =
-            |client: &&ClientEntry| !(self.repeats).is_repeat(owner, room, client.session, joined);
+            |client: &&ClientEntry| !self.repeats.is_repeat(owner, room, client.session, joined);
         let clients: Vec<_> = changes.clients.iter().filter(is_new).cloned().collect();
         // A client gets its own join with the answer to `join`.
         let except = match &clients[..] {
@@ -409,7 +412,12 @@ impl<S: SessionHandle> Presence<S> {
 
     /// Tells all sessions of a user that one of them has begun or ended, if a rule says so.
     pub fn announce_session(&mut self, ctx: &Context<'_>, client: ClientEntry, has_begun: bool) {
-        if (ctx.access.load().rules).pushes_join_leave(client.user.as_str()) {
+        if ctx
+            .access
+            .load()
+            .rules
+            .pushes_join_leave(client.user.as_str())
+        {
             let inbox = StreamKey::from(&client.user);
             let changes = ClientChanges::one(inbox.clone(), has_begun, client);
             let notice = Envelope::new(inbox, Contents::Clients(Shared::new(changes)));
@@ -422,7 +430,9 @@ impl<S: SessionHandle> Presence<S> {
     /// Subscribes a session to the presence of a user or room, unless its own subscriptions lack that by now.
     pub fn watch(&mut self, ctx: &Context<'_>, session: &Arc<S>, key: &StreamKey) {
         if is_watching(&**session, key)
-            && (self.watches).add(ctx.now, key, session.id(), Arc::clone(session))
+            && self
+                .watches
+                .add(ctx.now, key, session.id(), Arc::clone(session))
         {
             if let StreamKey::Room(room) = key {
                 self.mirrors.open(room);
@@ -455,7 +465,7 @@ impl<S: SessionHandle> Presence<S> {
             ends: false,
         };
         let awaited = Some(Awaited::Watch(key.clone()));
-        (self.effects).push(Effect::Request(PeerRequest::new(
+        self.effects.push(Effect::Request(PeerRequest::new(
             ctx, owner, request, awaited,
         )));
     }
@@ -499,7 +509,9 @@ impl<S: SessionHandle> Presence<S> {
         report: (Extent, &[MemberReport]),
     ) -> Outcome {
         let key = StreamKey::Room(room.clone());
-        let changes = (self.rosters).update(ctx.now, (room, ctx.may_serve(&key)), peer, report);
+        let changes = self
+            .rosters
+            .update(ctx.now, (room, ctx.may_serve(&key)), peer, report);
         self.announce(ctx, readers, changes);
         if ctx.is_mine(&key) {
             Outcome::Done
@@ -533,7 +545,9 @@ impl<S: SessionHandle> Presence<S> {
         let Request::Clients(changes) = request else {
             return ctx.counters.announcements_skipped.add();
         };
-        (ctx.counters.announcements_skipped).add_many(changes.clients.len() as u64);
+        ctx.counters
+            .announcements_skipped
+            .add_many(changes.clients.len() as u64);
         // A node that is gone needs no further try.
         if let StreamKey::Room(room) = &changes.stream
             && (ctx.is_live(node) || !changes.is_gap())
@@ -705,7 +719,9 @@ fn is_watching(session: &impl SessionHandle, key: &StreamKey) -> bool {
 
 /// Returns whether followers are told when a client with this profile joins or leaves a room.
 fn is_announced(ctx: &Context<'_>, room: &RoomName, profile: &Profile) -> bool {
-    (profile.announce).unwrap_or_else(|| rule_announces(ctx, room.as_str()))
+    profile
+        .announce
+        .unwrap_or_else(|| rule_announces(ctx, room.as_str()))
 }
 
 /// Returns whether the sessions in a room with this number of users are told which users join and leave.

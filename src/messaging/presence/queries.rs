@@ -272,6 +272,7 @@ impl Queries {
         deadline: Duration,
     ) {
         let request = PeerRequest::new(ctx, node, Request::Ask(question), Some(awaited));
-        (self.requests).push(request.until(deadline).even_if_disconnected());
+        self.requests
+            .push(request.until(deadline).even_if_disconnected());
     }
 }

@@ -241,7 +241,8 @@ impl Rosters {
         }
         if was_present && !entry.is_present() {
             entry.gone_at = now + LEAVE_AFTER;
-            (self.leaving).push_back((entry.gone_at, room.clone(), user.clone()));
+            self.leaving
+                .push_back((entry.gone_at, room.clone(), user.clone()));
         }
     }
 
@@ -294,7 +295,7 @@ impl Rosters {
         let mut lost = Lost::default();
         for (room, user) in self.users_anywhere(is_lost) {
             let clients = self.by_room[&room].users[&user].clients.iter();
-            (lost.nodes).extend(
+            lost.nodes.extend(
                 clients
                     .filter(|client| is_lost(client))
                     .map(|client| client.node.clone()),
@@ -385,20 +386,25 @@ impl Rosters {
         else {
             return Clients::default();
         };
-        let entries =
-            (listed.iter()).flat_map(|user| users[user].listed().map(|client| client.entry(user)));
+        let entries = listed
+            .iter()
+            .flat_map(|user| users[user].listed().map(|client| client.entry(user)));
         let clients = counts.listed_clients as u64;
         Clients::new(clients, listed.len() as u64, entries, bytes_max)
     }
 
     /// Returns the number of users in a room, without those that may have left.
     pub fn count(&self, room: &RoomName) -> u64 {
-        (self.by_room.get(room)).map_or(0, |roster| roster.counts.present as u64)
+        self.by_room
+            .get(room)
+            .map_or(0, |roster| roster.counts.present as u64)
     }
 
     /// Returns the nodes with followers in a room, each with their number.
     pub fn followers(&self, room: &RoomName) -> &[(NodeId, usize)] {
-        (self.by_room.get(room)).map_or(&[], |roster| &roster.counts.followers)
+        self.by_room
+            .get(room)
+            .map_or(&[], |roster| &roster.counts.followers)
     }
 
     /// All rooms with their users and the nodes of each user's clients. A user without a node may have left.

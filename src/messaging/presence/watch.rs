@@ -137,7 +137,8 @@ impl<H: Clone> Watches<H> {
     pub fn ask_again(&mut self, is_stale: impl Fn(&StreamKey, Option<&NodeId>) -> bool) {
         let stale = self.by_key.iter();
         let stale = stale.filter(|(key, watch)| is_stale(key, watch.owner.as_ref()));
-        (self.unasked).extend(stale.map(|(key, _)| (Duration::ZERO, key.clone())));
+        self.unasked
+            .extend(stale.map(|(key, _)| (Duration::ZERO, key.clone())));
     }
 
     /// Returns true if no session subscribes to anything.

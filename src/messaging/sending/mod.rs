@@ -105,7 +105,8 @@ impl<S: Sender> Sending<S> {
         trace: Option<TraceContext>,
     ) {
         let trace = trace.map(Box::new);
-        (self.queues).push(queue, messages, condition, trace, ctx.deadline());
+        self.queues
+            .push(queue, messages, condition, trace, ctx.deadline());
     }
 
     /// Notes that a message was refused because its sender is too fast. If it is a part of a text, the next appends fail, too,
@@ -117,7 +118,8 @@ impl<S: Sender> Sending<S> {
         session: Option<&S>,
         message: &Message,
     ) {
-        (self.queues).refused(ctx.now, queue, session, message, Outcome::RateLimited);
+        self.queues
+            .refused(ctx.now, queue, session, message, Outcome::RateLimited);
     }
 
     /// Takes the next receipts for a sender.
@@ -155,7 +157,7 @@ impl<S: Sender> Sending<S> {
         let (ticket, answer) = (&awaited.ticket, &response.answer);
         let mut ended = Vec::new();
         let all = (response.outcome, answer);
-        (self.queues).outcome(ctx.now, ticket, all, |item, outcome| {
+        self.queues.outcome(ctx.now, ticket, all, |item, outcome| {
             ended.push((item, outcome));
         });
         let is_accepted = |outcome| matches!(outcome, Outcome::Done | Outcome::Repeated);
@@ -250,6 +252,8 @@ pub fn append<W>(ctx: &Context<'_>, streams: &mut PartitionSet<W>, append: Appen
         ctx.log_trace(to, trace, append.messages[0].id());
     }
     streams.skip_archived_offsets(ctx, to);
-    let previous = (streams.first_missing(ctx, to, &append.failed)).or(append.previous);
+    let previous = streams
+        .first_missing(ctx, to, &append.failed)
+        .or(append.previous);
     streams.append(ctx, to, append.messages, previous, append.condition, waiter);
 }

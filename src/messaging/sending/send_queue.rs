@@ -242,15 +242,18 @@ impl<S: SenderHandle> SendQueues<S> {
                 _ => Some(all),
             };
             let outcome = outcome.unwrap_or(Outcome::Unknown);
-            let Ok(index) = (send_queue.items).binary_search_by_key(&number, |item| item.number)
+            let Ok(index) = send_queue
+                .items
+                .binary_search_by_key(&number, |item| item.number)
             else {
                 continue;
             };
             let item = &mut send_queue.items[index];
             item.in_flight = item.in_flight.saturating_sub(1);
             item.maybe |= outcome == Outcome::Unknown;
-            let refusal =
-                (ticket.refusal).filter(|_| position == 0 && outcome == Outcome::OutOfOrder);
+            let refusal = ticket
+                .refusal
+                .filter(|_| position == 0 && outcome == Outcome::OutOfOrder);
             let is_lasting = refusal.is_some() || outcome.is_lasting_refusal();
             let is_final = match outcome {
                 Outcome::Done | Outcome::Repeated => true,
@@ -270,7 +273,8 @@ impl<S: SenderHandle> SendQueues<S> {
                 if let Some(item) = send_queue.items.remove(index) {
                     let outcome = refusal.unwrap_or(outcome);
                     let from = (&ticket.send_queue, Some(&item.sender));
-                    (self.gaps).settle(now, from, (number, &item.message), outcome);
+                    self.gaps
+                        .settle(now, from, (number, &item.message), outcome);
                     settle(item, if is_unsure { Outcome::Unknown } else { outcome });
                 }
             } else if is_current
@@ -345,7 +349,8 @@ impl<S: SenderHandle> SendQueues<S> {
                     Outcome::Unreachable
                 };
                 let from = (key, Some(&item.sender));
-                (self.gaps).settle(now, from, (item.number, &item.message), outcome);
+                self.gaps
+                    .settle(now, from, (item.number, &item.message), outcome);
                 expired.push((key.0.clone(), item, outcome));
             }
             if send_queue.retry_at.is_some_and(|at| at <= now || news) {

@@ -81,7 +81,10 @@ impl<T> Gathers<T> {
 
     /// Ends the waits whose deadline has passed, and returns their states.
     pub fn expire(&mut self, now: Duration) -> Vec<T> {
-        let late = (self.open.iter()).filter(|(_, gather)| gather.deadline <= now);
+        let late = self
+            .open
+            .iter()
+            .filter(|(_, gather)| gather.deadline <= now);
         let late: Vec<GatherId> = late.map(|(id, _)| *id).collect();
         late.into_iter().filter_map(|id| self.end(id)).collect()
     }

@@ -171,7 +171,9 @@ impl Subscriptions {
     /// a room like any other, which counts, and gets its lease from the caller.
     pub fn enter(&mut self, rooms: &[RoomName], max: usize) -> bool {
         let is_conversation = |leased: &Leased| {
-            (self.leases.get(leased)).is_some_and(|lease| lease.basis == Basis::Conversation)
+            self.leases
+                .get(leased)
+                .is_some_and(|lease| lease.basis == Basis::Conversation)
         };
         let leased = rooms.iter().cloned().map(Leased::Room);
         let taken_over: Set<_> = leased.filter(is_conversation).collect();
@@ -288,7 +290,9 @@ impl Subscriptions {
 
     /// Like [`Self::offer_memberships`], for one room.
     pub fn offer_membership(&mut self, room: &RoomName) -> bool {
-        (self.memberships.get_mut(room)).is_some_and(Membership::offer)
+        self.memberships
+            .get_mut(room)
+            .is_some_and(Membership::offer)
     }
 
     /// Records that a membership has ended, so that the next one in this room gets a subscription again.
@@ -311,7 +315,9 @@ impl Subscriptions {
     /// Forgets the client's positions in rooms of which its user is no member.
     pub fn forget_other_positions(&mut self) {
         if let Some(conversations) = &mut self.conversations {
-            (conversations.positions).retain(|room, _| self.memberships.contains_key(room));
+            conversations
+                .positions
+                .retain(|room, _| self.memberships.contains_key(room));
             conversations.positions.shrink_to_fit();
         }
     }
@@ -354,7 +360,10 @@ impl Subscriptions {
             return false;
         }
         for user in users {
-            (self.watched_members.entry(user.clone()).or_default()).push(room.clone());
+            self.watched_members
+                .entry(user.clone())
+                .or_default()
+                .push(room.clone());
         }
         true
     }
@@ -404,8 +413,10 @@ impl Subscriptions {
 
     /// Returns the leases that are due, and when the first of the others is.
     pub fn leases_due(&self, now: Instant) -> (Vec<Leased>, Option<Instant>) {
-        let times =
-            (self.leases.iter()).filter_map(|(leased, lease)| Some((leased, lease.due_at()?)));
+        let times = self
+            .leases
+            .iter()
+            .filter_map(|(leased, lease)| Some((leased, lease.due_at()?)));
         let due = times.clone().filter(|(_, at)| *at <= now);
         let next = times.map(|(_, at)| at).filter(|at| *at > now).min();
         (due.map(|(leased, _)| leased.clone()).collect(), next)

@@ -121,7 +121,9 @@ impl From<&ArchivePage> for Messages {
             records.last().map(|record| record.position),
             page.has_newer(),
         );
-        let position = (before.map(|at| last.unwrap_or(at))).or(last.filter(|_| newer));
+        let position = before
+            .map(|at| last.unwrap_or(at))
+            .or(last.filter(|_| newer));
         let messages = records.into_iter().map(|record| StoredMessage {
             position: record.position,
             message: record.shown(page.query.user.as_ref()),

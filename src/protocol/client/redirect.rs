@@ -43,7 +43,7 @@ pub fn target_url(advertised_url: &str, onward_query: &str) -> String {
 
 /// Returns the `Location` of a redirect to a `ws` or `wss` URL, in the configured form.
 pub fn location(url: &str, form: RedirectLocation) -> String {
-    let relative = (url.strip_prefix("ws:")).or_else(|| url.strip_prefix("wss:"));
+    let relative = url.strip_prefix("ws:").or_else(|| url.strip_prefix("wss:"));
     let relative = relative.filter(|_| form == RedirectLocation::SchemeRelative);
     relative.unwrap_or(url).to_owned()
 }

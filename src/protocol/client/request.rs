@@ -438,7 +438,10 @@ impl SendMeta {
             state: timeout.map(|_| MessageState::Open),
             timeout: timeout.unwrap_or_default(),
             is_silent: self.is_silent,
-            mentions: (self.mentions.as_ref().map(MentionList::view))
+            mentions: self
+                .mentions
+                .as_ref()
+                .map(MentionList::view)
                 .filter(|all| !all.0.is_empty() || self.kind.is_change()),
             change: self.kind.change(),
             ..Meta::default()

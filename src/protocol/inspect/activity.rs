@@ -194,7 +194,10 @@ impl Activity {
 
     /// Returns about the size in JSON, in bytes.
     pub(super) fn size(&self) -> usize {
-        let to = (self.to.iter()).map(|(Addressee::User(name) | Addressee::Room(name))| name);
+        let to = self
+            .to
+            .iter()
+            .map(|(Addressee::User(name) | Addressee::Room(name))| name);
         let texts = [&self.user, &self.from, &self.id, &self.detail, &self.body];
         let texts = texts.into_iter().flatten().chain(to);
         FIXED_BYTES + texts.map(|text| text.len()).sum::<usize>()

@@ -57,7 +57,10 @@ impl RecentActivity {
             self.remove(number);
         }
         self.next += 1;
-        (self.accounts.entry(account.clone()).or_default()).push(self.next);
+        self.accounts
+            .entry(account.clone())
+            .or_default()
+            .push(self.next);
         self.entries.insert(
             self.next,
             Box::new(Entry {

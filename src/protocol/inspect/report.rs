@@ -122,7 +122,8 @@ impl RoomRanking {
     pub fn keep_busiest(&mut self, limit: u16) {
         let load =
             |room: &RoomSummary| Reverse((room.state.per_minute, room.users, room.state.last_at));
-        (self.rooms).sort_by(|a, b| (load(a), &a.room).cmp(&(load(b), &b.room)));
+        self.rooms
+            .sort_by(|a, b| (load(a), &a.room).cmp(&(load(b), &b.room)));
         self.rooms.truncate(limit.into());
     }
 }

@@ -88,7 +88,11 @@ impl Tails {
             ActivityKind::Delivered | ActivityKind::Dropped => BUFFER_BYTES_MAX / 2,
             _ => BUFFER_BYTES_MAX,
         };
-        for tail in (self.0.values_mut()).filter(|tail| seen.concerns(&tail.request.subject)) {
+        for tail in self
+            .0
+            .values_mut()
+            .filter(|tail| seen.concerns(&tail.request.subject))
+        {
             tail.batch.total += 1;
             if tail.bytes < bytes_max {
                 let body = seen.body.filter(|_| tail.request.has_bodies);
@@ -106,7 +110,10 @@ impl Tails {
 
     /// Returns the users and rooms that are followed.
     pub fn subjects(&self) -> Vec<StreamKey> {
-        (self.0.values().map(|tail| tail.request.subject.clone())).collect()
+        self.0
+            .values()
+            .map(|tail| tail.request.subject.clone())
+            .collect()
     }
 }
 
@@ -145,7 +152,9 @@ impl TailCursor {
         let since = self.since.replace(batch.since);
         let before = std::mem::replace(&mut self.total, batch.total);
         // Another `since` means that the lease has expired and begun again, so `total` counts from zero.
-        let expected = (batch.total).saturating_sub(if since == self.since { before } else { 0 });
+        let expected = batch
+            .total
+            .saturating_sub(if since == self.since { before } else { 0 });
         if let missing @ 1.. = expected.saturating_sub(batch.activity.len() as u64) {
             let detail = "more has happened than the tail has carried";
             batch.activity.push(gap(detail, Some(missing)));

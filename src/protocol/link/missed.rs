@@ -68,7 +68,8 @@ impl Missed {
             SessionAction::Unsubscribe { .. } => self.unsubscribes.push_back(kept),
             _ => self.closes.push_back(kept),
         }
-        (self.lost).retain(|_, since| now.saturating_sub(*since) < LOST_MAX);
+        self.lost
+            .retain(|_, since| now.saturating_sub(*since) < LOST_MAX);
         let recent = now.saturating_sub(UNNOTICED);
         let wanted = self.lost.values().copied().fold(recent, Duration::min);
         for queue in [&mut self.closes, &mut self.unsubscribes] {
@@ -77,8 +78,10 @@ impl Missed {
         }
         let mut evicted = 0;
         while self.bytes > BYTES_MAX
-            && let Some(oldest) =
-                (self.unsubscribes.pop_front()).or_else(|| self.closes.pop_front())
+            && let Some(oldest) = self
+                .unsubscribes
+                .pop_front()
+                .or_else(|| self.closes.pop_front())
         {
             self.bytes -= oldest.size();
             evicted += 1;
@@ -104,7 +107,8 @@ impl Missed {
     pub fn lose(&mut self, now: Duration, member: PeerId) {
         let since = now.saturating_sub(UNNOTICED);
         // An earlier process of the same node does not come back.
-        (self.lost).retain(|known, _| known.node != member.node || *known == member);
+        self.lost
+            .retain(|known, _| known.node != member.node || *known == member);
         self.lost.entry(member).or_insert(since);
     }
 

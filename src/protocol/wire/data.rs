@@ -84,7 +84,9 @@ impl Wire for Reactions {
             Ok((group.name, users))
         })?;
         let all = groups.iter().flat_map(|(name, users)| {
-            (users.iter()).map(|&(ref user, stamp)| Reaction { name, user, stamp })
+            users
+                .iter()
+                .map(|&(ref user, stamp)| Reaction { name, user, stamp })
         });
         Ok(all.collect())
     }

@@ -70,7 +70,9 @@ impl Wire for Electorate {
             sets: at_most(SETS_MAX, proto.sets)?,
             learners: learners.into_iter().collect(),
         };
-        let is_both = (electorate.voters()).any(|voter| electorate.learners.contains(voter));
+        let is_both = electorate
+            .voters()
+            .any(|voter| electorate.learners.contains(voter));
         ensure(!electorate.sets.is_empty() && !is_both, "electorate")?;
         Ok(electorate)
     }

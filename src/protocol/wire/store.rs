@@ -124,9 +124,11 @@ pub(super) fn read_meta(
             ..Meta::default()
         });
     };
-    let timeout = (proto.timeout_s).map_or(Some(OpenTimeout::default()), |seconds| {
-        OpenTimeout::from_seconds(seconds.into())
-    });
+    let timeout = proto
+        .timeout_s
+        .map_or(Some(OpenTimeout::default()), |seconds| {
+            OpenTimeout::from_seconds(seconds.into())
+        });
     let meta = Meta {
         session,
         session_info: text(&proto.session_info)?,
@@ -576,7 +578,9 @@ impl Wire for StreamState {
         let offsets = stream.entries.iter().map(|entry| entry.offset);
         ensure(is_rising(offsets, stream.through), "order of entries")?;
         let is_alone = |offset: &Offset| {
-            let entry = (stream.entries).binary_search_by_key(offset, |entry| entry.offset);
+            let entry = stream
+                .entries
+                .binary_search_by_key(offset, |entry| entry.offset);
             *offset > stream.after && entry.is_err()
         };
         ensure(

@@ -38,7 +38,7 @@ impl<T> PartitionSet<T> {
             if !is_just_filled {
                 return;
             }
-            (self.unwritten)
+            self.unwritten
                 .retain(|(_, id, step)| *id != partition || matches!(step, DiskWait::Own(_)));
         }
         if needs_disk {

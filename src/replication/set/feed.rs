@@ -30,7 +30,10 @@ impl<T> PartitionSet<T> {
     /// events now.
     fn sending(&self, ctx: &Context<'_>, stream: &StreamKey) -> Option<(&PartitionLog, Offset)> {
         let machine = self.of(ctx.partition(stream));
-        (machine.accepting().and(machine.served())).filter(|_| ctx.has_majority)
+        machine
+            .accepting()
+            .and(machine.served())
+            .filter(|_| ctx.has_majority)
     }
 
     /// Returns the committed events of a stream in the order for a consumer: gaps first. They are
@@ -45,7 +48,10 @@ impl<T> PartitionSet<T> {
         let lane = copy.feed.lane(consumer, stream)?;
         let gaps = copy.feed.gaps(consumer).filter(|(of, _)| *of == stream);
         let gaps: Vec<Offset> = gaps.map(|(_, offset)| offset).collect();
-        let first = (gaps.clone().into_iter()).filter_map(|offset| lane.get_key_value(&offset));
+        let first = gaps
+            .clone()
+            .into_iter()
+            .filter_map(|offset| lane.get_key_value(&offset));
         let all = first.chain(
             lane.iter()
                 .filter(move |(offset, _)| !gaps.contains(offset)),
@@ -172,7 +178,8 @@ impl<T> PartitionSet<T> {
             self.apply(ctx, partition, operations);
             let count = dropped.events.iter().map(|event| event.parts()).sum();
             let given_up = Effect::GivenUp(consumer, stream.clone(), count);
-            (self.effects).extend((consumer != Consumer::Readers).then_some(given_up));
+            self.effects
+                .extend((consumer != Consumer::Readers).then_some(given_up));
         }
     }
 

@@ -77,17 +77,19 @@ impl<'a> UserIndex<'a> {
     pub fn version(&self, room: &RoomName) -> Version {
         let inbox = StreamKey::from(self.user);
         let state = self.copy.keyed(&inbox, &Key::Room(room.clone()));
-        (state
+        state
             .map(|state| state.version)
-            .max(self.copy.erased(&inbox)))
-        .unwrap_or_default()
+            .max(self.copy.erased(&inbox))
+            .unwrap_or_default()
     }
 
     /// Returns the memberships that still have to be removed because the mark "all rooms" covers
     /// them; see [`PartitionSet::covered_rooms`].
     pub fn covered(&self) -> impl Iterator<Item = IndexChange> + use<'a> {
         let user = self.user;
-        (self.copy.covered(Offset::MAX)).filter(move |change| change.user == *user)
+        self.copy
+            .covered(Offset::MAX)
+            .filter(move |change| change.user == *user)
     }
 
     /// Returns true if the node has memory for this room in the index.
@@ -321,7 +323,8 @@ impl<T> PartitionSet<T> {
     /// Returns the committed changes of members that their users' indexes are not known to have, in
     /// all partitions that this node serves. It takes time only for those that the caller takes.
     pub fn pending_changes(&self) -> impl Iterator<Item = IndexChange> {
-        (self.copies_to_repair()).flat_map(|(copy, committed)| copy.pending(committed))
+        self.copies_to_repair()
+            .flat_map(|(copy, committed)| copy.pending(committed))
     }
 
     /// Returns the committed memberships of a partition by room and user, from the first one or
@@ -392,7 +395,9 @@ impl<T> PartitionSet<T> {
     ) -> Result<(), Outcome> {
         self.change(ctx, partition, |machine, step| {
             let (_, committed) = writable(ctx, partition, machine)?;
-            if (changes.iter()).any(|change| ctx.view.partition(change.user.as_str()) != partition)
+            if changes
+                .iter()
+                .any(|change| ctx.view.partition(change.user.as_str()) != partition)
             {
                 return Err(Outcome::NotOwner);
             }
@@ -444,6 +449,7 @@ impl<T> PartitionSet<T> {
     /// serves. Each is a removal to ask the room for, with the version for
     /// [`MemberUpdate::only_up_to`].
     pub fn covered_rooms(&self) -> impl Iterator<Item = IndexChange> {
-        (self.copies_to_repair()).flat_map(|(copy, committed)| copy.covered(committed))
+        self.copies_to_repair()
+            .flat_map(|(copy, committed)| copy.covered(committed))
     }
 }

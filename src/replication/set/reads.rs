@@ -23,7 +23,9 @@ impl<T> PartitionSet<T> {
         is_reader: bool,
     ) -> Result<Resumed, Outcome> {
         let partition = ctx.partition(key);
-        let resumed = (self.of(partition)).subscribe(millis(ctx.now), key, resume, is_reader);
+        let resumed = self
+            .of(partition)
+            .subscribe(millis(ctx.now), key, resume, is_reader);
         let resumed = resumed.filter(|_| !ctx.is_cut_off);
         resumed.ok_or_else(|| refusal(ctx, partition))
     }
@@ -126,7 +128,8 @@ impl<T> PartitionSet<T> {
         let target = served.named(name).filter(|entry| is_visible(entry.version));
         let (stream, target) = served.stream.zip(target).ok_or(Outcome::NotFound)?;
         let later = || {
-            (stream.after(target.offset))
+            stream
+                .after(target.offset)
                 .take_while(|entry| entry.offset <= served.committed)
                 .filter(|entry| is_visible(entry.version))
         };
@@ -143,7 +146,8 @@ impl<T> PartitionSet<T> {
         ctx: &Context<'_>,
         key: &StreamKey,
     ) -> Result<Served<'_>, Outcome> {
-        (self.served(ctx, key)).ok_or_else(|| refusal(ctx, ctx.partition(key)))
+        self.served(ctx, key)
+            .ok_or_else(|| refusal(ctx, ctx.partition(key)))
     }
 
     /// Returns a stream that this node serves, or `None` while its readers have to subscribe again.

@@ -41,7 +41,10 @@ impl MarkScope {
 
 /// Returns true if a removal with this id has been carried out, within `--dedupe-window`.
 pub(super) fn is_repeat<T>(machine: &Partition<T>, id: Option<MessageKey>) -> bool {
-    (machine.copy().zip(id)).is_some_and(|(copy, id)| copy.accepted(&id).is_some())
+    machine
+        .copy()
+        .zip(id)
+        .is_some_and(|(copy, id)| copy.accepted(&id).is_some())
 }
 
 /// Appends the id of a removal after its marks, and returns the offset for which the answer has to

@@ -63,7 +63,10 @@ impl ArchivedTargets {
             return;
         }
         let account = lookup.user.as_ref().map(UserId::account);
-        let own = (self.by_change.values()).filter(|started| started.account == account);
+        let own = self
+            .by_change
+            .values()
+            .filter(|started| started.account == account);
         if own.count() < SENDER_LOOKUPS_MAX / if is_next { 1 } else { 2 } {
             let started = PendingLookup {
                 at_ms: now,

@@ -93,7 +93,8 @@ pub(crate) struct Admin {
 impl Admin {
     /// Accepts connections until the node stops, and serves each in a task of its own.
     pub async fn run(self: Arc<Self>, listener: TcpListener) {
-        (self.tasks).spawn_essential("samples", Arc::clone(&self).keep_sampling());
+        self.tasks
+            .spawn_essential("samples", Arc::clone(&self).keep_sampling());
         let counters = self.router.counters();
         let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         let address = listener.local_addr();
@@ -119,8 +120,10 @@ impl Admin {
                 }
             }
             let (mut connection, slots) = (connection.clone(), Arc::clone(&slots));
-            connection.keyless =
-                (self.api_keys.as_ref()).map(|_| Arc::new(Keyless::new(&strangers)));
+            connection.keyless = self
+                .api_keys
+                .as_ref()
+                .map(|_| Arc::new(Keyless::new(&strangers)));
             let evicted = connection
                 .keyless
                 .as_ref()
@@ -133,7 +136,7 @@ impl Admin {
                 };
                 connection.accept(stream, remote).await;
             };
-            (self.tasks).spawn(
+            self.tasks.spawn(
                 evicted
                     .unwrap_or_default()
                     .run_until_cancelled_owned(serving),

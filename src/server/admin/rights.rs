@@ -20,11 +20,11 @@ impl Admin {
         };
         let bearer = keys.admit(single(request.headers(), AUTHORIZATION).unwrap_or_default());
         let others = centrifugo::keys_of(request);
-        (others
+        others
             .iter()
             .filter_map(|key| keys.rights_of(key))
-            .chain(bearer))
-        .max()
+            .chain(bearer)
+            .max()
     }
 
     /// Returns true if a request needs neither a key nor TLS: probes, and requests that were meant for the client address.

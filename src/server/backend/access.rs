@@ -151,7 +151,8 @@ impl AccessBackend {
     /// questions, so that they cannot delay the regular renewals.
     pub async fn renewal_permit(&self, user: &UserId, lease: &Lease) -> Permit {
         if lease.is_confirmed {
-            (self.permit(user, &self.renewals_of_users, &self.renewals)).await
+            self.permit(user, &self.renewals_of_users, &self.renewals)
+                .await
         } else {
             self.permit(user, &self.of_groups, &self.permits).await
         }
@@ -231,7 +232,10 @@ impl AccessBackend {
         let group = (self.hasher.hash_one(user) % GROUPS) as usize;
         // The user's permit comes first, so that a question that waits for it does not block other users.
         let acquire = |permits: Arc<Semaphore>| async move {
-            (permits.acquire_owned().await).expect("the semaphores are never closed")
+            permits
+                .acquire_owned()
+                .await
+                .expect("the semaphores are never closed")
         };
         let of_user = acquire(Arc::clone(&of_groups[group])).await;
         let of_node = acquire(Arc::clone(permits)).await;
@@ -384,7 +388,8 @@ impl Backend for AccessBackend {
         let answer = async {
             let group = address.ok_or_else(rand::random::<u64>);
             let permit = self.permit(group, &self.logins_of_addresses, &self.logins);
-            let permit = (timeout(self.requester.timeout, permit).await)
+            let permit = timeout(self.requester.timeout, permit)
+                .await
                 .map_err(|_| BackendError::Overloaded)?;
             let body = self.post(&permit, question, RequestKind::Question).await?;
             // The parser's text may quote the answer, and that may quote a header.

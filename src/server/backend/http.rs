@@ -164,7 +164,9 @@ fn cause(error: &reqwest::Error) -> String {
     let mut io_errors = causes.iter().filter_map(|cause| cause.downcast_ref());
     match io_errors.find(is_of_tls) {
         Some(handshake) if error.is_connect() => tls::reason(handshake, &ADVICE),
-        _ => (causes.last()).map_or_else(|| "the cause is unknown".to_owned(), ToString::to_string),
+        _ => causes
+            .last()
+            .map_or_else(|| "the cause is unknown".to_owned(), ToString::to_string),
     }
 }
 

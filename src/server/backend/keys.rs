@@ -156,7 +156,9 @@ impl KeyFetcher {
         let (provider, in_use) = (Arc::clone(&self.provider), watch::Sender::new(None));
         let changes = in_use.subscribe();
         // Side by side, so that a slow disk delays no fetch.
-        let saving = (store.clone()).map(|store| keep_saving(store, &provider.url, changes));
+        let saving = store
+            .clone()
+            .map(|store| keep_saving(store, &provider.url, changes));
         let fetching = self.keep_fetching(store, in_use, &counters, &gauges, reloads);
         join(fetching, OptionFuture::from(saving)).await;
     }
@@ -207,7 +209,9 @@ impl KeyFetcher {
                     gauges.key_urls_without_keys.replace(had_none.into(), 0);
                 }
             }
-            (gauges.key_urls_failing).replace(was_failing.into(), is_failing.into());
+            gauges
+                .key_urls_failing
+                .replace(was_failing.into(), is_failing.into());
             was_failing = is_failing;
             provider.end_fetch(lifetime);
         }
@@ -229,15 +233,18 @@ impl KeyFetcher {
                 }
                 Err(error) if !error.may_be_an_issuer() => return Err(error),
                 Err(error) => {
-                    (self.discover(deadline).await).map_err(|as_issuer| FetchError::Neither {
-                        as_key_set: error.into(),
-                        as_issuer: as_issuer.into(),
-                    })?
+                    self.discover(deadline)
+                        .await
+                        .map_err(|as_issuer| FetchError::Neither {
+                            as_key_set: error.into(),
+                            as_issuer: as_issuer.into(),
+                        })?
                 }
             },
         };
         self.kind = UrlKind::Issuer(issuer.clone());
-        (self.fetch_key_set(&issuer.keys_url, Some(issuer.name), deadline)).await
+        self.fetch_key_set(&issuer.keys_url, Some(issuer.name), deadline)
+            .await
     }
 
     async fn discover(&self, deadline: Instant) -> Result<Issuer, FetchError> {

@@ -128,7 +128,10 @@ impl Context {
             Request::Founding(question) => {
                 let (reply, answer) = oneshot::channel();
                 // If the driver has ended, `reply` is dropped and the next line fails.
-                let _ = (self.commands.send(Command::Question { question, reply })).await;
+                let _ = self
+                    .commands
+                    .send(Command::Question { question, reply })
+                    .await;
                 let answer = answer.await.map_err(|_| Status::unavailable("no answer"))?;
                 Ok(Reply::Founding(answer))
             }

@@ -161,7 +161,9 @@ impl Driver {
             tasks,
             seeds,
             founding,
-            raft_state: (found.log).map_or(RaftState::NoMap, |log| RaftState::Stopped(log.into())),
+            raft_state: found
+                .log
+                .map_or(RaftState::NoMap, |log| RaftState::Stopped(log.into())),
             saved: None,
             logged_coordinator: None,
             greeted: Arc::default(),
@@ -628,7 +630,7 @@ impl Driver {
                 election::run(&running, &context)
             );
         };
-        (self.tasks).spawn_essential(
+        self.tasks.spawn_essential(
             "coordinator",
             end.clone().run_until_cancelled_owned(working),
         );
@@ -657,7 +659,7 @@ impl Driver {
             self.context.router.counters().coordinator_changes.add();
             self.logged_coordinator.clone_from(&coordinator);
         }
-        (self.context.coordinator).send_if_modified(|known| {
+        self.context.coordinator.send_if_modified(|known| {
             let is_new = *known != coordinator;
             *known = coordinator;
             is_new
@@ -677,7 +679,8 @@ fn explain(node: &NodeId, obstacles: &Obstacles) {
 
 /// Returns false if the node was started again since its last request for a lease.
 fn is_live_process(view: &View, node: &NodeId, client: &LeaseClient) -> bool {
-    (view.member(node)).is_some_and(|member| member.generation <= client.lease_request.process)
+    view.member(node)
+        .is_some_and(|member| member.generation <= client.lease_request.process)
 }
 
 /// Waits until Raft has news about who leads.

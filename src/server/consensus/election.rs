@@ -97,6 +97,9 @@ pub(super) async fn run(instance: &RaftInstance, context: &Context) {
 /// Returns true if gossip does not suspect another node, and the link to it is up.
 fn is_healthy(router: &Router, node: &NodeId) -> bool {
     let topology = router.topology();
-    (topology.view.member(node)).is_some_and(|member| member.state == MemberState::Alive)
+    topology
+        .view
+        .member(node)
+        .is_some_and(|member| member.state == MemberState::Alive)
         && topology.link(node).is_some_and(|link| link.is_connected())
 }

@@ -196,7 +196,10 @@ impl RaftInstance {
                 }
                 RaftCall::Transfer(request) => {
                     // If this node refuses, the voters elect a coordinator after their timeout.
-                    let _ = (raft.handle_transfer_leader(request).await).map_err(stopped)?;
+                    let _ = raft
+                        .handle_transfer_leader(request)
+                        .await
+                        .map_err(stopped)?;
                     Reply::Taken
                 }
             })
@@ -269,7 +272,10 @@ impl RaftInstance {
 
     /// Adds changes of entries to the next line of the log. A failover is logged at once.
     fn note_entries(&self, summary: EntriesSummary) {
-        let is_failover = (summary.elected.keys()).any(|reason| matches!(reason, Reason::Down(_)));
+        let is_failover = summary
+            .elected
+            .keys()
+            .any(|reason| matches!(reason, Reason::Down(_)));
         {
             let mut unlogged = locked(&self.unlogged);
             let (sum, due) = unlogged

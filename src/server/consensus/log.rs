@@ -67,19 +67,25 @@ impl RaftLog {
     /// still have others.
     fn after(&self, state: &MapSnapshot) -> impl DoubleEndedIterator<Item = &Entry> + use<'_> {
         let last = log_id(state.head.position.clone());
-        (self.entries.iter())
+        self.entries
+            .iter()
             .filter(move |entry| entry.log_id.index > last.index && entry.log_id > last)
     }
 
     /// Drops the entries from an index on.
     pub fn truncate(&mut self, index: u64) {
-        let kept = (self.entries).partition_point(|entry| entry.log_id.index < index);
+        let kept = self
+            .entries
+            .partition_point(|entry| entry.log_id.index < index);
         self.entries.truncate(kept);
     }
 
     fn apply_through(&mut self, index: u64) {
         let mut state = self.applied.clone();
-        for entry in (self.after(&self.applied)).take_while(|entry| entry.log_id.index <= index) {
+        for entry in self
+            .after(&self.applied)
+            .take_while(|entry| entry.log_id.index <= index)
+        {
             apply(&mut state, entry);
         }
         self.applied = state;

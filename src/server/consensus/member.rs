@@ -161,7 +161,9 @@ async fn keep_lease(context: &Context, instance: &RaftInstance) {
     let mut standings = context.standing.subscribe();
     let mut departures = context.departure.subscribe();
     let mut retry = RETRY_MIN;
-    (context.has_found_coordinator).store(false, Ordering::Relaxed);
+    context
+        .has_found_coordinator
+        .store(false, Ordering::Relaxed);
     loop {
         let (holder, coordinator) = {
             let standing = standings.borrow_and_update();
@@ -172,7 +174,11 @@ async fn keep_lease(context: &Context, instance: &RaftInstance) {
         let gets_log = instance.raft.is_leader() || instance.silence() < RAFT_LEASE;
         let lease_request = LeaseRequest {
             voter: instance.voter.clone(),
-            process: (context.network.view().me()).map_or(instance.voter.since, |me| me.generation),
+            process: context
+                .network
+                .view()
+                .me()
+                .map_or(instance.voter.since, |me| me.generation),
             token: instance.token,
             holder: holder.filter(|_| gets_log),
             is_temporary: instance.is_temporary,
@@ -183,7 +189,9 @@ async fn keep_lease(context: &Context, instance: &RaftInstance) {
             // coordinator assumes (rule 11).
             let asked_at = context.now();
             let has_lease = ask(context, instance, coordinator.as_ref(), lease_request).await;
-            (context.confirmed_at).send_replace(has_lease.map(|_| asked_at));
+            context
+                .confirmed_at
+                .send_replace(has_lease.map(|_| asked_at));
             if has_lease == Some(true) {
                 context.publish(|standing| {
                     if standing.holder == holder {
@@ -220,7 +228,9 @@ async fn ask(
     let answer = context.call(coordinator?, request).await;
     let is_refusal = |status: &Status| status.code() == Code::FailedPrecondition;
     if answer.as_ref().err().is_none_or(is_refusal) {
-        (context.has_found_coordinator).store(answer.is_ok(), Ordering::Relaxed);
+        context
+            .has_found_coordinator
+            .store(answer.is_ok(), Ordering::Relaxed);
     }
     match answer {
         Ok(Reply::Lease { has_lease }) => Some(has_lease),

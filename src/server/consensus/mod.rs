@@ -99,7 +99,10 @@ impl MapHandle {
     pub fn start(setup: Setup, tasks: &Tasks) -> Self {
         let (router, directory) = (setup.router, setup.directory);
         let config = &router.config.node;
-        let files = (config.data_dir.as_ref()).map(|path| MapFiles::new(path, config));
+        let files = config
+            .data_dir
+            .as_ref()
+            .map(|path| MapFiles::new(path, config));
         let found = files.as_ref().map(MapFiles::read_log).unwrap_or_default();
         let mut found = RecoveredLog::from_file(found);
         // The file's name says so, too, unless the disk was read-only.
@@ -268,6 +271,8 @@ impl MapHandle {
     }
 
     fn depart(&self, next: Departure) {
-        (self.0.departure).send_modify(|departure| *departure = next.max(*departure));
+        self.0
+            .departure
+            .send_modify(|departure| *departure = next.max(*departure));
     }
 }

@@ -100,7 +100,8 @@ impl Store {
         describe: impl FnOnce(&RaftLog) -> Write,
     ) -> io::Result<()> {
         let (sender, written) = tokio::sync::oneshot::channel();
-        (self.change(change, describe, |result| drop(sender.send(result)))).await?;
+        self.change(change, describe, |result| drop(sender.send(result)))
+            .await?;
         written.await.map_err(io::Error::other)?
     }
 
@@ -151,7 +152,8 @@ impl RaftLogStorage<Types> for Store {
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let describe =
             |_: &RaftLog| Write::Append(vec![saved(Kind::Vote(vote.clone().into_raft_proto()))]);
-        (self.change_durably(|log| log.vote = vote.clone(), describe)).await
+        self.change_durably(|log| log.vote = vote.clone(), describe)
+            .await
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
@@ -172,7 +174,8 @@ impl RaftLogStorage<Types> for Store {
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         let index = last.map_or(0, |last| last.index + 1);
         let describe = |_: &RaftLog| Write::Append(vec![saved(Kind::Truncate(index))]);
-        (self.change_durably(|log| log.truncate(index), describe)).await
+        self.change_durably(|log| log.truncate(index), describe)
+            .await
     }
 
     /// Changes only the memory. The file was rewritten with the snapshot, and has no entries before
@@ -222,7 +225,9 @@ impl RaftStateMachine<Types> for Store {
         let entries: Vec<_> = entries.try_collect().await?;
         let changes: Vec<_> = self.with(|log| {
             let entries = entries.iter();
-            let changes = (entries.map(|(entry, _)| log::apply(&mut log.applied, entry))).collect();
+            let changes = entries
+                .map(|(entry, _)| log::apply(&mut log.applied, entry))
+                .collect();
             if let Some(disk) = &self.0.disk {
                 disk.try_write(Write::Append(vec![log.committed_record()]));
             }
@@ -233,7 +238,9 @@ impl RaftStateMachine<Types> for Store {
         for change in changes.iter().flatten() {
             if let MapChange::Entries(summary) = change {
                 let counters = &self.0.counters;
-                (counters.partition_elections).add_many(summary.elections() as u64);
+                counters
+                    .partition_elections
+                    .add_many(summary.elections() as u64);
                 counters.partition_losses.add_many(summary.losses as u64);
             }
         }

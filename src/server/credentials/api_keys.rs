@@ -49,7 +49,8 @@ impl ApiKeys {
     /// Returns the rights of the bearer token in an `Authorization` header, if it is a key.
     pub fn admit(&self, authorization: &str) -> Option<KeyRights> {
         let (scheme, key) = authorization.split_once(' ').unwrap_or_default();
-        (self.rights_of(key)).filter(|_| scheme.eq_ignore_ascii_case("bearer"))
+        self.rights_of(key)
+            .filter(|_| scheme.eq_ignore_ascii_case("bearer"))
     }
 
     /// Returns the rights of a key. If the key is listed twice, the lesser rights count.

@@ -154,7 +154,9 @@ impl Followed {
         self.seen = read;
         let renewed = (self.renew)(&self.seen);
         let was_stale = std::mem::replace(&mut self.is_stale, renewed.is_err());
-        (gauges.key_files_unusable).replace(was_stale.into(), self.is_stale.into());
+        gauges
+            .key_files_unusable
+            .replace(was_stale.into(), self.is_stale.into());
         if let Err(error) = &renewed {
             counters.key_reload_errors.add();
             tracing::error!(%error, "a changed file cannot be used; its old content stays in use");
@@ -203,7 +205,10 @@ pub(super) fn secrets<'a>(
     if secrets.is_empty() {
         return Err(SecretsError::Empty { kind });
     }
-    match (secrets.iter()).find(|(_, secret)| secret.chars().count() < chars_min) {
+    match secrets
+        .iter()
+        .find(|(_, secret)| secret.chars().count() < chars_min)
+    {
         Some(&(line, _)) => Err(SecretsError::TooShort {
             line,
             chars_min,
@@ -230,7 +235,9 @@ mod tests {
         for path in &paths {
             std::fs::write(path, SECRET).unwrap();
             let count = |file: &[u8]| secrets(file, "secret", 32).map(|all| all.len());
-            (files.load([("secret", path)], move |files| files[0].parse(count))).unwrap();
+            files
+                .load([("secret", path)], move |files| files[0].parse(count))
+                .unwrap();
         }
         let (counters, gauges) = (Counters::default(), Gauges::default());
         let steps = [

@@ -58,7 +58,7 @@ impl Names {
     pub fn of(certificate: &CertificateDer<'_>) -> Result<Self, X509Error> {
         let (_, certificate) = X509Certificate::from_der(certificate)?;
         // RFC 5280, section 4.1.2.4, lets a CA use only these two types.
-        let common_names = (certificate.subject().iter_common_name()).filter(|name| {
+        let common_names = certificate.subject().iter_common_name().filter(|name| {
             [Tag::Utf8String, Tag::PrintableString].contains(&name.attr_value().tag())
         });
         let mut names: Vec<_> = common_names.filter_map(|name| name.as_str().ok()).collect();
@@ -101,7 +101,9 @@ fn derive_ca(secret: &str, cluster: &str) -> Certified<Issuer<'static, KeyPair>>
     let pkcs8 = [PKCS8_ED25519.as_slice(), seed.as_ref()].concat();
     let key = KeyPair::from_pkcs8_der_and_sign_algo(&pkcs8.into(), &PKCS_ED25519)?;
     let mut params = CertificateParams::default();
-    (params.distinguished_name).push(DnType::CommonName, "ringpost peer CA");
+    params
+        .distinguished_name
+        .push(DnType::CommonName, "ringpost peer CA");
     params.serial_number = Some(SerialNumber::from(1));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
@@ -113,7 +115,9 @@ fn derive_ca(secret: &str, cluster: &str) -> Certified<Issuer<'static, KeyPair>>
 fn issue(ca: &Issuer<'_, KeyPair>, node: &NodeId) -> Certified<PrivateKeyDer<'static>> {
     let key = KeyPair::generate_for(&PKCS_ED25519)?;
     let mut params = CertificateParams::default();
-    (params.distinguished_name).push(DnType::CommonName, node.as_str());
+    params
+        .distinguished_name
+        .push(DnType::CommonName, node.as_str());
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     let certificate = params.signed_by(&key, ca)?.der().clone();
     let key = PrivatePkcs8KeyDer::from(key.serialize_der());

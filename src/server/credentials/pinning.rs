@@ -84,7 +84,9 @@ impl ServerCertVerifier for PinningVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         if !self.pinned.iter().any(|pinned| pinned == shown) {
-            return (self.by_chain).verify_server_cert(shown, intermediates, host, ocsp, now);
+            return self
+                .by_chain
+                .verify_server_cert(shown, intermediates, host, ocsp, now);
         }
         let (_, certificate) = x509_parser::parse_x509_certificate(shown)
             .map_err(|_| CertificateError::BadEncoding)?;
@@ -105,7 +107,8 @@ impl ServerCertVerifier for PinningVerifier {
         shown: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        (self.by_chain).verify_tls12_signature(message, shown, signature)
+        self.by_chain
+            .verify_tls12_signature(message, shown, signature)
     }
 
     fn verify_tls13_signature(
@@ -114,7 +117,8 @@ impl ServerCertVerifier for PinningVerifier {
         shown: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        (self.by_chain).verify_tls13_signature(message, shown, signature)
+        self.by_chain
+            .verify_tls13_signature(message, shown, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -132,16 +136,22 @@ mod tests {
     fn self_signed(subject: &str, alternative: &[&str], last_year: i32) -> Certificate {
         let names: Vec<_> = alternative.iter().map(|name| (*name).to_owned()).collect();
         let mut parameters = CertificateParams::new(names).unwrap();
-        (parameters.distinguished_name).push(DnType::CommonName, subject);
+        parameters
+            .distinguished_name
+            .push(DnType::CommonName, subject);
         parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         parameters.not_after = rcgen::date_time_ymd(last_year, 1, 1);
-        (parameters.self_signed(&KeyPair::generate().unwrap())).unwrap()
+        parameters
+            .self_signed(&KeyPair::generate().unwrap())
+            .unwrap()
     }
 
     fn trusts(pinned: &Certificate, shown: &Certificate, checks_name: bool) -> bool {
         let verifier = PinningVerifier::new(pinned.pem().as_bytes(), checks_name).unwrap();
         let host = ServerName::try_from("db.example").unwrap();
-        (verifier.verify_server_cert(shown.der(), &[], &host, &[], UnixTime::now())).is_ok()
+        verifier
+            .verify_server_cert(shown.der(), &[], &host, &[], UnixTime::now())
+            .is_ok()
     }
 
     #[test]

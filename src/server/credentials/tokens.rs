@@ -62,7 +62,10 @@ impl TokenKeys {
     pub(super) fn load(users: &UserTrust, files: &mut Files) -> Result<Self, ConfigError> {
         const KEYS: &str = "jwt-keys";
         let keys = users.key_files().map(|path| (KEYS, path));
-        let secrets = (users.jwt_secrets.iter()).map(|path| ("jwt-secret-file", path));
+        let secrets = users
+            .jwt_secrets
+            .iter()
+            .map(|path| ("jwt-secret-file", path));
         let files = files.load(keys.chain(secrets), |files| {
             let mut keyring = Keyring::default();
             for file in files {
@@ -113,7 +116,10 @@ impl TokenKeys {
             return Ok(());
         }
         Keyring::check_unverified(token, wanted, now)?;
-        let _permit = (self.waiting.try_acquire()).map_err(|_| TokenError::KeysUnavailable)?;
+        let _permit = self
+            .waiting
+            .try_acquire()
+            .map_err(|_| TokenError::KeysUnavailable)?;
         let mut asked: FuturesUnordered<_> = candidates
             .into_iter()
             .map(|provider| ask(provider))

@@ -77,8 +77,9 @@ impl Admitted {
 
     /// Reads the client's user agent, and its address from the headers of a trusted proxy.
     pub fn read_headers(&self, headers: &HeaderMap) {
-        let agent =
-            (headers.get(USER_AGENT)).map(|value| String::from_utf8_lossy(value.as_bytes()));
+        let agent = headers
+            .get(USER_AGENT)
+            .map(|value| String::from_utf8_lossy(value.as_bytes()));
         *locked(&self.user_agent) = agent.map(|agent| cut(&agent, USER_AGENT_BYTES_MAX));
         let proxies = &self.server.config.trusted_proxies;
         self.count_for(forwarded::client(proxies, self.remote, headers), false);
@@ -112,7 +113,10 @@ impl Admitted {
         let limit = match verdict {
             AdmissionVerdict::Over(limit) | AdmissionVerdict::Dropped(limit) => limit,
             AdmissionVerdict::Admitted => {
-                if (self.server).admission(|admission, now| admission.handshake(client.ip(), now)) {
+                if self
+                    .server
+                    .admission(|admission, now| admission.handshake(client.ip(), now))
+                {
                     return Ok(());
                 }
                 Limit::Rate
@@ -125,7 +129,8 @@ impl Admitted {
 impl Drop for Admitted {
     fn drop(&mut self) {
         let Counted { client, verdict } = *locked(&self.counted);
-        (self.server).admission(|admission, now| admission.close(client.ip(), verdict, now));
+        self.server
+            .admission(|admission, now| admission.close(client.ip(), verdict, now));
     }
 }
 

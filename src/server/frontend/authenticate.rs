@@ -199,7 +199,11 @@ impl Admitted {
 
     /// Returns a new id for an anonymous client, or `None` if the node takes none.
     fn anonymous_id(&self) -> Option<UserId> {
-        let issue = || (self.server.anonymous_ids).issue(self.limited_address(), rand::random());
+        let issue = || {
+            self.server
+                .anonymous_ids
+                .issue(self.limited_address(), rand::random())
+        };
         self.server.config.users.anonymous.then(issue)
     }
 }

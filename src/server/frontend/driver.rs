@@ -159,7 +159,9 @@ impl<T: Transport> ConnectionDriver<'_, T> {
         }
         if tracing::enabled!(tracing::Level::DEBUG) {
             let (remote, code) = (self.client.address(), session.outbox().close_code());
-            (self.session.span()).in_scope(|| tracing::debug!(%remote, ?code, "session ended"));
+            self.session
+                .span()
+                .in_scope(|| tracing::debug!(%remote, ?code, "session ended"));
         }
         clock
             .charge_polls(session.cpu(), Box::pin(self.session.close()).as_mut())
@@ -218,7 +220,9 @@ impl<T: Transport> ConnectionDriver<'_, T> {
     async fn open(&mut self) {
         let (server, session) = (self.io.server, self.io.session);
         self.session.open();
-        (self.io.protocol).add_conversations(session.first_conversations());
+        self.io
+            .protocol
+            .add_conversations(session.first_conversations());
         self.take_own_request().await;
         // The handler is not told about a session that was refused.
         if let Some(program) = &server.program
@@ -394,8 +398,9 @@ impl<T: Transport> ConnectionIo<'_, T> {
         // Another thread may open the outbox at any moment. The protocol must learn the session's conversations before it
         // encodes the welcome, so nothing is taken until this task has seen that.
         let may_take = !matches!(self.stage, Stage::Waiting { .. });
-        let written =
-            (self.writer).poll_write(cx, self.protocol, self.transport.output(), may_take);
+        let written = self
+            .writer
+            .poll_write(cx, self.protocol, self.transport.output(), may_take);
         if self.writer.take_sign_of_life() {
             self.alive();
         }
@@ -442,7 +447,9 @@ impl<T: Transport> ConnectionIo<'_, T> {
             Some(HeartbeatAction::Missed) => {
                 self.server.router.counters().heartbeats_missed.add();
                 let reason = "no answer to a ping within the heartbeat timeout";
-                (self.session.outbox()).finish(CloseCode::HeartbeatMissed, reason);
+                self.session
+                    .outbox()
+                    .finish(CloseCode::HeartbeatMissed, reason);
             }
         }
     }

@@ -67,8 +67,16 @@ impl Answer {
         let agreed = may_compress.then(|| handshake::agree_compression(&head.headers));
         let (deflate, extensions) = agreed.flatten().unzip();
         let mut headers = vec![("upgrade", "websocket"), ("connection", "Upgrade")];
-        headers.extend((upgrade.subprotocol).map(|name| ("sec-websocket-protocol", name)));
-        headers.extend((extensions.as_deref()).map(|names| ("sec-websocket-extensions", names)));
+        headers.extend(
+            upgrade
+                .subprotocol
+                .map(|name| ("sec-websocket-protocol", name)),
+        );
+        headers.extend(
+            extensions
+                .as_deref()
+                .map(|names| ("sec-websocket-extensions", names)),
+        );
         let mut response = response(101, &headers, Bytes::new());
         response
             .headers_mut()

@@ -60,7 +60,7 @@ impl Heartbeat {
 
 /// Varies the interval by a tenth, so that clients that connected together are not always pinged together.
 fn interval(limits: &Limits) -> Duration {
-    (limits.heartbeat_interval).mul_f64(random::within(0.9..=1.1))
+    limits.heartbeat_interval.mul_f64(random::within(0.9..=1.1))
 }
 
 #[cfg(test)]

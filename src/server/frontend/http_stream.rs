@@ -92,7 +92,10 @@ impl Transport for HttpStream {
         let ended = || io::Error::from(io::ErrorKind::UnexpectedEof);
         let (commands, _) = self.commands.as_mut().ok_or_else(ended)?;
         // Nothing is written to the other end of the pipe. So it is readable only once the response is dropped.
-        if (Pin::new(&mut self.pipe).poll_read(cx, &mut ReadBuf::new(&mut [0]))).is_ready() {
+        if Pin::new(&mut self.pipe)
+            .poll_read(cx, &mut ReadBuf::new(&mut [0]))
+            .is_ready()
+        {
             // The client has got status 204 for the commands that still wait, so the session must read them before it ends.
             commands.close();
         }

@@ -52,14 +52,17 @@ pub(super) async fn serve<S: Stream>(
     let limit = client.server.config.limits.handshake_timeout;
     let limits = login.first_limits(&client.server.frames);
     let first = first_message(&client, &limits, &mut stream, &mut decoder, &mut received);
-    let accepted =
-        match (timeout(limit, first).await).unwrap_or(Some(Err(NoFirstMessage::TimedOut))) {
-            None => return,
-            Some(Ok(first)) => {
-                (login.accept(&client, first.clone()).await).map(|session| (session, first))
-            }
-            Some(Err(failure)) => Err(login.refuse(failure)),
-        };
+    let accepted = match timeout(limit, first)
+        .await
+        .unwrap_or(Some(Err(NoFirstMessage::TimedOut)))
+    {
+        None => return,
+        Some(Ok(first)) => login
+            .accept(&client, first.clone())
+            .await
+            .map(|session| (session, first)),
+        Some(Err(failure)) => Err(login.refuse(failure)),
+    };
     let last = match accepted {
         Ok((session, first)) => {
             // The bytes are decoded a second time, for the session. To keep the events of the first time would have let an
@@ -122,7 +125,10 @@ async fn first_message<S: Stream>(
         // The decoder holds a second copy of these bytes.
         let held = 2 * received.capacity();
         let mut stored = InspectReader::new(&mut *stream, |read| received.extend_from_slice(read));
-        match (unfinished.wait(held, socket::read(&mut stored, decoder, limits))).await {
+        match unfinished
+            .wait(held, socket::read(&mut stored, decoder, limits))
+            .await
+        {
             Some(read) => events = read.ok()?,
             None => return Some(Err(NoFirstMessage::Closed(CloseCode::TryLater, EVICTED))),
         }

@@ -45,7 +45,8 @@ impl Endpoint for Native {
     }
 
     async fn answer(&self, client: &Arc<Admitted>, _: &str, head: &Parts, _: Incoming) -> Answer {
-        (websocket(client, head).await)
+        websocket(client, head)
+            .await
             .unwrap_or_else(|refused| client.refuse_handshake(refused).into())
     }
 }
@@ -166,7 +167,10 @@ async fn destination(
     // The wait for a slot must not keep an old topology in memory.
     drop(topology);
     client.check_serving()?;
-    let slot = (client.take_slot(&principal.user).await).map_err(|why| Rejection::new(503, why))?;
+    let slot = client
+        .take_slot(&principal.user)
+        .await
+        .map_err(|why| Rejection::new(503, why))?;
     let config = SessionConfig {
         principal,
         onward: Query::onward_later(raw_query).into_boxed_str(),
@@ -198,7 +202,8 @@ async fn authenticate(
     let users = &client.server.config.users;
     let is_for_backend = !users.is_on()
         && headers.contains_key(AUTHORIZATION)
-        && (users.login_header_names())
+        && users
+            .login_header_names()
             .any(|name| name.eq_ignore_ascii_case(AUTHORIZATION.as_str()));
     let credentials = Credentials {
         user: query.user.as_ref(),

@@ -51,7 +51,8 @@ impl<'a> UnfinishedRequest<'a> {
             return Some(next.await);
         }
         let (client, server) = (self.client, &self.client.server);
-        let reservation = (self.reservation)
+        let reservation = self
+            .reservation
             .get_or_insert_with(|| server.strangers.reserve(client.limited_address()));
         reservation.resize(bytes);
         let next = reservation.evicted.run_until_cancelled(next).await;

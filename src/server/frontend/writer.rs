@@ -212,7 +212,8 @@ impl<'a> Writer<'a> {
         let count = self.buffers.len().min(WRITE_BUFFERS);
         let Poll::Ready(written) = poll_write_parts(output, cx, &slices[..count])? else {
             let timeout = self.router.config.node.limits.heartbeat_timeout;
-            (self.stalled_at).get_or_insert_with(|| Instant::now() + timeout);
+            self.stalled_at
+                .get_or_insert_with(|| Instant::now() + timeout);
             return Poll::Pending;
         };
         if written == 0 {

@@ -48,7 +48,11 @@ impl Hooks for BoundHandler<dyn Handler, Session> {
     }
 
     async fn on_send(&self, send: &SendRequest<'_>) -> Decision {
-        match (self.handler.on_message(&self.session, Incoming::of(send))).await {
+        match self
+            .handler
+            .on_message(&self.session, Incoming::of(send))
+            .await
+        {
             Verdict::Pass => Decision::Pass,
             Verdict::Rewrite { to, body } => Decision::Rewrite {
                 to,

@@ -151,7 +151,7 @@ impl Session {
             return Err(ErrorCode::Unknown);
         }
         let handle = self.handle();
-        let joined = (handle.rights).join_for_handler(&self.0.0.session, room)?;
+        let joined = handle.rights.join_for_handler(&self.0.0.session, room)?;
         let joined = async { joined.await.unwrap_or(Err(ErrorCode::Unknown)) };
         handle.unless_stopped(joined, ErrorCode::Unknown).await
     }

@@ -94,7 +94,9 @@ impl BoundSocket {
     /// Begins to take connections, which this runtime serves. Fails if another process has begun to listen there meanwhile.
     pub fn listen(self, runtime: &runtime::Handle) -> Result<TcpListener, StartError> {
         let _inside = runtime.enter();
-        (self.socket.listen(BACKLOG)).map_err(failure(self.key, self.address))
+        self.socket
+            .listen(BACKLOG)
+            .map_err(failure(self.key, self.address))
     }
 }
 

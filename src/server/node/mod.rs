@@ -294,7 +294,8 @@ impl Node {
                 tokio::time::sleep(router.standstills.beat()).await;
             }
         });
-        (self.tasks).spawn_essential("admin listener", Arc::new(admin).run(listener));
+        self.tasks
+            .spawn_essential("admin listener", Arc::new(admin).run(listener));
     }
 
     /// Starts the background tasks on the present runtime: reloading files, enforcing leases, and sending webhooks.
@@ -311,7 +312,9 @@ impl Node {
         let reloads = self.reloads.subscribe();
         tasks.spawn_essential("files", async move {
             let on_new_rules = || rights.rules_changed();
-            (files.follow(&counters, &gauges, reloads, on_new_rules)).await;
+            files
+                .follow(&counters, &gauges, reloads, on_new_rules)
+                .await;
         });
         let backend = self.parts.access_backend.clone();
         let enforcing = leases::enforce(Arc::clone(&self.parts.rights), backend, tasks.clone());
@@ -336,7 +339,9 @@ impl Node {
         if let Some(warning) = config.users.audience_warning() {
             tracing::warn!(node = %self.ready.id, "{warning}");
         }
-        let store = (config.data_dir.as_ref())
+        let store = config
+            .data_dir
+            .as_ref()
             .map(|directory| Arc::new(KeyFiles::new(directory, counters)) as _);
         for fetcher in fetchers {
             let (gauges, reloads) = (Arc::clone(&self.parts.gauges), self.reloads.subscribe());
@@ -355,7 +360,7 @@ impl Node {
         let router = &self.parts.router;
         let database = Arc::new(Database::new(login, Arc::clone(router)));
         if let Some(requests) = locked(&self.parts.archive_requests).take() {
-            let saved = (router.config.node.data_dir.clone()).map(|directory| {
+            let saved = router.config.node.data_dir.clone().map(|directory| {
                 Arc::new(ArchiveFile::new(directory, Arc::clone(router.counters()))) as _
             });
             let (database, router) = (Arc::clone(&database), Arc::clone(router));
@@ -610,7 +615,7 @@ impl Node {
                 restarts,
             })
             .await;
-            let is_on_ring = || (router.topology().view.me()).is_some_and(|me| !me.draining);
+            let is_on_ring = || router.topology().view.me().is_some_and(|me| !me.draining);
             while is_on_ring() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
@@ -750,7 +755,7 @@ impl Prepared {
     fn new(config: &Config) -> Result<Self, ConfigError> {
         config.check()?;
         let origin = |text: &String| {
-            (text.parse::<AllowedOrigin>())
+            text.parse::<AllowedOrigin>()
                 .map_err(|why| ConfigError::new("allowed-origins", text, why.to_string()))
         };
         let allowed_origins = config.allowed_origins.iter().map(origin);

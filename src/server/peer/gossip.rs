@@ -424,7 +424,8 @@ impl GossipPool {
                 address: *address,
                 node: answer.as_ref().ok().cloned(),
             });
-        (self.seed_addresses).send_if_modified(|known| known.note(seed, found.collect()));
+        self.seed_addresses
+            .send_if_modified(|known| known.note(seed, found.collect()));
     }
 
     /// Handles the results of the exchanges with all addresses of a seed. Each is the node that answered, or an error.
@@ -448,7 +449,9 @@ impl GossipPool {
         });
         let is_alone = router.topology().links().next().is_none();
         // Readiness checks take this lock, too, so it is released before the log is written.
-        let due = (self.readiness.failed_seeds())
+        let due = self
+            .readiness
+            .failed_seeds()
             .asked(Instant::now(), seed, failure, is_alone)
             .cloned();
         if let Some(Failure { reason, .. }) = due {
@@ -492,7 +495,10 @@ impl GossipPool {
             }
         });
         let answer = answer?.into_inner();
-        if (answer.sender()).is_ok_and(|sender| peer.connector.is_certified_as(sender.as_str())) {
+        if answer
+            .sender()
+            .is_ok_and(|sender| peer.connector.is_certified_as(sender.as_str()))
+        {
             let sender = answer
                 .caller
                 .as_ref()

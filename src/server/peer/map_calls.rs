@@ -96,7 +96,10 @@ impl MapCalls {
         let answer = timeout(limit, calling).await;
         // A status with a source is an error of the transport. One that the peer has sent has none, and the connection is fine.
         let is_broken = |status: &Status| std::error::Error::source(status).is_some();
-        if (answer.as_ref()).map_or(true, |answer| answer.as_ref().is_err_and(is_broken)) {
+        if answer
+            .as_ref()
+            .map_or(true, |answer| answer.as_ref().is_err_and(is_broken))
+        {
             let mut slots = locked(&self.slots);
             slots.retain(|_, known| !Arc::ptr_eq(&known.connection, &shared));
         }
@@ -134,7 +137,9 @@ impl MapCalls {
         let mut connector = Connector::new(&self.gate, Some(member.id.clone()));
         if is_relayed {
             let (gate, topology) = (&self.gate, self.gate.router.topology().clone());
-            let relays = (topology.link(&member.id)).map(|link| Paths { gate, link }.relays());
+            let relays = topology
+                .link(&member.id)
+                .map(|link| Paths { gate, link }.relays());
             let relay = relays.iter().flatten().find_map(|node| topology.link(node));
             let relay = relay.ok_or_else(|| Status::unavailable("no node can relay the call"))?;
             let opening = tunnel::open(gate, relay, &member.id, &spawner);

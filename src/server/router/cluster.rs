@@ -195,8 +195,11 @@ impl Cluster {
         }
         let is_suspect = |member: &Member| member.state == MemberState::Suspect;
         let was_suspect = |member: &Member| old.view.member(&member.id).is_some_and(is_suspect);
-        let suspicions =
-            (new.view.members.iter()).filter(|member| is_suspect(member) && !was_suspect(member));
+        let suspicions = new
+            .view
+            .members
+            .iter()
+            .filter(|member| is_suspect(member) && !was_suspect(member));
         self.counters.suspicions.add_many(suspicions.count() as u64);
         let (now, mut lost) = (self.clock.since_start(), Vec::new());
         for link in old.links() {
@@ -382,7 +385,11 @@ impl Cluster {
     /// Returns whether enough members that stay could store a message without this node.
     pub(crate) fn others_can_store(&self) -> bool {
         let topology = self.topology();
-        let others = (topology.view.members.iter()).filter(|member| member.id != self.me);
+        let others = topology
+            .view
+            .members
+            .iter()
+            .filter(|member| member.id != self.me);
         others.filter(|member| member.takes_copies()).count() >= self.min_copies()
     }
 
@@ -418,7 +425,9 @@ impl Cluster {
     /// Notes whether this node has a majority. Returns true if that has changed.
     pub(super) fn observe_majority(&self) -> bool {
         let was_cut_off = self.is_cut_off();
-        let has_changed = (self.majority).observe(self.clock.since_start(), self.has_majority());
+        let has_changed = self
+            .majority
+            .observe(self.clock.since_start(), self.has_majority());
         let voters = &self.topology().standing.voters;
         match (was_cut_off, self.is_cut_off()) {
             (false, true) => tracing::warn!(node = %self.me, ?voters,
@@ -465,7 +474,8 @@ impl Cluster {
         if !self.has_joined() || !self.peers_ahead(topology).is_empty() {
             return Registered::default();
         }
-        (self.reports).registered_at(topology.links().map(|link| link.node()), topology.routing())
+        self.reports
+            .registered_at(topology.links().map(|link| link.node()), topology.routing())
     }
 
     /// Records that this node has sent the registrations of its readers for a routing, and tells all nodes if that is new.
@@ -492,7 +502,10 @@ impl Cluster {
             self.takeover.complete();
         }
         let streams = shortfall.under_replicated();
-        if (self.reports).take_due(UnderReplicated { streams, ring }, self.clock.now()) {
+        if self
+            .reports
+            .take_due(UnderReplicated { streams, ring }, self.clock.now())
+        {
             self.tell_all(&Request::UnderReplicated(streams, ring));
         }
     }

@@ -272,7 +272,9 @@ impl Router {
     ) -> Self {
         // Other nodes get these marks before this one serves any copy.
         for copy in copies.values().flatten() {
-            (self.removals.sent).add_from(millis(self.since_start()), copy, self.sent_marks_ms());
+            self.removals
+                .sent
+                .add_from(millis(self.since_start()), copy, self.sent_marks_ms());
         }
         for mut shard in self.shards.each() {
             shard.streams.attach_journal(&handle.journal, &mut copies);
@@ -298,7 +300,10 @@ impl Router {
 
     /// Returns the generation of this node: its start, in milliseconds since the Unix epoch.
     pub fn generation(&self) -> Generation {
-        (self.topology().view.me()).map_or_else(Generation::default, |me| me.generation)
+        self.topology()
+            .view
+            .me()
+            .map_or_else(Generation::default, |me| me.generation)
     }
 
     /// Returns the present members, ring, map and links. It never waits.
@@ -353,13 +358,17 @@ impl Router {
 
     /// Returns the time for which this node's index keeps a new mark about a sender.
     pub fn sent_marks_ms(&self) -> Millis {
-        (self.config.streams).sent_marks_ms(&self.config.access.load().rules)
+        self.config
+            .streams
+            .sent_marks_ms(&self.config.access.load().rules)
     }
 
     /// Returns the open sessions of this node, each with its start in milliseconds since the Unix epoch. A shard is locked only
     /// while its sessions are taken.
     pub fn sessions_by_shard(&self) -> impl Iterator<Item = Vec<(Arc<Session>, u64)>> {
-        (self.shards.each()).map(|shard| shard.inboxes.all().map(owned).collect())
+        self.shards
+            .each()
+            .map(|shard| shard.inboxes.all().map(owned).collect())
     }
 
     /// Like [`Self::sessions_by_shard`], for one user.
@@ -377,7 +386,10 @@ impl Router {
         let resume = config.has_inbox().then_some(config.resume);
         let account = &config.principal.user.account();
         let budget = self.lock(&account.into()).user_budgets.open(account);
-        match (self.sessions).create(config, self.config.node.limits.outbound_bytes_max, budget) {
+        match self
+            .sessions
+            .create(config, self.config.node.limits.outbound_bytes_max, budget)
+        {
             Ok(session) => {
                 self.with_shard(session.inbox(), |shard, ctx| {
                     shard.inboxes.open(ctx, &session, resume);
@@ -404,7 +416,8 @@ impl Router {
         let account = &session.user().account();
         self.lock(&account.into()).user_budgets.close(account);
         if session.has_connected_event() {
-            (self.hooks).emit(session.user(), Payload::Disconnected(session.id()));
+            self.hooks
+                .emit(session.user(), Payload::Disconnected(session.id()));
         }
     }
 
@@ -421,7 +434,9 @@ impl Router {
     pub fn resume_delivery(&self, session: &Session) {
         self.catch_up(session);
         self.with_shard(session.inbox(), |shard, ctx| {
-            (shard.subscribers).resume_here(ctx, &mut shard.streams, session.inbox());
+            shard
+                .subscribers
+                .resume_here(ctx, &mut shard.streams, session.inbox());
         });
     }
 
@@ -525,7 +540,9 @@ impl Router {
     pub(crate) fn flush(&self, session: &Arc<Session>, batches: &mut Batches) {
         let (stored, transient) = batches.take();
         for batch in stored {
-            let messages = (batch.messages.into_iter())
+            let messages = batch
+                .messages
+                .into_iter()
                 .map(|message| (Sender::Session(Arc::clone(session)), message));
             self.send_stored(
                 (batch.to, Source::Session(session.id())),
@@ -638,8 +655,10 @@ impl Router {
     fn send_transient(&self, session: &Arc<Session>, batch: TransientBatch) {
         let messages = &batch.messages;
         self.count_received(messages.count(), messages.body_bytes());
-        (self.door).note_transient(usize::try_from(messages.count()).unwrap_or(usize::MAX));
-        (self.observer).show_each(ActivityKind::Sent, &session.observed(), messages.messages());
+        self.door
+            .note_transient(usize::try_from(messages.count()).unwrap_or(usize::MAX));
+        self.observer
+            .show_each(ActivityKind::Sent, &session.observed(), messages.messages());
         let sender = batch.read_at.map(|read_at| {
             let who = TransientSource::Session {
                 session: Arc::clone(session),
@@ -728,7 +747,9 @@ impl Router {
             }) => self.resume(*sender, outcome.into()),
             Err(NotSent { then: None, .. }) => {
                 self.counters.unreachable.add_many(messages);
-                (self.counters.refusals(ErrorCode::Unreachable)).add_many(messages);
+                self.counters
+                    .refusals(ErrorCode::Unreachable)
+                    .add_many(messages);
             }
         }
     }
@@ -763,7 +784,7 @@ impl Router {
     ) -> Shared<TransientMessages> {
         let mut messages = TransientMessages::new(from.clone(), to, self.unix_ms());
         messages.push_with(id, meta, body);
-        (self.observer).show_each(
+        self.observer.show_each(
             ActivityKind::Sent,
             &Observation::default(),
             messages.messages(),
@@ -805,7 +826,7 @@ impl Router {
     ) -> Result<Joining, Refusal> {
         // This lock prevents other sessions of the user from subscribing meanwhile.
         let shard = self.lock(session.inbox());
-        (self.sessions).enter(
+        self.sessions.enter(
             &self.config,
             (session, shard.subscriptions_of_others(session)),
             &mut joins,
@@ -829,7 +850,10 @@ impl Router {
     /// Returns whether a session is in a room, and its `join` is answered.
     pub(crate) fn has_joined(&self, session: &Session, room: &RoomName) -> bool {
         let shard = self.lock(&StreamKey::Room(room.clone()));
-        (shard.rooms.get(room)).is_some_and(|room| room.has_joined(session.id()))
+        shard
+            .rooms
+            .get(room)
+            .is_some_and(|room| room.has_joined(session.id()))
             && session.is_in(room)
     }
 
@@ -931,7 +955,7 @@ impl Router {
         let waiter = |part| in_shard(of_shard, InShard::MemberSessions(part));
         for room in &hints.rooms {
             self.with_room(room, |shard, ctx| {
-                (shard.rooms).take_hint(
+                shard.rooms.take_hint(
                     ctx,
                     (&hints.session, room),
                     hints.hint,
@@ -1000,7 +1024,7 @@ impl Router {
         }
         // This lock prevents other sessions of the user from subscribing meanwhile.
         let shard = self.lock(session.inbox());
-        let added = (self.sessions).watch(
+        let added = self.sessions.watch(
             &self.config,
             (session, shard.subscriptions_of_others(session)),
             keys,
@@ -1207,7 +1231,9 @@ impl Router {
                     Contents::Messages(messages),
                 );
                 for shard in self.shards.each() {
-                    let takers = (shard.inboxes.all())
+                    let takers = shard
+                        .inboxes
+                        .all()
                         .filter(|(session, _)| session.offer(&contents) == Queued::Yes);
                     self.counters
                         .handed(takers.count() as u64, count, body_bytes);
@@ -1242,12 +1268,15 @@ impl Router {
             }
             Request::Compact(number) => {
                 let nothing_to_do = || Response::done(Answer::Count(0));
-                response = (self.journal.as_ref())
+                response = self
+                    .journal
+                    .as_ref()
                     .map_or_else(nothing_to_do, |journal| journal.compact(number));
             }
             Request::Inspect(inspection) => {
-                let json =
-                    (self.inspections).answer(&self.shards, &self.topology().view, inspection);
+                let json = self
+                    .inspections
+                    .answer(&self.shards, &self.topology().view, inspection);
                 response.answer = Answer::Inspected(json);
             }
             Request::Registered(routing) => self.cluster.note_readers_of(&from.node, routing),
@@ -1581,7 +1610,8 @@ impl Router {
         }
         // The next survey makes up for a request that is not sent.
         for (partition, trim) in
-            (self.memory).feed_trims(now, &self.shards, self.config.streams.feed.bytes_max)
+            self.memory
+                .feed_trims(now, &self.shards, self.config.streams.feed.bytes_max)
         {
             self.offer_to_owner(partition, trim);
         }
@@ -1825,7 +1855,10 @@ impl Router {
                 owners: &topology.owners,
                 config: &self.config.streams,
                 rules: &access.rules,
-                disk: (self.journal.as_ref()).map_or(LocalDisk::Usual, JournalHandle::local_disk),
+                disk: self
+                    .journal
+                    .as_ref()
+                    .map_or(LocalDisk::Usual, JournalHandle::local_disk),
             },
             links: &**topology,
             settings: &self.config.node,
@@ -1875,7 +1908,7 @@ impl Router {
                     self.receipts.failed_unseen(&messages, outcome);
                 }
                 Output::Dropped(messages) => {
-                    (self.observer).dropped(
+                    self.observer.dropped(
                         &Observation::default(),
                         &messages,
                         "too many messages wait in the room",

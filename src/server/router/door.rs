@@ -87,7 +87,9 @@ impl Door {
         topology: &Topology,
         messages: impl Iterator<Item = (Option<&'a StreamKey>, &'a SendRequest<'a>)> + Clone,
     ) -> bool {
-        let costs = (messages.clone()).map(|(_, send)| work::of_message(send.body.len()));
+        let costs = messages
+            .clone()
+            .map(|(_, send)| work::of_message(send.body.len()));
         let cost = costs.fold(0, u32::saturating_add);
         let recent_work = locked(&self.backends).add(cost, self.clock.since_start());
         let messages = messages.map(|(to, send)| (to, send.qos));
@@ -167,7 +169,9 @@ impl Door {
             limit_min: WAITING_MIN,
         };
         let me = &topology.view.me;
-        let of_links = (topology.links()).map(|link| (link.node(), &*link.backlog, of_owner));
+        let of_links = topology
+            .links()
+            .map(|link| (link.node(), &*link.backlog, of_owner));
         let mut late_at = None;
         for (node, backlog, tolerance) in
             of_links.chain([(me, &*self.own, of_owner), (me, &self.threads, of_threads)])

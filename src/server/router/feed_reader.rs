@@ -34,7 +34,8 @@ impl Shards for SomeShards {
         stream: &StreamKey,
         work: impl FnOnce(&mut PartitionSet<Continuation>, &Context<'_>) -> R,
     ) -> R {
-        (self.router).with_shard(stream, |shard, ctx| work(&mut shard.streams, ctx))
+        self.router
+            .with_shard(stream, |shard, ctx| work(&mut shard.streams, ctx))
     }
 
     fn look_at_each(&self, mut look: impl FnMut(&PartitionSet<Continuation>)) {
@@ -88,6 +89,7 @@ impl FeedReader {
     /// over all `u32`.
     pub fn settle(&mut self, response: Response, health: &mut Health, random: u32) -> Settled {
         let now = self.shards.router.now();
-        (self.reader).settle(now, &self.shards, response, health, random)
+        self.reader
+            .settle(now, &self.shards, response, health, random)
     }
 }

@@ -94,7 +94,8 @@ impl Inspections {
             .map(|(session, since_ms)| (Arc::clone(session), since_ms))
             .collect();
         drop(shard);
-        let details = (sessions.iter())
+        let details = sessions
+            .iter()
             .filter_map(|(session, since_ms)| session_details(view, session, *since_ms));
         report.sessions = details.collect();
         report
@@ -117,11 +118,12 @@ impl Inspections {
         let names: HashSet<_> = names
             .filter(|room| room.as_str().starts_with(prefix))
             .collect();
-        let rooms =
-            (names.into_iter()).filter_map(|room| room_summary(&shard, view, room, unix_ms));
-        let rooms: Vec<_> = (rooms
-            .filter(|room| room.users > 0 || room.state.members + room.state.stored > 0))
-        .collect();
+        let rooms = names
+            .into_iter()
+            .filter_map(|room| room_summary(&shard, view, room, unix_ms));
+        let rooms: Vec<_> = rooms
+            .filter(|room| room.users > 0 || room.state.members + room.state.stored > 0)
+            .collect();
         RoomRanking {
             total: rooms.len(),
             rooms,

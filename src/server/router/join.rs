@@ -95,7 +95,8 @@ impl JoinRequest {
         self.answer(answer, outcomes);
         for (index, own_join) in std::mem::take(&mut outcomes.own_joins) {
             if matches!(outcomes.by_room[index], Some(Ok(_))) {
-                (self.session).push_paced(Event::Clients(Shared::new(own_join)).into());
+                self.session
+                    .push_paced(Event::Clients(Shared::new(own_join)).into());
             }
         }
     }
@@ -306,7 +307,10 @@ impl delivery::JoinTicket for JoinTicket {
 
     fn is_claimed(&self) -> bool {
         self.earlier.iter().any(Self::is_claimed)
-            || (locked(&self.request.outcomes).answer.as_ref()).is_some_and(JoinAnswer::is_claimed)
+            || locked(&self.request.outcomes)
+                .answer
+                .as_ref()
+                .is_some_and(JoinAnswer::is_claimed)
     }
 
     fn add_missed(&self, page: &StreamHistory) -> bool {
@@ -343,11 +347,15 @@ impl JoinTicket {
 
     /// Lets a follower hear of its own join after the answer, if it gets into the room.
     pub(super) fn tell_after_answer(&self, own_join: ClientChanges) {
-        (locked(&self.request.outcomes).own_joins).push((self.index, own_join));
+        locked(&self.request.outcomes)
+            .own_joins
+            .push((self.index, own_join));
     }
 
     fn settle(&self, outcome: Joined) {
-        (self.earlier.iter()).for_each(|earlier| earlier.settle(outcome.clone()));
+        self.earlier
+            .iter()
+            .for_each(|earlier| earlier.settle(outcome.clone()));
         let mut outcomes = locked(&self.request.outcomes);
         if outcomes.by_room[self.index].is_none() {
             outcomes.by_room[self.index] = Some(outcome);

@@ -51,7 +51,8 @@ impl Majority {
         let mut cut_off_at = locked(&self.cut_off_at);
         let had_one_before = cut_off_at.is_none();
         *cut_off_at = (!has_majority).then(|| cut_off_at.unwrap_or(now + PATIENCE));
-        (self.is_cut_off).store(cut_off_at.is_some_and(|at| now >= at), Ordering::Relaxed);
+        self.is_cut_off
+            .store(cut_off_at.is_some_and(|at| now >= at), Ordering::Relaxed);
         self.has_had_one.fetch_or(has_majority, Ordering::Relaxed);
         had_one_before != has_majority
     }

@@ -144,8 +144,12 @@ impl Removals {
         // The order must not depend on a hash map: simulations with the same seed have to run alike.
         let streams_in = |partition: PartitionId| -> BTreeSet<StreamKey> {
             let shard = shards.lock_partition(partition);
-            let sent =
-                (shard.streams.of(partition).copy().into_iter()).flat_map(PartitionLog::sent);
+            let sent = shard
+                .streams
+                .of(partition)
+                .copy()
+                .into_iter()
+                .flat_map(PartitionLog::sent);
             let theirs = sent
                 .filter(|(_, from, version)| *from == mark.sender.as_str() && *version <= newest);
             theirs.map(|(stream, ..)| stream.clone()).collect()

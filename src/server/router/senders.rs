@@ -202,7 +202,10 @@ impl ReceiptSender {
                 to: Some(&to),
                 id: Some(message.id()),
                 body: Some(message.meta_and_body().1),
-                ..(session.as_deref().map(Session::observed)).unwrap_or_default()
+                ..session
+                    .as_deref()
+                    .map(Session::observed)
+                    .unwrap_or_default()
             });
         self.observer.receipt(&receipt, seen);
         let ids = messages.iter().map(|sent| sent.message.id().into());
@@ -258,7 +261,8 @@ impl ReceiptSender {
                 session.send_reply(Reply::Receipts { ids, receipt });
             }
             TransientSource::Backend(pending, message) => {
-                let seen = (message.messages())
+                let seen = message
+                    .messages()
                     .map(|message| Observation::default().with_message(&message));
                 self.observer.receipt(&receipt, seen);
                 pending.settle(receipt);
@@ -269,7 +273,8 @@ impl ReceiptSender {
     /// Counts and shows the failure of transient messages whose sender wants no receipt.
     pub(super) fn failed_unseen(&self, messages: &TransientMessages, outcome: Outcome) {
         if let Some(refusal) = refusal_of_transient(&self.counters, outcome, messages.count()) {
-            (self.observer).refused_without_receipt(messages, refusal.code, &refusal.message);
+            self.observer
+                .refused_without_receipt(messages, refusal.code, &refusal.message);
         }
     }
 }

@@ -473,7 +473,9 @@ impl Session {
     /// Like [`Self::push`]. Operators find a refusal in it with what `request` says.
     fn push_about(&self, request: &Observation<'_>, outgoing: Outgoing) -> bool {
         self.services.observer.refusals_in(request, &outgoing);
-        (self.outbox).queue(outgoing, Kind::Reply, self.outbound_bytes_max) == Queued::Yes
+        self.outbox
+            .queue(outgoing, Kind::Reply, self.outbound_bytes_max)
+            == Queued::Yes
     }
 
     /// Queues what others have sent, unless the session is raw.
@@ -494,7 +496,10 @@ impl Session {
     pub(crate) fn fail_send(&self, send: &SendRequest<'_>, refusal: impl Into<Refusal>) {
         let (request, refusal) = (self.observed().with_send(&self.user, send), refusal.into());
         if send.id.is_empty() {
-            return (self.services.observer).refused(&request, refusal.code, &refusal.message);
+            return self
+                .services
+                .observer
+                .refused(&request, refusal.code, &refusal.message);
         }
         let id = (&*send.id).into();
         self.push_about(&request, Reply::Failed { id, refusal }.into());
@@ -657,7 +662,9 @@ impl SessionHandle for Session {
     }
 
     fn charge(&self, cost: u32) -> Duration {
-        (self.services.user_work).charge(&self.user, &self.budget, cost)
+        self.services
+            .user_work
+            .charge(&self.user, &self.budget, cost)
     }
 
     fn book(&self, cost: u32, wait_max: Duration) -> Option<Duration> {

@@ -280,7 +280,8 @@ impl Sessions {
         let (topology, principal) = (cluster.topology(), session.principal());
         let owner = topology.destination(session.user().as_str());
         let url = owner.and_then(|owner| {
-            (self.redirects).onward_url(&topology, &principal, owner, &session.onward, after_ms)
+            self.redirects
+                .onward_url(&topology, &principal, owner, &session.onward, after_ms)
         });
         url.is_some_and(|url| {
             self.services.counters.moves.add();

@@ -207,7 +207,7 @@ impl Shard {
             }
             Request::Register(registration) => {
                 let is_open = |inbox: &StreamKey, id| self.inboxes.is_open(inbox, id);
-                return (self.subscribers).register(
+                return self.subscribers.register(
                     ctx,
                     streams,
                     (node, registration),
@@ -227,7 +227,7 @@ impl Shard {
                 self.inboxes.replace(&StreamKey::Inbox(user), session);
             }
             Request::Announce(announcement) => {
-                return (self.member_sessions).take_announcement(
+                return self.member_sessions.take_announcement(
                     ctx,
                     &self.inboxes,
                     &announcement,
@@ -239,7 +239,7 @@ impl Shard {
                 extent,
                 members,
             } => {
-                response.outcome = (self.presence).take_report(
+                response.outcome = self.presence.take_report(
                     ctx,
                     &self.subscribers,
                     (from, &room),
@@ -248,7 +248,9 @@ impl Shard {
             }
             Request::Clients(changes) => self.presence.take_client_changes(ctx, node, changes),
             Request::Watch { key, ends } => {
-                response = (self.presence).take_watch(ctx, &self.subscribers, (node, &key), ends);
+                response = self
+                    .presence
+                    .take_watch(ctx, &self.subscribers, (node, &key), ends);
             }
             Request::Presence { key, count, who } => {
                 self.presence.take_presence(ctx, &key, count, who.as_ref());
@@ -299,7 +301,9 @@ impl Shard {
             (timed.replica, timed.partition) == (from, partition) && messages.iter().any(reaches)
         };
         if let Some(timed) = self.timed_append.take_if(is_acknowledged) {
-            (ctx.timings.replication).record(ctx.now.saturating_sub(timed.sent_at));
+            ctx.timings
+                .replication
+                .record(ctx.now.saturating_sub(timed.sent_at));
         }
         self.streams.receive(ctx, from, partition, messages);
     }
@@ -309,12 +313,14 @@ impl Shard {
         match awaited {
             InShard::Sending(attempt) => self.sending.resume(ctx, &attempt, &response),
             InShard::Subscribers(awaited) => {
-                (self.subscribers).resume(ctx, &mut self.streams, awaited, response.outcome);
+                self.subscribers
+                    .resume(ctx, &mut self.streams, awaited, response.outcome);
             }
             InShard::Inboxes(registration) => self.inboxes.resume(ctx, &registration, &response),
             InShard::Rooms(awaited) => self.rooms.resume(ctx, awaited, response),
             InShard::MemberSessions(awaited) => {
-                (self.member_sessions).resume(ctx, &self.inboxes, awaited, response.answer);
+                self.member_sessions
+                    .resume(ctx, &self.inboxes, awaited, response.answer);
             }
             InShard::Transients(copy) => self.transients.resume(ctx, &copy, response.outcome),
             InShard::Unconfirmed(room) => {
@@ -323,7 +329,8 @@ impl Shard {
             }
             InShard::Presence(awaited) => self.presence.resume(ctx, awaited, &response),
             InShard::Steps(awaited) => {
-                (self.conversations).resume(ctx, &self.streams, *awaited, &response);
+                self.conversations
+                    .resume(ctx, &self.streams, *awaited, &response);
             }
             InShard::Question(asked) => match (*asked, response.outcome) {
                 ((question, then), Outcome::Done) => self.answer_question(ctx, question, then),
@@ -332,7 +339,8 @@ impl Shard {
             InShard::Append(append) => {
                 let (watch, then) = *append;
                 let events = watch.events(&response.answer);
-                (self.outputs).extend(events.map(|event| Output::Event(watch.user.clone(), event)));
+                self.outputs
+                    .extend(events.map(|event| Output::Event(watch.user.clone(), event)));
                 self.answer(ctx, then, response);
             }
             InShard::Restore(restore) => {
@@ -541,7 +549,8 @@ impl Shard {
     pub(super) fn fan_out(&mut self, ctx: &Context<'_>, room: RoomName) {
         self.rooms.fan_out(ctx, &room);
         // The room may have space for more messages now.
-        (self.subscribers).resume_here(ctx, &mut self.streams, &StreamKey::Room(room));
+        self.subscribers
+            .resume_here(ctx, &mut self.streams, &StreamKey::Room(room));
     }
 
     /// Carries out a step of a conversation; see [`owner::Owner::take_step`].
@@ -563,7 +572,8 @@ impl Shard {
         writes: (PartitionId, Vec<(IndexWrite, Continuation)>),
     ) {
         let waiter = |awaited| in_shard(self.index, InShard::Steps(Box::new(awaited)));
-        (self.conversations).write_indexes(ctx, &mut self.streams, writes, waiter);
+        self.conversations
+            .write_indexes(ctx, &mut self.streams, writes, waiter);
     }
 
     /// Handles a new connection from a peer, which registers everything again.
@@ -596,7 +606,7 @@ impl Shard {
         if has_new_view {
             for (user, session) in self.subscribers.forget_dead_nodes(ctx) {
                 let profile = Profile::default();
-                (self.presence).announce_session(
+                self.presence.announce_session(
                     ctx,
                     ClientEntry {
                         user,
@@ -652,7 +662,7 @@ impl Shard {
         });
         self.outputs
             .push(Output::Later(Job::Opened(with_loss.collect())));
-        (self.subscribers).serve_anew(ctx, &mut self.streams, |key| {
+        self.subscribers.serve_anew(ctx, &mut self.streams, |key| {
             opened.contains(&ctx.partition(key))
         });
         // Those of this node learn of it at once, and register in this tick.
@@ -736,7 +746,7 @@ impl Shard {
         match effect {
             Effect::Request(request) => self.request(ctx, request.map(InShard::Inboxes)),
             Effect::Registered(session) => {
-                (self.member_sessions).registered(ctx, &self.inboxes, session);
+                self.member_sessions.registered(ctx, &self.inboxes, session);
             }
             Effect::Guest(session) => self.outputs.push(Output::Guest(session)),
             Effect::Redirect(session) => self.outputs.push(Output::Redirect(session)),

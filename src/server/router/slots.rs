@@ -218,7 +218,9 @@ mod tests {
     /// Gives as many slots to the logins of different users as they get without waiting.
     fn log_in(slots: &Slots) -> Vec<Slot> {
         let users = (1..).map(user);
-        (users.map_while(|user| slots.take_for_login(&user).now_or_never()?)).collect()
+        users
+            .map_while(|user| slots.take_for_login(&user).now_or_never()?)
+            .collect()
     }
 
     fn all_taken(wait_max: Option<Duration>) -> (Slots, Vec<Slot>) {

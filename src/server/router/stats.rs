@@ -93,8 +93,10 @@ impl Stats<'_> {
     /// Returns how long the first event of a consumer has waited at the time `unix_ms`, in the stream that is furthest behind.
     pub(super) fn feed_lag(&self, consumer: Consumer, unix_ms: u64) -> Option<Duration> {
         let oldest = self.shards.each().filter_map(|shard| {
-            let first =
-                (shard.streams.lanes(consumer)).filter_map(|(_, lane)| lane.values().next());
+            let first = shard
+                .streams
+                .lanes(consumer)
+                .filter_map(|(_, lane)| lane.values().next());
             first.map(|event| event.at.unix_ms()).min()
         });
         Some(Duration::from_millis(unix_ms.saturating_sub(oldest.min()?)))

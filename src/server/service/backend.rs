@@ -85,14 +85,16 @@ impl BackendService {
             router.counters().requests_shed.add();
             router.note_over_rate(from, None, send);
             let seen = Observation::default().with_send(from, send);
-            (router.observer).refused(&seen, refusal.code, &refusal.message);
+            router
+                .observer
+                .refused(&seen, refusal.code, &refusal.message);
         }
         Err(refusal)
     }
 
     /// Like [`Self::admit`], for one message that goes to all of these streams.
     pub fn admit_to_each(&self, send: &SendRequest<'_>, to: &[StreamKey]) -> Result<(), Refusal> {
-        if (self.router.door).admits_call(
+        if self.router.door.admits_call(
             &self.router.topology(),
             to.iter().map(|to| (Some(to), send)),
         ) {
@@ -103,7 +105,10 @@ impl BackendService {
 
     /// Counts messages that are refused because of overload, and returns their refusal.
     pub fn shed(&self, messages: usize) -> Refusal {
-        (self.router.counters().requests_shed).add_many(messages as u64);
+        self.router
+            .counters()
+            .requests_shed
+            .add_many(messages as u64);
         overload::refusal()
     }
 
@@ -173,7 +178,9 @@ impl BackendService {
         } else {
             self.router.note_over_rate(from, None, send);
             let seen = Observation::default().with_send(from, send);
-            (self.router.observer).receipt(&ErrorCode::RateLimited.into(), [seen]);
+            self.router
+                .observer
+                .receipt(&ErrorCode::RateLimited.into(), [seen]);
             // The caller holds the receiver.
             let _ = sender.send(ErrorCode::RateLimited.into());
         }
@@ -216,7 +223,7 @@ impl BackendService {
             let (sender, found) = oneshot::channel();
             // The caller may have stopped waiting.
             let done = move |clients| _ = sender.send(clients);
-            (self.router).query_presence(
+            self.router.query_presence(
                 Query::Clients(key.clone(), bytes_max, Caller::new(done)),
                 None,
             );
@@ -245,7 +252,8 @@ impl BackendService {
         loop {
             let owner = self.router.topology().owner(name);
             let answer =
-                (self.router).request_and_wait(&owner, Request::Ask(question.clone()), deadline);
+                self.router
+                    .request_and_wait(&owner, Request::Ask(question.clone()), deadline);
             match answer.await {
                 Ok((Outcome::Done, answer)) => return Ok(answer),
                 Ok((Outcome::NotFound, _)) => return Err(ErrorCode::NotFound),
@@ -353,7 +361,8 @@ impl BackendService {
         let deadline = self.router.deadline();
         loop {
             let answer =
-                (self.router).request_and_wait(node, Request::Ask(question.clone()), deadline);
+                self.router
+                    .request_and_wait(node, Request::Ask(question.clone()), deadline);
             match answer.await {
                 Ok((Outcome::Done, answer)) => return Ok(answer),
                 _ if self.is_down(node) => return Ok(Answer::None),
@@ -549,7 +558,8 @@ impl BackendService {
     async fn compact_at(&self, node: &NodeId) -> Result<(), ErrorCode> {
         let (mut deadline, mut number) = (self.router.deadline(), None);
         loop {
-            let reply = (self.router)
+            let reply = self
+                .router
                 .request_and_wait(node, Request::Compact(number), deadline)
                 .await;
             if let Ok((outcome, Answer::Count(given))) = reply {

@@ -191,7 +191,7 @@ impl BackupService {
         // A node that has never met its cluster has nothing, and does not know who is absent.
         let has_met_nobody = self.router.topology().view.members.len() <= 1;
         page.may_lack |= has_met_nobody && self.readiness.is_alone_in_spite_of_seeds();
-        page.percent = (next.as_ref()).map_or(100, |cursor| {
+        page.percent = next.as_ref().map_or(100, |cursor| {
             100 * u32::from(cursor.partition.0) / partitions
         });
         page.next = next.map(|cursor| URL_SAFE_NO_PAD.encode(cursor.encode_to_vec()));
@@ -424,7 +424,10 @@ fn progress_key(backup: u64) -> Key {
 fn progress_in(saved: &SavedStream) -> impl Iterator<Item = &SavedEntry> {
     let is_room = saved.stream.is_room() && saved.stream.as_str() == PROGRESS_ROOM;
     let is_progress = |key: &Key| matches!(key, Key::Named(name) if name.starts_with(PROGRESS_KEY));
-    (saved.keyed.iter()).filter(move |entry| is_room && is_progress(&entry.key))
+    saved
+        .keyed
+        .iter()
+        .filter(move |entry| is_room && is_progress(&entry.key))
 }
 
 #[cfg(test)]

@@ -105,8 +105,11 @@ impl Inspector {
             .await;
         let (mut found, mut missing) = (SubjectReport::default(), survey.missing);
         let topology = self.router.topology();
-        let down =
-            (topology.view.members.iter()).filter(|member| member.state == MemberState::Down);
+        let down = topology
+            .view
+            .members
+            .iter()
+            .filter(|member| member.state == MemberState::Down);
         missing.extend(down.map(|member| member.id.to_string()));
         missing.sort();
         missing.dedup();
@@ -128,10 +131,19 @@ impl Inspector {
         let (mut found, mut missing) = (RoomRanking::default(), survey.missing);
         // No live node lists the rooms that wait for these.
         let topology = self.router.topology();
-        missing.extend((topology.availability().waiting_for.keys()).map(NodeId::to_string));
+        missing.extend(
+            topology
+                .availability()
+                .waiting_for
+                .keys()
+                .map(NodeId::to_string),
+        );
         missing.sort();
         missing.dedup();
-        (survey.found.into_values()).for_each(|ranking| found.merge(ranking, limit));
+        survey
+            .found
+            .into_values()
+            .for_each(|ranking| found.merge(ranking, limit));
         Survey { found, missing }
     }
 

@@ -16,6 +16,8 @@ impl Liveness {
 
     /// Returns the reason why the node cannot serve anybody, or `None` if it is healthy.
     pub fn why_not_healthy(&self) -> Option<&'static str> {
-        (self.is_stalled.load(Ordering::Relaxed)).then_some("the network threads stand still")
+        self.is_stalled
+            .load(Ordering::Relaxed)
+            .then_some("the network threads stand still")
     }
 }

@@ -79,7 +79,9 @@ impl ClientSession<'_> {
         action: Action<'_>,
     ) -> Result<Option<Lease>, Denial> {
         self.check(basis, action, |_, decision, _| {
-            (decision.rests_on_membership()).then(|| Lease::new(Basis::Membership, None))
+            decision
+                .rests_on_membership()
+                .then(|| Lease::new(Basis::Membership, None))
         })
     }
 
@@ -93,7 +95,7 @@ impl ClientSession<'_> {
         let (access, claims) = (self.router().config.access.load(), self.session.claims());
         let subject =
             |rights| Subject::new(self.session.user(), claims.as_deref()).with_membership(rights);
-        let status = (action.room()).map(|room| self.session.member_status(room));
+        let status = action.room().map(|room| self.session.member_status(room));
         let status = status.unwrap_or_default();
         let rights = status.grant().map(|grant| grant.rights);
         let known = subject(rights);
@@ -171,7 +173,10 @@ impl ClientSession<'_> {
     pub(super) async fn resolve_denial(&mut self, denial: Denial) -> Option<Permission> {
         let (router, backend) = (self.router(), self.context.backend.as_deref());
         let permission = self.resolve(vec![Err(denial)], backend).await?.remove(0);
-        (router.counters().not_allowed).add_many(permission.is_err().into());
+        router
+            .counters()
+            .not_allowed
+            .add_many(permission.is_err().into());
         Some(permission)
     }
 

@@ -24,7 +24,9 @@ impl ClientSession<'_> {
         }
         let claims = self.session.claims();
         let subject = Subject::new(self.session.user(), claims.as_deref());
-        (access.rules.is_moderated(&subject, &send.to, send.qos))
+        access
+            .rules
+            .is_moderated(&subject, &send.to, send.qos)
             .then(|| Question::check(&subject, send))
     }
 

@@ -190,7 +190,8 @@ impl Orders {
         }
         let ends_at = terms.expires_at.and_then(|at| self.rights.instant_of(at));
         let lease = Lease::new(Basis::Backend, ends_at);
-        (self.rights).set_lease(session, &Leased::Room(terms.room.clone()), lease);
+        self.rights
+            .set_lease(session, &Leased::Room(terms.room.clone()), lease);
         if let Some(joining) = &mut joining {
             self.router.join_next(joining);
         }
@@ -228,7 +229,9 @@ impl Orders {
 
 /// Returns the sessions that have begun early enough for an order. Each comes with its start.
 fn begun(selection: &Selection, sessions: Vec<(Arc<Session>, u64)>) -> Vec<Arc<Session>> {
-    let latest = (selection.begun_by_ms).map_or(u64::MAX, |at| at.saturating_add(CLOCKS_DIFFER_MS));
+    let latest = selection
+        .begun_by_ms
+        .map_or(u64::MAX, |at| at.saturating_add(CLOCKS_DIFFER_MS));
     let early = sessions
         .into_iter()
         .filter(|(_, since_ms)| *since_ms <= latest);

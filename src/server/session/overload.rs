@@ -97,7 +97,9 @@ impl ClientSession<'_> {
     /// Records that the node has read all that the client has sent so far. If the time for a repeat is over, any further
     /// message was sent after the client had seen the refusal, and need not be refused.
     pub fn on_no_input(&mut self) {
-        (self.usage.awaited_repeat).take_if(|awaited| awaited.until.is_none());
+        self.usage
+            .awaited_repeat
+            .take_if(|awaited| awaited.until.is_none());
     }
 
     /// Takes a slot if the request needs one and one is free. Otherwise returns the kind of slot that it has to wait for.
@@ -126,7 +128,8 @@ impl ClientSession<'_> {
             self.slot = slot;
             if self.slot.is_none() {
                 router.counters().requests_shed.add();
-                (self.session).fail(request.id().unwrap_or_default(), overload::refusal());
+                self.session
+                    .fail(request.id().unwrap_or_default(), overload::refusal());
             } else if !self.session.outbox().is_closing()
                 && let Some(waiting) = self.carry_out(request)
             {
@@ -138,6 +141,7 @@ impl ClientSession<'_> {
     /// Gives up the session's slot if it has its `welcome` and all its pages.
     pub fn release_slot_if_done(&mut self) {
         let session = self.session;
-        (self.slot).take_if(|_| !session.awaits_page() && !session.outbox().is_held());
+        self.slot
+            .take_if(|_| !session.awaits_page() && !session.outbox().is_held());
     }
 }

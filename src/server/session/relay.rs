@@ -243,7 +243,9 @@ impl CommandSink for CommandRelay {
             return Outcome::Offline;
         };
         let bytes = u32::try_from(command.len() + COMMAND_BYTES).unwrap_or(u32::MAX);
-        let space = (queue.space).try_acquire_many_owned(bytes.min(WAITING_BYTES_MAX));
+        let space = queue
+            .space
+            .try_acquire_many_owned(bytes.min(WAITING_BYTES_MAX));
         let Ok(space) = space else {
             return Outcome::Busy;
         };

@@ -77,7 +77,8 @@ impl ClientSession<'_> {
             // text the router must refuse the next parts, too, or the text would have a hole.
             Input::Request(Request::Send(send)) if send.meta.kind.is_part_of_text() => {
                 self.flush();
-                (self.router()).note_over_rate(self.session.user(), Some(self.session), &send);
+                self.router()
+                    .note_over_rate(self.session.user(), Some(self.session), &send);
             }
             Input::Request(_) | Input::Raw(_) => {}
             Input::Fatal(close) => {
@@ -183,7 +184,8 @@ impl ClientSession<'_> {
     fn send<'s>(&'s mut self, mut send: SendRequest<'s>) -> Option<Waiting<'s>> {
         if send.meta.kind == SendKind::Prefs {
             // Any member may have settings, which the owner checks. Nobody else sees them, so nobody has to approve them.
-            (self.router()).enqueue(self.session, &send, &mut self.batches);
+            self.router()
+                .enqueue(self.session, &send, &mut self.batches);
             return None;
         }
         let action = match &send.to {
@@ -205,7 +207,8 @@ impl ClientSession<'_> {
             if needs_right && author.as_ref().is_some_and(|author| author != me) {
                 self.router().counters().not_allowed.add();
                 let message = "in an inbox only its user and the sender may cancel a message";
-                (self.session).fail_send(&send, Refusal::new(ErrorCode::NotAllowed, message));
+                self.session
+                    .fail_send(&send, Refusal::new(ErrorCode::NotAllowed, message));
                 return None;
             }
         }
@@ -221,7 +224,8 @@ impl ClientSession<'_> {
         }
         let moderation = self.moderation_question(&send);
         if denial.is_none() && moderation.is_none() && self.hooks.is_none() {
-            (self.router()).enqueue(self.session, &send, &mut self.batches);
+            self.router()
+                .enqueue(self.session, &send, &mut self.batches);
             return None;
         }
         self.flush();
@@ -230,7 +234,10 @@ impl ClientSession<'_> {
 
     /// Returns whether a new session has yet to hear if its user is a member of the room of a message.
     fn awaits_membership(&self, send: &SendRequest<'_>) -> bool {
-        let is_new = (self.usage.opened_at).is_some_and(|at| self.usage.now < at + MEMBERSHIP_WAIT);
+        let is_new = self
+            .usage
+            .opened_at
+            .is_some_and(|at| self.usage.now < at + MEMBERSHIP_WAIT);
         is_new
             && matches!(send.to.key(), Some(StreamKey::Room(room))
                 if self.session.member_status(room) == MemberStatus::Unknown)
@@ -404,7 +411,8 @@ impl ClientSession<'_> {
         }
         for PendingJoin { join, .. } in joins {
             let message = "a backend is changing the rooms of this session";
-            (self.session).fail(&join.id, Refusal::new(ErrorCode::Unreachable, message));
+            self.session
+                .fail(&join.id, Refusal::new(ErrorCode::Unreachable, message));
         }
     }
 
@@ -597,10 +605,14 @@ impl ClientSession<'_> {
             return Ok(());
         }
         session.charge(work::of_rooms(new.len()));
-        (router.watch(session, &new, true)).inspect_err(|_| _ = self.watch_members(room, &[]))?;
+        router
+            .watch(session, &new, true)
+            .inspect_err(|_| _ = self.watch_members(room, &[]))?;
         for key in new {
             let lease = Lease::new(Basis::Membership, None);
-            (self.context.rights).set_lease(session, &Leased::Presence(key), lease);
+            self.context
+                .rights
+                .set_lease(session, &Leased::Presence(key), lease);
         }
         Ok(())
     }
@@ -692,7 +704,9 @@ impl ClientSession<'_> {
     /// Sends a message that the program's handler has changed. The program may send to everyone, even if its clients may not.
     fn send_rewritten(&self, mut send: SendRequest<'_>) {
         if let Err(reason) = send.prepare() {
-            return (self.session).fail_send(&send, Refusal::new(ErrorCode::BadRequest, reason));
+            return self
+                .session
+                .fail_send(&send, Refusal::new(ErrorCode::BadRequest, reason));
         }
         send.notify &= check_qos(&send.to, send.qos, true).is_ok();
         self.router().send(self.session, &send);
@@ -719,7 +733,9 @@ impl ClientSession<'_> {
         });
         // The room's owner hides from a member what was sent before the membership began, and needs the grant for that. The
         // membership may change during the check, so the grant is also read before it.
-        let before = (room.as_ref()).and_then(|room| self.session.member_status(room).grant());
+        let before = room
+            .as_ref()
+            .and_then(|room| self.session.member_status(room).grant());
         let Some(leases) = self.authorize_all(id, action.as_slice()).await else {
             return;
         };
@@ -735,9 +751,11 @@ impl ClientSession<'_> {
         if as_member.is_some() && grant.is_none() {
             // Without the grant, the owner would show the whole history.
             let message = "the user's membership is changing";
-            return (self.session).fail(id, Refusal::new(ErrorCode::Unreachable, message));
+            return self
+                .session
+                .fail(id, Refusal::new(ErrorCode::Unreachable, message));
         }
-        (self.router()).history(self.session, id, room, page, grant);
+        self.router().history(self.session, id, room, page, grant);
     }
 
     async fn answer_call(&mut self, call: Call<'_>) {
@@ -782,7 +800,7 @@ impl ClientSession<'_> {
             let subject = Subject::new(self.session.user(), claims.as_deref());
             Question::call(&subject, &call.method, &call.body)
         };
-        (self.wait_unless_revoked(backend.call(&question))).await
+        self.wait_unless_revoked(backend.call(&question)).await
     }
 
     async fn pass_raw(&mut self, message: RawMessage) {

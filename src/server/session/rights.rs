@@ -111,7 +111,10 @@ impl Rights {
         if let Some(later) = planned.replace(at) {
             timers.remove(&(later, session.id()));
         }
-        if (timers.first_key_value()).is_none_or(|((first, _), _)| at < *first) {
+        if timers
+            .first_key_value()
+            .is_none_or(|((first, _), _)| at < *first)
+        {
             self.has_new_first.notify_one();
         }
         timers.insert((at, session.id()), Arc::downgrade(session));

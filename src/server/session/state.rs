@@ -187,7 +187,11 @@ impl<'a> ClientSession<'a> {
 
     /// Returns when the session wants [`Self::on_deadline`] to be called, or may be read again.
     pub fn deadline(&self) -> Option<Instant> {
-        let repeat_by = (self.usage.awaited_repeat.as_deref()).and_then(|awaited| awaited.until);
+        let repeat_by = self
+            .usage
+            .awaited_repeat
+            .as_deref()
+            .and_then(|awaited| awaited.until);
         let times = [self.warn_at, self.usage.paused_until, repeat_by];
         times.into_iter().flatten().min()
     }
@@ -237,7 +241,8 @@ impl<'a> ClientSession<'a> {
         let answer = AssertUnwindSafe(call).catch_unwind().await;
         self.after_wait();
         if answer.is_err() {
-            (self.span()).in_scope(|| tracing::error!("a handler panicked; its session is closed"));
+            self.span()
+                .in_scope(|| tracing::error!("a handler panicked; its session is closed"));
             self.router().counters().handler_panics.add();
             let reason = "the program that serves this session failed";
             self.session.outbox().finish(CloseCode::Internal, reason);

@@ -39,7 +39,9 @@ pub(crate) fn welcome_delay(context: &SessionContext, session: &Session) -> Opti
         return None;
     }
     router.counters().reads_put_off.add();
-    let token_left = (session.expires_at()).map(|at| at.saturating_sub(router.unix_ms()));
+    let token_left = session
+        .expires_at()
+        .map(|at| at.saturating_sub(router.unix_ms()));
     Some(pause.min(token_left.map_or(pause, Duration::from_millis)))
 }
 
@@ -179,7 +181,9 @@ impl ClientSession<'_> {
         if self.usage.malformed >= MALFORMED_MAX {
             self.flush();
             let reason = "ten invalid messages in a row";
-            (self.session.outbox()).finish(CloseCode::NotTheProtocol, reason);
+            self.session
+                .outbox()
+                .finish(CloseCode::NotTheProtocol, reason);
         }
     }
 

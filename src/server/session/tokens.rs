@@ -57,7 +57,10 @@ impl ClientSession<'_> {
         let is_deferred = matches!(claims, Err(TokenError::KeysUnavailable));
         let (info, before) = (session.info(), session.claims());
         if let Err(refused) = self.replace_token(id, claims) {
-            (router.counters().unauthorized).add_many((!is_deferred).into());
+            router
+                .counters()
+                .unauthorized
+                .add_many((!is_deferred).into());
             return session.send_reply(*refused);
         }
         if session.info() != info {
@@ -107,7 +110,8 @@ impl ClientSession<'_> {
             options,
         }) = self.accept_room_token(id, &room, token).await
         {
-            (self.router()).renew_room_info(self.session, &room, options.info);
+            self.router()
+                .renew_room_info(self.session, &room, options.info);
             self.context
                 .rights
                 .set_lease(self.session, &Leased::Room(room.clone()), lease);

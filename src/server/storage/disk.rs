@@ -250,7 +250,8 @@ impl Disk {
         // text that was removed half an interval before it was set aside, and this check may come a
         // tenth late. That leaves four tenths.
         let (now_s, age_max) = (unix_s(source), self.settings.compact_interval / 10 * 4);
-        (self.set_aside).delete(|at_s| now_s.abs_diff(at_s) >= age_max.as_secs())?;
+        self.set_aside
+            .delete(|at_s| now_s.abs_diff(at_s) >= age_max.as_secs())?;
         Ok(Commit {
             written,
             has_more: taken.has_more,
@@ -507,7 +508,9 @@ impl Disk {
             return Ok(());
         }
         let names = self.files.keys().map(FileName::to_string);
-        (names.chain([MANIFEST.to_owned()])).try_for_each(|name| self.check_file(&name))
+        names
+            .chain([MANIFEST.to_owned()])
+            .try_for_each(|name| self.check_file(&name))
     }
 
     fn check_file(&self, name: &str) -> io::Result<()> {
@@ -557,7 +560,7 @@ impl Disk {
             for name in [COMPLETE, RESTORED] {
                 let path = self.path(name);
                 if path.try_exists()? {
-                    (self.settings.journal).require_disk(name == COMPLETE);
+                    self.settings.journal.require_disk(name == COMPLETE);
                     data_dir::remove(&path)?;
                     data_dir::sync(&self.settings.directory)?;
                 }

@@ -189,8 +189,10 @@ impl RecordReader {
 
     /// Checks the record at a position, and returns the length of its content.
     fn check(&mut self, at: u64) -> Result<usize, Flaw> {
-        let frame: [u8; FRAME_BYTES] =
-            (self.read(at, FRAME_BYTES).try_into()).map_err(|_| Flaw::CutOff)?;
+        let frame: [u8; FRAME_BYTES] = self
+            .read(at, FRAME_BYTES)
+            .try_into()
+            .map_err(|_| Flaw::CutOff)?;
         let length = [frame[4], frame[5], frame[6], frame[7]];
         let seed = seed(self.number, at, length);
         if frame[..4] != MAGIC || frame[8..12] != seed.to_le_bytes()[..4] {

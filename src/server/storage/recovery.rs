@@ -114,10 +114,10 @@ pub(super) fn read(
         .chain(listed.keys())
         .map(|name| name.number());
     found.last_number = numbers.max().unwrap_or(0);
-    found.orphans = (present
+    found.orphans = present
         .into_iter()
-        .filter(|name| !listed.contains_key(name)))
-    .collect();
+        .filter(|name| !listed.contains_key(name))
+        .collect();
     for (name, bytes) in listed {
         let damage = match open(directory, &name.to_string(), name.number())? {
             Ok(reader) => found.read_file(reader, name, bytes, own, replay)?,
@@ -127,7 +127,9 @@ pub(super) fn read(
                 Some(damage)
             }
         };
-        (found.damaged).extend(damage.map(|damage| (name.to_string(), damage)));
+        found
+            .damaged
+            .extend(damage.map(|damage| (name.to_string(), damage)));
     }
     found.has_erased |= replay.is_ahead_of_journal();
     if !found.damaged.is_empty() {

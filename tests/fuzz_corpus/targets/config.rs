@@ -9,8 +9,9 @@ use ringpost_protocol::websocket::handshake::AllowedOrigin;
 
 /// Input: a TOML file. Every refusal must have a reason, and every accepted configuration must be usable.
 pub fn config(data: &[u8]) {
-    let Some(table) =
-        (std::str::from_utf8(data).ok()).and_then(|text| text.parse::<toml::Table>().ok())
+    let Some(table) = std::str::from_utf8(data)
+        .ok()
+        .and_then(|text| text.parse::<toml::Table>().ok())
     else {
         return;
     };

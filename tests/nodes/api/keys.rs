@@ -207,7 +207,9 @@ fn a_marked_key_allows_only_reads_or_only_the_metrics() {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         fn with_key<T>(message: T) -> tonic::Request<T> {
             let mut request = tonic::Request::new(message);
-            (request.metadata_mut()).insert("authorization", bearer(KEY).parse().unwrap());
+            request
+                .metadata_mut()
+                .insert("authorization", bearer(KEY).parse().unwrap());
             request
         }
         let channel = super::grpc::channel(node).await;

@@ -37,7 +37,9 @@ fn documented() -> BTreeMap<String, BTreeSet<String>> {
 /// Validates a value against a schema of the description `root`.
 fn fits(root: &Value, schema: &Value, value: &Value) -> Result<(), String> {
     let validator = validator(root, schema);
-    (validator.validate(value)).map_err(|error| format!("{}: {error}", error.instance_path()))
+    validator
+        .validate(value)
+        .map_err(|error| format!("{}: {error}", error.instance_path()))
 }
 
 /// Asserts that the description has this status for the call, and a schema that fits the body.
@@ -322,7 +324,10 @@ fn generators_find_no_default_to_send_and_no_reference_into_a_schema() {
 fn every_error_code_is_described_with_its_status() {
     let root = description();
     let codes = root["components"]["schemas"]["Error"]["properties"]["code"]["enum"].clone();
-    let told: BTreeSet<_> = (codes.as_array().expect("codes").iter())
+    let told: BTreeSet<_> = codes
+        .as_array()
+        .expect("codes")
+        .iter()
         .map(|code| code.as_str().expect("a string").to_owned())
         .collect();
     let all = [

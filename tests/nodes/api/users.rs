@@ -74,7 +74,8 @@ fn every_node_lists_all_sessions_of_a_user() {
         assert_eq!(node.get_admin(&brief).json(), nobody);
     }
     let opened = [0, 1, 1, 2].map(|index| session_at(&cluster, index, &bob));
-    let mut expected: Vec<_> = (opened.iter())
+    let mut expected: Vec<_> = opened
+        .iter()
         .map(|(_, welcome)| {
             let text = |name: &str| welcome[name].as_str().expect("a string").to_owned();
             (text("node"), text("session"))

@@ -47,7 +47,11 @@ impl Heard {
                 ["got", .., "stop"] | ["subscribed" | "error", ..] => {}
                 ["got", channel, from, number] => {
                     let of = (channel.to_owned(), from.to_owned());
-                    (heard.got.entry(of).or_default()).push(number.parse().expect("a number"));
+                    heard
+                        .got
+                        .entry(of)
+                        .or_default()
+                        .push(number.parse().expect("a number"));
                 }
                 ["again", channel, number, ..] => {
                     let number = number.parse().expect("a number");

@@ -178,7 +178,9 @@ fn change_members_while_away(
     }
     let (node, id) = (&cluster.nodes[0], &cluster.nodes[2].id);
     wait_until(6 * PATIENCE, "the others go on alone", || {
-        (cluster.nodes[..2].iter()).all(|node| node.view().is_some_and(|view| !view.on_ring(id)))
+        cluster.nodes[..2]
+            .iter()
+            .all(|node| node.view().is_some_and(|view| !view.on_ring(id)))
     });
     ok(
         node,

@@ -40,7 +40,9 @@ fn settings_of(node: &str, env_file: &str) -> toml::Table {
     let said = service["environment"].as_mapping().unwrap();
     variables.extend(said.iter().filter_map(|(key, value)| {
         let key = key.as_str().unwrap();
-        let given = (env_file.lines()).find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
+        let given = env_file
+            .lines()
+            .find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
         let value = value.as_str().or(given)?;
         Some((
             key.to_owned(),

@@ -122,7 +122,9 @@ fn opened(document: &str, line: usize, info: &str) -> Block {
 /// Adds the anchor of a heading, as GitHub does: lower case, `-` for a space, no other marks, a number after a repeat.
 fn anchor(anchors: &mut BTreeSet<String>, heading: &str) {
     let kept = |c: char| c.is_alphanumeric() || c == '-' || c == '_';
-    let slug: String = (heading.to_lowercase().chars())
+    let slug: String = heading
+        .to_lowercase()
+        .chars()
         .filter_map(|c| {
             if c == ' ' {
                 Some('-')

@@ -31,10 +31,10 @@ fn the_page_of_the_start_guide_connects_and_gets_messages() {
         })
         .collect();
     files.push(("index.html".to_owned(), sandbox.path("index.html")));
-    let files: Vec<_> = (files
+    let files: Vec<_> = files
         .iter()
-        .map(|(name, path)| (name.as_str(), path.clone())))
-    .collect();
+        .map(|(name, path)| (name.as_str(), path.clone()))
+        .collect();
 
     let node = &sandbox.cluster.nodes[0];
     let line = [

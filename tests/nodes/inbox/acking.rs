@@ -50,7 +50,8 @@ fn an_ack_covers_earlier_messages_and_does_not_affect_other_devices() {
     let mut devices: Vec<_> = (0..3)
         .map(|index| session_at(&cluster, index, &bob, "").0)
         .collect();
-    let messages: Vec<_> = (devices.iter_mut())
+    let messages: Vec<_> = devices
+        .iter_mut()
         .map(|device| device.expect_messages(&ids))
         .collect();
     // A guest acks message 3. Then the session at the owner acks message 1, which changes nothing.

@@ -133,7 +133,10 @@ fn a_flood_with_qos_0_is_refused_in_part_and_then_accepted_again() {
         for session in &mut sessions {
             scope.spawn(|| {
                 let receipts = flood_with(session, text, is_enough);
-                (receipts.iter().filter(|receipt| is_shed(receipt))).for_each(assert_is_overload);
+                receipts
+                    .iter()
+                    .filter(|receipt| is_shed(receipt))
+                    .for_each(assert_is_overload);
             });
         }
     });
@@ -231,7 +234,9 @@ fn logins_that_would_wait_too_long_are_told_to_come_again() {
         stream
     });
     let mut streams: Vec<_> = handshakes.collect();
-    let answers = (streams.iter_mut()).map(|stream| http::read_response(stream).unwrap().0);
+    let answers = streams
+        .iter_mut()
+        .map(|stream| http::read_response(stream).unwrap().0);
     let refused: Vec<_> = answers.filter(|answer| answer.status != 101).collect();
     assert!((1..=200 - 8).contains(&refused.len()), "{}", refused.len());
     for answer in &refused {

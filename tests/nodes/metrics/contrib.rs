@@ -28,7 +28,8 @@ fn dashboard() -> Value {
 /// Returns all queries of the dashboard.
 fn queries(value: &Value) -> Vec<&str> {
     match value {
-        Value::Object(fields) => (fields.iter())
+        Value::Object(fields) => fields
+            .iter()
             .flat_map(|(key, value)| match (&**key, value) {
                 ("expr" | "query" | "definition", Value::String(query)) => vec![&**query],
                 _ => queries(value),

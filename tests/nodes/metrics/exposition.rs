@@ -78,7 +78,8 @@ impl Exposition {
     /// Returns the sample with these labels, which must be in the order of the text.
     #[track_caller]
     pub fn labelled(&self, name: &str, labels: &[(&str, &str)]) -> f64 {
-        let labels: Vec<String> = (labels.iter())
+        let labels: Vec<String> = labels
+            .iter()
             .map(|(name, value)| format!("{name}=\"{value}\""))
             .collect();
         let series = (name.to_owned(), labels.join(","));

@@ -70,7 +70,9 @@ fn a_certificate_as_the_manual_of_postgresql_makes_it_is_trusted() {
         CertificateParams::default(),
         KeyPair::generate().expect("a key"),
     );
-    (parameters.distinguished_name).push(DnType::CommonName, cluster.ip.to_string());
+    parameters
+        .distinguished_name
+        .push(DnType::CommonName, cluster.ip.to_string());
     parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let certificate = parameters.self_signed(&key).expect("a certificate").pem();
     database.write("cert.pem", &certificate);

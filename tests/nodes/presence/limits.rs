@@ -182,7 +182,8 @@ fn a_rolling_restart_refuses_no_session_of_users_at_their_limit() {
     for limit in [1, 2] {
         let mut cluster = Cluster::of(3, &["--max-sessions-per-user", &limit.to_string()]);
         let users: Vec<_> = (0..3).map(|owner| cluster.user_of(owner, "user")).collect();
-        let mut devices: Vec<Vec<Client>> = (users.iter())
+        let mut devices: Vec<Vec<Client>> = users
+            .iter()
             .enumerate()
             .map(|(owner, user)| {
                 let url = cluster.nodes[owner].url(user);

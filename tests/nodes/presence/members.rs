@@ -33,7 +33,8 @@ impl Chat {
     }
 
     fn token(&self, user: &str, users: &Value) -> String {
-        (self.issuer).sign(&json!({"sub": user, "exp": now() + 600, "users": users}))
+        self.issuer
+            .sign(&json!({"sub": user, "exp": now() + 600, "users": users}))
     }
 
     fn connect(&self, user: &str) -> Client {

@@ -32,7 +32,8 @@ fn messages_with_qos_0_arrive_as_soon_as_several_rooms_are_joined() {
             message["qos"] = json!(0);
             sender.send_json(&message);
         }
-        let mut got: Vec<_> = (rooms.iter())
+        let mut got: Vec<_> = rooms
+            .iter()
             .map(|_| member.expect("message")["id"].as_str().unwrap().to_owned())
             .collect();
         got.sort_unstable();

@@ -46,7 +46,9 @@ fn the_users_of_a_large_room_are_listed_in_pages() {
     let cluster = Cluster::of(3, &["--heartbeat-interval", "10m"]);
     let room = cluster.user_of(1, "room");
     let users: Vec<_> = (0..1100).map(|number| format!("u{number:04}")).collect();
-    let mut members: Vec<_> = (users.iter().enumerate())
+    let mut members: Vec<_> = users
+        .iter()
+        .enumerate()
         .map(|(number, user)| session_at(&cluster, number % 3, user))
         .collect();
     for member in &mut members {

@@ -153,7 +153,9 @@ impl ReconnectingClients {
             within(SETTLED, || told(&self.senders)).is_some(),
             "a sender still lacks receipts"
         );
-        let accepted: HashSet<String> = (self.senders.iter())
+        let accepted: HashSet<String> = self
+            .senders
+            .iter()
             .flat_map(|told| locked(told).accepted.clone())
             .collect();
         let all = || {
@@ -162,9 +164,7 @@ impl ReconnectingClients {
                 .all(|has| locked(has).seen.is_superset(&accepted))
         };
         let _ = within(SETTLED, all);
-        let states: Vec<_> = (self.members.iter())
-            .map(|has| locked(has).state())
-            .collect();
+        let states: Vec<_> = self.members.iter().map(|has| locked(has).state()).collect();
         self.end();
         let first = locked(&self.members[0]);
         for (number, has) in self.members.iter().enumerate().skip(1) {

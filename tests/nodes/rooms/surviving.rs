@@ -153,7 +153,8 @@ fn a_new_owner_knows_the_users_in_a_room_and_sends_no_events() {
     let joining = cluster.add();
     cluster.nodes[joining].start();
     cluster.wait_settled(promised(COPIED));
-    let moved: Vec<_> = (rooms.iter())
+    let moved: Vec<_> = rooms
+        .iter()
         .filter(|room| cluster.owner(room) == joining)
         .collect();
     assert!(!moved.is_empty(), "none of the 16 rooms has moved");

@@ -130,7 +130,7 @@ fn the_backend_allows_refuses_or_replaces_messages_and_edits() {
 fn a_message_without_a_valid_answer_fails_with_retry_and_the_others_keep_their_order() {
     let mut chat = Moderated::start();
     let bodies = ["slow", "quick", "silence", "odd", "last"];
-    (chat.alice)
+    chat.alice
         .send_texts(&bodies.map(|text| request(&json!({"id": text, "body": text})).to_string()));
     for id in ["silence", "odd"] {
         let error = &chat.alice.reply_to(id, PATIENCE)["error"];
@@ -157,7 +157,7 @@ fn transient_messages_are_checked_like_stored_ones_unless_the_rule_leaves_them_o
         assert_eq!((&question["to"], &question["qos"]), (&to, &json!(0)));
     }
     // Without an id there is no receipt, so only a reader can tell what has passed.
-    (chat.alice).send_texts(
+    chat.alice.send_texts(
         &["spam", "rude"].map(|body| request(&json!({"body": body, "qos": 0})).to_string()),
     );
     let message = chat

@@ -68,7 +68,10 @@ impl Provider {
     }
 
     fn set(&self, path: &str, answer: String) {
-        (self.shared.lock().expect("no thread has panicked").answers)
+        self.shared
+            .lock()
+            .expect("no thread has panicked")
+            .answers
             .insert(path.to_owned(), answer);
     }
 }

@@ -35,7 +35,9 @@ fn wait_for_keys(node: &Node) {
 /// Sends a command in Centrifugo's protocol, and returns its reply.
 fn command(client: &mut Client, id: u32, name: &str, fields: &Value) -> Value {
     client.send_json(&json!({"id": id, name: fields}));
-    (client.find(PATIENCE, |message| message["id"] == id)).expect("a reply")
+    client
+        .find(PATIENCE, |message| message["id"] == id)
+        .expect("a reply")
 }
 
 fn centrifuge(node: &Node, token: &str) -> (Client, Value) {
@@ -161,7 +163,9 @@ fn while_the_provider_fails_the_last_keys_work_also_after_a_restart() {
     let node = &cluster.nodes[0];
     wait_for_keys(node);
     let (good, unknown) = (old.token("alice", 600), new.token("alice", 600));
-    let mut native = (with_header(&url(node, ""), &good).connect()).expect("the key was saved");
+    let mut native = with_header(&url(node, ""), &good)
+        .connect()
+        .expect("the key was saved");
     let (mut client, _) = centrifuge(node, &good);
 
     provider.hang();

@@ -71,7 +71,8 @@ fn a_dead_receiver_delays_no_messages_and_later_gets_all_events_in_order() {
 
     let receiver = Receiver::start(address, |_| 200);
     let events = receiver.wait_for(&bob, 20);
-    let told: Vec<_> = (events.iter())
+    let told: Vec<_> = events
+        .iter()
         .filter_map(|event| event["session"].as_str())
         .collect();
     assert_eq!(told, sessions);
@@ -199,7 +200,9 @@ fn an_event_refused_with_400_leaves_a_gap_and_the_others_are_sent() {
     }
     held.store(false, Ordering::SeqCst);
     wait_until(DELIVERY, "the event fails alone", || {
-        (receiver.requests().iter())
+        receiver
+            .requests()
+            .iter()
             .any(|request| request.status == 400 && request.events().len() == 1)
     });
     for id in ["m2", "m3"] {

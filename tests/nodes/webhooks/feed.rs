@@ -120,11 +120,17 @@ fn beyond_its_share_the_feed_gives_up_the_oldest_events_and_says_how_many() {
     let (cluster, address) = cluster_and_dead_receiver(2, &flags);
     cluster.nodes[0].post_numbered(&json!({"room": "r"}), 0..3000);
     wait_until(PATIENCE, "both copies keep to the share", || {
-        (cluster.nodes.iter()).all(|node| node.metric("ringpost_feed_bytes") < 201_000)
+        cluster
+            .nodes
+            .iter()
+            .all(|node| node.metric("ringpost_feed_bytes") < 201_000)
     });
     let receiver = Receiver::start(address, |_| 204);
     wait_until(DELIVERY, "the feed is empty", || {
-        (cluster.nodes.iter()).all(|node| node.metric("ringpost_feed_bytes") == 0)
+        cluster
+            .nodes
+            .iter()
+            .all(|node| node.metric("ringpost_feed_bytes") == 0)
     });
     let events = receiver.events_of("room:r");
     let lost = events[0]["count"].as_u64().expect("a gap");
@@ -150,7 +156,10 @@ fn a_flood_in_a_shared_room_leaves_the_events_of_others_in_both_copies() {
     send("alice", 20, "hello");
     send("mallory", 40, &"x".repeat(20_000));
     wait_until(PATIENCE, "both copies keep to the share", || {
-        (cluster.nodes.iter()).all(|node| node.metric("ringpost_feed_bytes") < 201_000)
+        cluster
+            .nodes
+            .iter()
+            .all(|node| node.metric("ringpost_feed_bytes") < 201_000)
     });
     let has_given_up = |node: &Node| node.metric("ringpost_feed_dropped_total") > 0;
     let owner = cluster
@@ -161,7 +170,9 @@ fn a_flood_in_a_shared_room_leaves_the_events_of_others_in_both_copies() {
     cluster.nodes[owner].signal(Signal::Kill);
     let receiver = Receiver::start(address, |_| 204);
     wait_until(DELIVERY, "the feed is empty", || {
-        (cluster.running()).all(|node| node.metric("ringpost_feed_bytes") == 0)
+        cluster
+            .running()
+            .all(|node| node.metric("ringpost_feed_bytes") == 0)
     });
     let events = receiver.events_of("room:r");
     let of_alice = events.iter().filter(|event| event["from"] == "alice");
@@ -184,7 +195,10 @@ fn an_unread_for_many_members_waits_once_and_comes_for_each_that_the_receiver_ta
     node.call_admin("POST", "/v1/send", &message.to_string());
     let feed_bytes = |node: &Node| node.metric("ringpost_feed_bytes");
     wait_until(DELIVERY, "both copies have the text once", || {
-        (cluster.nodes.iter()).all(|node| (10_000..20_000).contains(&feed_bytes(node)))
+        cluster
+            .nodes
+            .iter()
+            .all(|node| (10_000..20_000).contains(&feed_bytes(node)))
     });
     let receiver = Receiver::start(address, |request| {
         if request.body.contains(r#""user":"u130""#) {
@@ -196,11 +210,18 @@ fn an_unread_for_many_members_waits_once_and_comes_for_each_that_the_receiver_ta
     wait_until(2 * DELIVERY, "the feed is empty", || {
         cluster.nodes.iter().all(|node| feed_bytes(node) == 0)
     });
-    let (gaps, unread): (Vec<_>, Vec<_>) =
-        (receiver.events().into_iter()).partition(|event| event["type"] == "gap");
+    let (gaps, unread): (Vec<_>, Vec<_>) = receiver
+        .events()
+        .into_iter()
+        .partition(|event| event["type"] == "gap");
     assert_eq!((gaps.len(), &gaps[0]["count"]), (1, &json!(1)));
     let taken: Vec<_> = members.iter().filter(|user| *user != "u130").collect();
     assert_eq!(json!(field(&unread, "user")), json!(taken));
     assert!(unread.iter().all(|event| event["body"] == body));
-    assert!((receiver.requests().iter()).all(|request| request.body.len() <= 256 * 1024));
+    assert!(
+        receiver
+            .requests()
+            .iter()
+            .all(|request| request.body.len() <= 256 * 1024)
+    );
 }

@@ -222,7 +222,8 @@ fn read(reader: &mut BufReader<&TcpStream>) -> io::Result<Option<Request>> {
         }
         lines.push(line.to_owned());
     }
-    let headers: Vec<_> = (lines[1..].iter())
+    let headers: Vec<_> = lines[1..]
+        .iter()
         .filter_map(|line| line.split_once(':'))
         .map(|(name, value)| (name.to_ascii_lowercase(), value.trim().to_owned()))
         .collect();

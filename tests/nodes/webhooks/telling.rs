@@ -28,10 +28,12 @@ fn the_node_of_a_session_sends_its_events_in_order() {
         });
     }
     let events = receiver.wait_for(&bob, 40);
-    let told: Vec<_> = (events.iter())
+    let told: Vec<_> = events
+        .iter()
         .map(|event| (event["type"].as_str().expect("a type"), &event["session"]))
         .collect();
-    let wanted: Vec<_> = (expected.iter())
+    let wanted: Vec<_> = expected
+        .iter()
         .map(|(kind, session)| (*kind, json!(session)))
         .collect();
     let wanted: Vec<_> = wanted.iter().map(|(kind, id)| (*kind, id)).collect();

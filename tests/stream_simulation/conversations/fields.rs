@@ -89,7 +89,11 @@ impl<V> Assignment<V> {
 
 /// Returns the values that a field may have for somebody who has asked at `asked`. Those of one client must be in its order.
 pub fn possible<V: Clone>(first: V, all: &[Assignment<V>], asked: u64, loss: LastLoss) -> Vec<V> {
-    let holding = || (all.iter().enumerate()).filter(|(_, later)| later.fact.holds(asked, loss));
+    let holding = || {
+        all.iter()
+            .enumerate()
+            .filter(|(_, later)| later.fact.holds(asked, loss))
+    };
     let stays = |(index, earlier): &(usize, &Assignment<V>)| {
         let Assignment { fact, client, .. } = earlier;
         let keeps_order = client.is_some() && fact.is_confirmed && fact.attempts == 1;

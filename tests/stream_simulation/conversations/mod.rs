@@ -73,7 +73,9 @@ impl Chat {
     /// Returns true if a backend has begun to erase this stream.
     pub fn has_erasure(&self, stream: Target) -> bool {
         let key = stream.key();
-        (self.rooms.iter()).any(|room| room.key == key && !room.erasures.is_empty())
+        self.rooms
+            .iter()
+            .any(|room| room.key == key && !room.erasures.is_empty())
     }
 
     /// Returns the room, the id and the time of each accepted message.
@@ -247,7 +249,8 @@ impl World {
     }
 
     fn awaits(&mut self, client: usize, call: client::Call) -> bool {
-        (self.rust_client(client)).is_some_and(|library| library.awaits(call))
+        self.rust_client(client)
+            .is_some_and(|library| library.awaits(call))
     }
 
     /// Lets a program ask for a room's history from its beginning. The observer checks the page.

@@ -267,8 +267,12 @@ impl Conversation {
     pub fn unread(&self, user: usize, (asked, now): (u64, u64), loss: LastLoss) -> Counts {
         let standing = self.standing(user, (asked, u64::MAX), loss);
         let read_before = standing.counts_from(loss);
-        let messages =
-            || (self.messages.iter().enumerate()).filter(|(_, message)| !message.is_silent);
+        let messages = || {
+            self.messages
+                .iter()
+                .enumerate()
+                .filter(|(_, message)| !message.is_silent)
+        };
         let surely = messages().filter(|(number, message)| {
             self.keeps(message, asked, loss)
                 && !message.may_be_deleted()
@@ -328,7 +332,10 @@ impl Conversation {
 
     /// Returns whether a request of the user holds, and the user was a member while it was under way.
     fn is_members(&self, user: usize, fact: &Fact, at: u64, loss: LastLoss) -> bool {
-        fact.holds(at, loss) && (self.standing(user, (fact.began, fact.ended), loss)).is_member
+        fact.holds(at, loss)
+            && self
+                .standing(user, (fact.began, fact.ended), loss)
+                .is_member
     }
 
     fn is_read(&self, user: usize, number: usize, at: u64, loss: LastLoss) -> bool {
@@ -369,7 +376,9 @@ impl Conversation {
         };
         let mut reads = self.reads.iter().filter(|read| read.user == user);
         // An own message passes only what is not unread, such as the beginning of an open message.
-        let mut own = (self.acceptances.iter())
+        let mut own = self
+            .acceptances
+            .iter()
             .filter(|acceptance| acceptance.user == user && message.is_open && self.may_drop);
         message.user == user
             || own.any(|acceptance| covers(acceptance.epoch, acceptance.offset, acceptance.at))

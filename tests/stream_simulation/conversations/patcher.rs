@@ -326,7 +326,9 @@ impl World {
         let memory = Arc::new(Semaphore::new(1)).try_acquire_owned();
         let pending = PendingReceipt::new(sender, memory.expect("it has a permit"), None);
         let process = self.process(via).expect("the node runs");
-        (process.router).send_for_backend(&UserId::backend(), &send, None, pending);
+        process
+            .router
+            .send_for_backend(&UserId::backend(), &send, None, pending);
         self.chat.data_call = Some(DataCall {
             room,
             number,

@@ -76,7 +76,10 @@ pub fn user_number(user: &str) -> usize {
 }
 
 fn users_in(list: &Value) -> impl Iterator<Item = usize> {
-    (list.as_array().into_iter().flatten()).map(|user| user_number(text_of(user)))
+    list.as_array()
+        .into_iter()
+        .flatten()
+        .map(|user| user_number(text_of(user)))
 }
 
 impl Text {

@@ -90,9 +90,12 @@ impl World {
             .iter()
             .filter(|read| read.user == user)
             .for_each(|read| say(read));
-        (room.messages.iter().enumerate()).for_each(|(number, message)| {
-            say(&(number, message.user, message.sent, message.deletion()));
-        });
+        room.messages
+            .iter()
+            .enumerate()
+            .for_each(|(number, message)| {
+                say(&(number, message.user, message.sent, message.deletion()));
+            });
         self.served(&room.key, |_, copy, _| {
             let member = copy.keyed(&room.key, &Key::Member(user_id(user)));
             say(&(copy.tally(&room.key), member));
@@ -191,7 +194,9 @@ impl World {
             let standing = self.chat.rooms[number].standing(user, (now, now), loss);
             let owner = self.served(&Target::Room(number).key(), |owner, _, _| owner.pid);
             let is_unheard = standing.may_be_lost_in(index)
-                && (owner.zip(index.0)).is_some_and(|(owner, at)| self.was_apart(owner, at));
+                && owner
+                    .zip(index.0)
+                    .is_some_and(|(owner, at)| self.was_apart(owner, at));
             // The room may have lost a removal that the index has.
             let calls = self.chat.rooms[number]
                 .calls

@@ -73,7 +73,9 @@ impl LiveRoom {
 
 /// Returns the number of the message with this id.
 pub fn message_number(id: &str) -> usize {
-    (id[1..].parse()).expect("the id of a message is a letter and its number")
+    id[1..]
+        .parse()
+        .expect("the id of a message is a letter and its number")
 }
 
 fn text_in(message: &client::Message) -> Text {

@@ -47,7 +47,8 @@ fn prometheus_rule(rule: &Rule) -> Vec<String> {
     let path = PATHS.map(|(label, words)| {
         format!("{{{{ if eq $labels.path `{label}` }}}}{words}{{{{ end }}}}")
     });
-    let summary = (rule.summary)
+    let summary = rule
+        .summary
         .replace("{node}", "{{ $labels.instance }}")
         .replace("{cluster}", "{{ $labels.job }}")
         .replace("{path}", &path.concat())

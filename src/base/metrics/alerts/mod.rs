@@ -53,7 +53,8 @@ impl Alerts {
             let active_seconds = before.map_or(0, |alert| alert.active_seconds + elapsed.as_secs());
             let value = ((value * 100.0).round() / 100.0).to_string();
             // The page replaces "this node" by the node's name.
-            let summary = (rule.summary)
+            let summary = rule
+                .summary
                 .replace("{node}", "this node")
                 .replace("{cluster}", "this node")
                 .replace("{path}", path)

@@ -182,7 +182,11 @@ impl Script {
     /// After a lost connection, waits for the next one and returns it before its welcome.
     fn connects_again(&mut self) -> ConnectionId {
         self.outputs();
-        while !(self.outputs.iter()).any(|output| matches!(output, Output::Connect { .. })) {
+        while !self
+            .outputs
+            .iter()
+            .any(|output| matches!(output, Output::Connect { .. }))
+        {
             self.pass_to_deadline();
         }
         self.connects_to("a:1")

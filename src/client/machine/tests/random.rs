@@ -353,7 +353,8 @@ impl World {
             }
             "history" => {
                 let since = request["since"]["offset"].as_u64().unwrap();
-                (self.chat).page(id, since, top, self.random.random_range(1..8))
+                self.chat
+                    .page(id, since, top, self.random.random_range(1..8))
             }
             other => panic!("{other}"),
         };

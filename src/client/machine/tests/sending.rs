@@ -170,8 +170,10 @@ fn after_the_dedupe_window_a_message_is_repeated_and_a_change_is_not() {
         script.pass(Duration::from_millis(1));
         let welcome = format!(r#"{{"type":"welcome","node":"n","dedupe_window_ms":{window_ms}}}"#);
         script.text(second, &welcome);
-        let (failed, written): (Vec<_>, Vec<_>) =
-            (script.outputs().into_iter()).partition(|output| matches!(output, Output::Settle(..)));
+        let (failed, written): (Vec<_>, Vec<_>) = script
+            .outputs()
+            .into_iter()
+            .partition(|output| matches!(output, Output::Settle(..)));
         assert_eq!(written.len(), 2 + usize::from(is_repeated), "{written:?}");
         let is_in_doubt = matches!(&failed[..], [Output::Settle(number, Err(error))] if *number == change && !error.is_definite());
         assert_eq!(is_in_doubt, !is_repeated, "{failed:?}");

@@ -78,7 +78,7 @@ fn a_new_partition_goes_to_the_first_node_of_the_ring_and_waits_for_it_at_first(
     let (map, view) = (map_of(&["a", "b"]), view(&["a", "b", "c"]));
     for awaits_joins in [true, false] {
         let expected = view.partitions.all().filter_map(|partition| {
-            let (rank, member) = (view.home(partition).enumerate()).find_map(|(rank, place)| {
+            let (rank, member) = view.home(partition).enumerate().find_map(|(rank, place)| {
                 Some((rank, map.members.get(&view.members[place].id)?))
             })?;
             let kind = EntryChangeKind::Elect(member.holder);

@@ -288,7 +288,9 @@ impl Founding {
     /// node knows none, these are the nodes that know none either.
     fn same_generation(&self) -> impl Iterator<Item = &LastReport> {
         let own = self.map_id();
-        (self.heard.values()).filter(move |heard| heard.report.map_id() == own)
+        self.heard
+            .values()
+            .filter(move |heard| heard.report.map_id() == own)
     }
 
     /// Returns true if this node is the coordinator and can still have a majority. Raft takes a
@@ -366,7 +368,10 @@ impl Founding {
                 return Answer::Accepted(ballot);
             }
             Question::Begin(ballot) => {
-                let accepted = (self.pledge.accepted).take_if(|accepted| accepted.ballot == ballot);
+                let accepted = self
+                    .pledge
+                    .accepted
+                    .take_if(|accepted| accepted.ballot == ballot);
                 if let Some(Proposed { plan, .. }) = accepted {
                     let succession = match self.pledge.lineage {
                         None => Succession::First,
@@ -443,7 +448,8 @@ impl Founding {
         self.greeted_at.clear();
         self.forced.clear();
         self.bootstrap_until = env.now;
-        (self.attempt).take_if(|attempt| attempt.phase != Phase::Begin);
+        self.attempt
+            .take_if(|attempt| attempt.phase != Phase::Begin);
         self.outputs.push(Output::Adopt {
             snapshot,
             succession,
@@ -513,7 +519,8 @@ impl Founding {
     pub fn poll(&mut self, env: &Environment) {
         let now = env.now;
         let is_live = |node: &NodeId| env.live.binary_search(node).is_ok();
-        (self.heard).retain(|node, heard| now < heard.at + REPORT_LIFE && is_live(node));
+        self.heard
+            .retain(|node, heard| now < heard.at + REPORT_LIFE && is_live(node));
         self.greeted_at.retain(|node, _| is_live(node));
         if env.has_coordinator {
             (self.settled_at, self.has_had_coordinator) = (now, true);
@@ -529,7 +536,9 @@ impl Founding {
     }
 
     fn neighbours<'a>(&self, env: &Environment<'a>) -> impl Iterator<Item = &'a NodeId> + use<'a> {
-        let lower = (env.live).partition_point(|node| *node < self.pledge.voter.node);
+        let lower = env
+            .live
+            .partition_point(|node| *node < self.pledge.voter.node);
         let (lower, higher) = env.live.split_at(lower);
         higher.iter().chain(lower).take(NEIGHBOURS)
     }
@@ -566,7 +575,10 @@ impl Founding {
             _ => 1000,
         });
         for node in nodes {
-            let is_due = (self.greeted_at.get(&node)).is_none_or(|at| env.now >= *at + interval);
+            let is_due = self
+                .greeted_at
+                .get(&node)
+                .is_none_or(|at| env.now >= *at + interval);
             if is_due && env.live.binary_search(&node).is_ok() {
                 self.greeted_at.insert(node.clone(), env.now);
                 self.ask(node, Question::Hello(self.report(env)));
@@ -603,7 +615,9 @@ impl Founding {
         }) = self.best_head(env)
         else {
             let has_met = env.live.len() + 1 >= self.min_members;
-            let has_asked = (self.neighbours(env)).all(|node| self.heard.contains_key(node));
+            let has_asked = self
+                .neighbours(env)
+                .all(|node| self.heard.contains_key(node));
             let knows_map = self.heard.values().any(|heard| heard.report.map.is_some());
             // The seed lists may differ, and each node's has to be complete.
             let is_awaited =
@@ -736,7 +750,9 @@ impl Founding {
             Phase::Accept | Phase::Begin => return None,
         };
         let promisers = attempt.promises.iter();
-        attempt.awaited = (promisers.map(|promise| promise.voter.node.clone())).collect();
+        attempt.awaited = promisers
+            .map(|promise| promise.voter.node.clone())
+            .collect();
         self.ask_all(now, &mut attempt, &question);
         Some(attempt)
     }

@@ -55,7 +55,9 @@ impl<'a> Participants<'a> {
     }
 
     fn is_survivor(&self, voter: &Voter) -> bool {
-        (self.by_node.get(&voter.node)).is_some_and(|participant| participant.voter == voter)
+        self.by_node
+            .get(&voter.node)
+            .is_some_and(|participant| participant.voter == voter)
     }
 
     /// Returns true if any participant has a data directory.
@@ -209,7 +211,10 @@ pub(super) fn plan(founder: &Founder, promises: &[Promise]) -> Option<Arc<Plan>>
     }
     // The founder is a voter, so that it can call the first election. The coordinator spreads the
     // voters over the zones later.
-    let mut voters: Vec<Voter> = (promises.iter().map(|promise| promise.voter.clone())).collect();
+    let mut voters: Vec<Voter> = promises
+        .iter()
+        .map(|promise| promise.voter.clone())
+        .collect();
     voters.sort_by_key(|voter| voter.node != *founder.node);
     let learners = voters.split_off(voters.len().min(VOTERS_MAX));
     let head = Head {

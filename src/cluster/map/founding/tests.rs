@@ -157,7 +157,8 @@ impl World {
         (node.leads, node.has_coordinator) = (false, false);
         // An answer belongs to a connection of the old process.
         let is_answer = |message: &Message| matches!(message.content, Content::Answer(_));
-        (self.messages).retain(|message| message.to != number || !is_answer(message));
+        self.messages
+            .retain(|message| message.to != number || !is_answer(message));
     }
 
     fn reaches(&self, from: usize, to: usize) -> bool {
@@ -269,7 +270,11 @@ impl World {
                         ..join
                     };
                 }
-                map.apply(&(join.next_record(map)).unwrap_or(Record::LeasesOver { index: 0 }));
+                map.apply(
+                    &join
+                        .next_record(map)
+                        .unwrap_or(Record::LeasesOver { index: 0 }),
+                );
                 nodes.retain(|_| self.rng.random_bool(0.7));
                 let is_committed = is_majority(&nodes);
                 if is_committed {

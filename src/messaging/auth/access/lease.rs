@@ -127,7 +127,9 @@ impl Lease {
     /// Extends the lease so that the backend has at least [`ANSWER_TIME_MIN`] for a renewal. That is needed if the answer
     /// is already old when the lease starts: it may come from the cache, or have waited for the other rooms of a request.
     fn starting(self, now: Instant) -> Self {
-        let earliest_end = (self.ask_at).and_then(|at| at.max(now).checked_add(ANSWER_TIME_MIN));
+        let earliest_end = self
+            .ask_at
+            .and_then(|at| at.max(now).checked_add(ANSWER_TIME_MIN));
         Self {
             ends_at: self.ends_at.max(earliest_end),
             ..self

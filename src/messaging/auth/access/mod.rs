@@ -162,7 +162,8 @@ impl Access {
 
     /// Returns whether a rule lets nobody see if this user is online, not even the members of the user's rooms.
     pub fn hides_user(&self, subject: &Subject<'_>, user: &UserId) -> bool {
-        (self.decide_by_rules(subject, Action::UserPresence(user))).is_for_nobody()
+        self.decide_by_rules(subject, Action::UserPresence(user))
+            .is_for_nobody()
     }
 
     /// Decides by the settings, the rules and the token, without regard to a membership.
@@ -189,7 +190,9 @@ impl Access {
         // The restriction guards only the entry. A session that has joined the room is treated as in any other room.
         let restriction = restriction.filter(|_| !action.is_by_subscriber());
         let source = restriction.map_or(source, |_| Source::Token);
-        let rights = (grant.as_ref()).and_then(|grant| subject.rights(grant.is_room));
+        let rights = grant
+            .as_ref()
+            .and_then(|grant| subject.rights(grant.is_room));
         let is_given = |(rights, Grant { name, is_write, .. }): (&Rights, Grant<'_>)| {
             rights.valid.iter().any(|right| {
                 let is_enough = if is_write { right.write } else { right.read };
@@ -320,7 +323,7 @@ impl Decision<'_> {
 
     /// Returns whether a rule has turned off what the action asks for, with `history` or `presence` = `"nobody"`.
     pub fn is_turned_off(&self) -> bool {
-        (self.rule).is_some_and(|rule| {
+        self.rule.is_some_and(|rule| {
             rule.source == Source::Nobody && matches!(rule.key, "history" | "presence")
         })
     }
@@ -637,7 +640,7 @@ impl Rules {
             if rule.bytes.is_some_and(|bytes| bytes > most) {
                 return refuse(&format!("bytes must be at most {most}"));
             }
-            if (rule.age).is_some_and(|age| age.is_zero() || age > AGE_MAX) {
+            if rule.age.is_some_and(|age| age.is_zero() || age > AGE_MAX) {
                 return refuse("age must be 1ms to 30d");
             }
         }
@@ -714,7 +717,8 @@ impl Rules {
 
     /// The option `push_join_leave` of a user.
     pub fn pushes_join_leave(&self, user: &str) -> bool {
-        (self.options_of_user(user)).is_some_and(|rule| rule.push_join_leave)
+        self.options_of_user(user)
+            .is_some_and(|rule| rule.push_join_leave)
     }
 
     /// Returns whether the backend checks the messages that a client sends with this `qos`.
@@ -728,10 +732,14 @@ impl Rules {
         };
         let of_user = |rule: &UserRule| applies(rule.check, rule.check_transient);
         let is_checked = |subject| match to {
-            Recipient::Stream(StreamKey::Inbox(user)) => (self.user.iter())
+            Recipient::Stream(StreamKey::Inbox(user)) => self
+                .user
+                .iter()
                 .find(|rule| pattern::matches(&rule.name, user.as_str(), subject))
                 .is_some_and(of_user),
-            Recipient::Stream(StreamKey::Room(room)) => (self.room.iter())
+            Recipient::Stream(StreamKey::Room(room)) => self
+                .room
+                .iter()
                 .find(|rule| covers_room(&rule.name, room.as_str(), subject))
                 .is_some_and(|rule| applies(rule.check, rule.check_transient)),
             Recipient::Everyone => self.user.iter().any(of_user),
@@ -1056,7 +1064,9 @@ impl Answered {
 
     /// Returns the lease for what the answer allows, or `None` if it refuses.
     pub fn lease(&self, now: Instant) -> Option<Lease> {
-        (self.answer.allow).then(|| Lease::of_answer(self.answered_at, self.term(), now))
+        self.answer
+            .allow
+            .then(|| Lease::of_answer(self.answered_at, self.term(), now))
     }
 
     /// Returns whether the answer is recent enough to renew a lease.

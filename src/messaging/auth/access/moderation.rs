@@ -65,7 +65,8 @@ impl CheckAnswer {
             (true, Some(body)) => Self::Replace(check_body(body.get())?.to_owned()),
             (false, _) => Self::Refuse {
                 // A refusal holds even if its reason is no valid string.
-                reason: (answer.reason)
+                reason: answer
+                    .reason
                     .and_then(|reason| serde_json::from_str::<String>(reason.get()).ok())
                     .map(|reason| reason.chars().take(REASON_CHARS_MAX).collect()),
             },

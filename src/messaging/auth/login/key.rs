@@ -292,9 +292,12 @@ impl Key {
             let named = Algorithm::deserialize(&entry["alg"]).ok()?;
             key.algorithms.retain(|own| named == *own);
         }
-        let signs = (about.public_key_use).is_none_or(|usage| usage == PublicKeyUse::Signature);
-        let verifies =
-            (about.key_operations).is_none_or(|all| all.contains(&KeyOperations::Verify));
+        let signs = about
+            .public_key_use
+            .is_none_or(|usage| usage == PublicKeyUse::Signature);
+        let verifies = about
+            .key_operations
+            .is_none_or(|all| all.contains(&KeyOperations::Verify));
         let is_of_family = key.material.family() == material.family();
         (signs && verifies && is_of_family && !key.algorithms.is_empty()).then_some(key)
     }

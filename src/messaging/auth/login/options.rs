@@ -115,7 +115,8 @@ fn overrides(claim: &Value) -> Result<Overrides, OptionError> {
     let flag = |name| match present(claim, name) {
         None => Ok(None),
         // Backends in Go omit a `value` that is false.
-        Some(Value::Object(flag)) => (present(flag, "value").map_or(Some(false), Value::as_bool))
+        Some(Value::Object(flag)) => present(flag, "value")
+            .map_or(Some(false), Value::as_bool)
             .map(Some)
             .ok_or(OptionError::Override),
         Some(_) => Err(OptionError::Override),

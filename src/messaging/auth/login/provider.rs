@@ -117,7 +117,8 @@ impl Issuer {
 /// Returns the time after which to fetch keys again, by the values of the header `Cache-Control` that came with them.
 pub fn lifetime<'a>(cache_control: impl Iterator<Item = &'a str>) -> Duration {
     let directives = cache_control.flat_map(|value| value.split(','));
-    let max_age = (directives.filter_map(|directive| directive.trim().split_once('=')))
+    let max_age = directives
+        .filter_map(|directive| directive.trim().split_once('='))
         .find(|(name, _)| name.eq_ignore_ascii_case("max-age"))
         .and_then(|(_, seconds)| seconds.trim_matches('"').parse().ok());
     max_age.map_or(AGE_DEFAULT, |seconds| {

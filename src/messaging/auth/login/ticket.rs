@@ -123,7 +123,9 @@ impl TicketKey {
             return Err(BadTicket::Expired);
         }
         let user = UserId::new(&ticket.user).map_err(|_| BadTicket::Wrong)?;
-        let claims = (ticket.claims).map(|claims| parse_object(claims.get().as_bytes()));
+        let claims = ticket
+            .claims
+            .map(|claims| parse_object(claims.get().as_bytes()));
         let claims = claims.transpose().map_err(|_| BadTicket::Wrong)?;
         // Spend the ticket last, so that only valid tickets take memory.
         spent.spend(ticket.nonce, ticket.ends_at, now)?;
@@ -139,7 +141,9 @@ impl TicketKey {
 impl Principal {
     /// Returns whether the claims are short enough for a URL.
     pub fn fits_into_ticket(&self) -> bool {
-        (self.claims.as_ref()).is_none_or(|claims| claims.json.len() <= CLAIMS_BYTES_MAX)
+        self.claims
+            .as_ref()
+            .is_none_or(|claims| claims.json.len() <= CLAIMS_BYTES_MAX)
     }
 }
 
@@ -155,7 +159,11 @@ pub struct SpentTickets(BTreeSet<(u64, u128)>);
 
 impl SpentTickets {
     fn spend(&mut self, nonce: u128, ends_at: u64, now: u64) -> Result<(), BadTicket> {
-        while (self.0.first()).is_some_and(|(ends_at, _)| ends_at + REMEMBERED_MS <= now) {
+        while self
+            .0
+            .first()
+            .is_some_and(|(ends_at, _)| ends_at + REMEMBERED_MS <= now)
+        {
             self.0.pop_first();
         }
         if self.0.len() >= SPENT_MAX {

@@ -170,7 +170,10 @@ impl Keyring {
 
     /// Returns whether both keyrings share the same key sets, so that they accept the same tokens.
     pub fn is_same_as(&self, other: &Self) -> bool {
-        (self.sets.iter().map(Arc::as_ptr)).eq(other.sets.iter().map(Arc::as_ptr))
+        self.sets
+            .iter()
+            .map(Arc::as_ptr)
+            .eq(other.sets.iter().map(Arc::as_ptr))
     }
 
     /// If [`Self::check_signature`] has failed with an `error` that another key could
@@ -222,7 +225,9 @@ impl Keyring {
         let has_signed = |key: &Key| {
             token.may_be_of(key) && key.has_signed(token.signed, &token.signature, token.algorithm)
         };
-        (self.sets.iter()).filter(move |set| set.keys.iter().any(has_signed))
+        self.sets
+            .iter()
+            .filter(move |set| set.keys.iter().any(has_signed))
     }
 
     /// Returns the most precise error for a token whose signature no key verifies.
@@ -375,7 +380,9 @@ fn expiry(claims: &Claims, trust: &UserTrust, now: u64) -> Result<Option<u64>, T
     // A token that is accepted only by the leeway expires at the end of the leeway, any other at its own time.
     let end = |at: u64| {
         let ends = [at, at.saturating_add(leeway)];
-        (ends.into_iter().find(|end| *end > now)).ok_or(TokenError::Expired)
+        ends.into_iter()
+            .find(|end| *end > now)
+            .ok_or(TokenError::Expired)
     };
     let exp = time(claims, "exp")?.map(end).transpose()?;
     if time(claims, "nbf")?.is_some_and(|start| start > now.saturating_add(leeway)) {
@@ -412,7 +419,9 @@ pub fn user_of(claims: &Claims) -> Result<Option<UserId>, TokenError> {
 }
 
 fn decode(part: &str) -> Result<Vec<u8>, TokenError> {
-    (URL_SAFE_NO_PAD.decode(part)).map_err(|_| TokenError::Malformed)
+    URL_SAFE_NO_PAD
+        .decode(part)
+        .map_err(|_| TokenError::Malformed)
 }
 
 fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T, TokenError> {

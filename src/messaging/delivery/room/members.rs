@@ -52,7 +52,10 @@ pub struct Checked {
 impl<H: Clone, J, R> Room<H, J, R> {
     /// Adds a session whose user may be a member, unless it is there as such. The caller then [doubts](Self::doubt) it.
     pub fn add_member(&mut self, (id, handle, user): (SessionId, H, &UserId), terms: Terms) {
-        let listener = (self.listeners.entry(id)).or_insert_with(|| Listener::new(handle, user));
+        let listener = self
+            .listeners
+            .entry(id)
+            .or_insert_with(|| Listener::new(handle, user));
         if listener.member.is_some() {
             return;
         }
@@ -98,7 +101,8 @@ impl<H: Clone, J, R> Room<H, J, R> {
 
     /// Returns whether the last check has found the listener's membership, and nothing has put it in doubt since.
     pub fn is_confirmed(&self, id: SessionId) -> bool {
-        (self.member(id)).is_some_and(|member| member.is_known && !member.needs_check)
+        self.member(id)
+            .is_some_and(|member| member.is_known && !member.needs_check)
     }
 
     /// Returns [`Terms::not_before`] of a member.
@@ -108,8 +112,10 @@ impl<H: Clone, J, R> Room<H, J, R> {
 
     /// Changes [`Terms::is_muted`] of a member.
     pub fn mute(&mut self, id: SessionId, is_muted: bool) {
-        if let Some(member) =
-            (self.listeners.get_mut(&id)).and_then(|listener| listener.member.as_mut())
+        if let Some(member) = self
+            .listeners
+            .get_mut(&id)
+            .and_then(|listener| listener.member.as_mut())
         {
             member.is_muted = is_muted;
         }
@@ -117,8 +123,10 @@ impl<H: Clone, J, R> Room<H, J, R> {
 
     /// Gives a live member all that is queued for it, out of turn. Then it is at the position of the node.
     pub fn flush(&mut self, id: SessionId, mut give: impl FnMut(&H, &mut Posted<R>)) {
-        let Some(listener) =
-            (self.listeners.get_mut(&id)).filter(|listener| listener.member.is_some())
+        let Some(listener) = self
+            .listeners
+            .get_mut(&id)
+            .filter(|listener| listener.member.is_some())
         else {
             return;
         };
@@ -141,8 +149,10 @@ impl<H: Clone, J, R> Room<H, J, R> {
     /// `node`. The member misses the transient messages in the queue, unless it was [flushed](Self::flush).
     pub fn pause(&mut self, id: SessionId, node: Option<Position>) {
         let queued = self.had_by(id);
-        let Some(listener) =
-            (self.listeners.get_mut(&id)).filter(|listener| listener.member.is_some())
+        let Some(listener) = self
+            .listeners
+            .get_mut(&id)
+            .filter(|listener| listener.member.is_some())
         else {
             return;
         };
@@ -185,7 +195,9 @@ impl<H: Clone, J, R> Room<H, J, R> {
 
     /// Returns whether a listener still waits for the answer to this fetch.
     pub fn awaits(&self, fetch: &Fetch) -> bool {
-        (self.listeners.get(&fetch.session)).is_some_and(|listener| listener.fetch == fetch.number)
+        self.listeners
+            .get(&fetch.session)
+            .is_some_and(|listener| listener.fetch == fetch.number)
     }
 
     /// Handles the answer to a check, or `None` if the check has failed and has to be repeated. Returns `None` unless the
@@ -201,8 +213,10 @@ impl<H: Clone, J, R> Room<H, J, R> {
         has_own_right: bool,
     ) -> Option<Checked> {
         let id = fetch.session;
-        let listener =
-            (self.listeners.get_mut(&id)).filter(|listener| listener.fetch == fetch.number)?;
+        let listener = self
+            .listeners
+            .get_mut(&id)
+            .filter(|listener| listener.fetch == fetch.number)?;
         listener.fetch = 0;
         let (answer, member) = (answer?, listener.member.as_mut()?);
         member.needs_check = false;
@@ -273,7 +287,9 @@ impl<H: Clone, J, R> Room<H, J, R> {
 impl<H, J> Listener<H, J> {
     /// Returns whether the membership brings the listener messages.
     pub(super) fn reads_as_member(&self) -> bool {
-        (self.member.as_ref()).is_some_and(|member| member.grant.is_some() && !member.is_muted)
+        self.member
+            .as_ref()
+            .is_some_and(|member| member.grant.is_some() && !member.is_muted)
     }
 
     /// Returns whether the listener gets messages. If not, it only passes over them.
@@ -289,7 +305,9 @@ impl<H, J> Listener<H, J> {
 
     /// Returns whether the listener has a membership that may have ended.
     pub(super) fn is_in_doubt(&self) -> bool {
-        (self.member.as_ref()).is_some_and(|member| member.needs_check && member.grant.is_some())
+        self.member
+            .as_ref()
+            .is_some_and(|member| member.needs_check && member.grant.is_some())
     }
 
     pub(super) fn is_dormant(&self) -> bool {

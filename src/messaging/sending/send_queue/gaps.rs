@@ -206,7 +206,8 @@ impl<S: SenderHandle> Gaps<S> {
         }
         let place = gap.count_before(failed.number, failed.key);
         gap.failed.insert(place, failed);
-        (self.backends).count(gap.session.as_ref(), before, gap.failed.len());
+        self.backends
+            .count(gap.session.as_ref(), before, gap.failed.len());
     }
 
     /// Forgets the failed parts that no longer hold back others, now that one has this outcome.
@@ -231,7 +232,8 @@ impl<S: SenderHandle> Gaps<S> {
         gap.failed.drain(..closed);
         gap.failed.retain(|failed| failed.key != key);
         gap.failed.shrink_to(2 * gap.failed.len());
-        (self.backends).count(gap.session.as_ref(), before, gap.failed.len());
+        self.backends
+            .count(gap.session.as_ref(), before, gap.failed.len());
         if gap.failed.is_empty() {
             self.by_text.swap_remove(text);
         }

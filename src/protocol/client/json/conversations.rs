@@ -204,7 +204,10 @@ pub(super) fn prefs_patch(fields: &Fields<'_>) -> Result<PrefsPatch, Refusal> {
 }
 
 fn data_field(fields: &Fields<'_>) -> Result<Option<Data>, Refusal> {
-    (fields.get("data")?.map(|json| data(json, "`data`"))).transpose()
+    fields
+        .get("data")?
+        .map(|json| data(json, "`data`"))
+        .transpose()
 }
 
 /// Reads data, or a patch of it. The owner parses a patch under a lock, so even one that only removes keys is bounded.

@@ -23,7 +23,9 @@ use crate::client::room::{RosterPage, Start};
 /// Appends an object in compact JSON.
 pub fn write(out: &mut Vec<u8>, object: &impl Serialize) {
     let mut serializer = serde_json::Serializer::with_formatter(out, BytesVerbatim);
-    (object.serialize(&mut serializer)).expect("writing to a Vec cannot fail");
+    object
+        .serialize(&mut serializer)
+        .expect("writing to a Vec cannot fail");
 }
 
 /// A formatter for compact JSON that writes byte arrays unchanged, which is how
@@ -617,11 +619,11 @@ impl<'a> History<'a> {
     pub fn new(stream: &'a StreamKey, page: &'a Messages) -> Self {
         Self {
             start: (page.position, page.recovered).into(),
-            messages: (page
+            messages: page
                 .messages
                 .iter()
-                .map(|stored| stored.view(stream).into()))
-            .collect(),
+                .map(|stored| stored.view(stream).into())
+                .collect(),
             more: page.more,
             newer: page.newer,
             top: page.top.into(),

@@ -28,7 +28,9 @@ use crate::client::request::{
 /// Parses a text message of a client. Unknown fields are ignored.
 pub fn parse<'a>(text: &'a str, limits: &RequestLimits) -> Result<Request<'a>, InvalidRequest> {
     let fields = fields_of(text)?;
-    let kind = (fields.get("type")).map_err(|refusal| refuse(&fields, refusal))?;
+    let kind = fields
+        .get("type")
+        .map_err(|refusal| refuse(&fields, refusal))?;
     let kind = kind.and_then(text_of);
     let kind = kind.ok_or_else(|| InvalidRequest::malformed("`type` is missing or no string"))?;
     request(&kind, &fields, limits).map_err(|refusal| refuse(&fields, refusal))
@@ -180,7 +182,7 @@ fn request<'a>(
         },
         "presence" => presence(fields, limits.presence_users_max)?,
         "ping" => Request::Ping {
-            id: (fields.get("id")?).map(|_| id(fields)).transpose()?,
+            id: fields.get("id")?.map(|_| id(fields)).transpose()?,
         },
         "ack" => ack(fields)?,
         "history" => history(fields)?,
@@ -250,7 +252,9 @@ fn content<'a>(kind: &str, fields: &Fields<'a>) -> Result<(SendKind, Cow<'a, str
 
 fn author(fields: &Fields<'_>) -> Result<Option<UserId>, Refusal> {
     let author = fields.get("author")?;
-    (author.map(|_| checked_user(&fields.string("author")?))).transpose()
+    author
+        .map(|_| checked_user(&fields.string("author")?))
+        .transpose()
 }
 
 /// Like [`content`], for a `react`.

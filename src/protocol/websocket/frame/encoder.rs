@@ -36,7 +36,9 @@ pub fn each(mut frames: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let head = head_size(frames.first_chunk::<2>()?);
         let length = frames.get(if head == 2 { 1..2 } else { 2..head })?;
-        let length = (length.iter()).fold(0, |all, &byte| all << 8 | usize::from(byte));
+        let length = length
+            .iter()
+            .fold(0, |all, &byte| all << 8 | usize::from(byte));
         let (frame, rest) = frames.split_at_checked(head.checked_add(length)?)?;
         frames = rest;
         Some(frame)

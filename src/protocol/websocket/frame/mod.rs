@@ -124,7 +124,9 @@ impl Decoder {
             frame.mask.rotate_left(chunk.len() % MASK_BYTES);
             let is_last = frame.fin && frame.remaining == 0;
             input = rest;
-            (frame.message).append(chunk, is_last, limits.message_bytes_max)?;
+            frame
+                .message
+                .append(chunk, is_last, limits.message_bytes_max)?;
             if is_last {
                 let event = frame.message.event()?;
                 if event.is_message() {
@@ -173,7 +175,9 @@ impl Decoder {
         let is_control = matches!(opcode, OpCode::Close | OpCode::Ping | OpCode::Pong);
         let is_masked = second & MASKED != 0;
         let fin = first & FIN != 0;
-        let long = (self.head[2..mask_at].iter()).fold(0, |all, &byte| all << 8 | u64::from(byte));
+        let long = self.head[2..mask_at]
+            .iter()
+            .fold(0, |all, &byte| all << 8 | u64::from(byte));
         let (length, shortest) = match second & LENGTH {
             126 => (long, 126),
             127 => (long, 1 << 16),

@@ -76,7 +76,10 @@ pub fn check_upgrade(head: &Parts, supported: &[&'static str]) -> Result<Upgrade
     let has =
         |field, token| tokens(headers, field).any(|element| element.eq_ignore_ascii_case(token));
     let has_body = headers.contains_key(TRANSFER_ENCODING)
-        || (headers.get_all(CONTENT_LENGTH).iter()).any(|length| length != "0");
+        || headers
+            .get_all(CONTENT_LENGTH)
+            .iter()
+            .any(|length| length != "0");
     let key = single(headers, SEC_WEBSOCKET_KEY).filter(|key| is_key(key));
     let (status, message) = if head.method != Method::GET {
         (405, "a WebSocket handshake is a GET")
@@ -118,7 +121,9 @@ pub fn token<'a>(
     let authorization = headers.get_all(AUTHORIZATION).iter().filter_map(|value| {
         // Other schemes than `Bearer` are usually for a proxy.
         let (scheme, token) = value.to_str().ok()?.trim().split_once(' ')?;
-        (scheme.eq_ignore_ascii_case("bearer")).then(|| token.trim_start())
+        scheme
+            .eq_ignore_ascii_case("bearer")
+            .then(|| token.trim_start())
     });
     let offered = tokens(headers, &SEC_WEBSOCKET_PROTOCOL);
     let subprotocols = offered.filter_map(|name| name.strip_prefix(BEARER_SUBPROTOCOL));
@@ -179,7 +184,7 @@ fn window_bits(value: &str) -> Option<u8> {
 /// digit are not checked, because some clients use random letters.
 fn is_key(text: &str) -> bool {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/');
-    (text.strip_suffix("=="))
+    text.strip_suffix("==")
         .is_some_and(|digits| digits.len() == 22 && digits.bytes().all(allowed))
 }
 
@@ -190,7 +195,9 @@ pub fn host(headers: &HeaderMap) -> Option<&str> {
 
 /// The elements of a list over all lines of a field. Lines with other characters than ASCII are ignored.
 fn tokens<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'a str> {
-    (headers.get_all(name).iter())
+    headers
+        .get_all(name)
+        .iter()
         .filter_map(|line| line.to_str().ok())
         .flat_map(|line| line.split(',').map(str::trim))
 }

@@ -63,7 +63,9 @@ impl AllowedOrigin {
         if !self.subdomains {
             return self.origin == *origin;
         }
-        let below = (origin.host.strip_suffix(&*self.origin.host))
+        let below = origin
+            .host
+            .strip_suffix(&*self.origin.host)
             .and_then(|labels| labels.strip_suffix('.'));
         self.origin.scheme == origin.scheme
             && self.origin.port == origin.port

@@ -59,7 +59,7 @@ impl Node {
     }
 
     fn send(&mut self, to: &StreamKey, messages: &[Message]) -> Vec<Outcome> {
-        (self.partitions).append(
+        self.partitions.append(
             &self.world.context(),
             to,
             messages.to_vec(),
@@ -293,12 +293,9 @@ fn a_mark_deletes_the_text_of_a_backup_in_any_order() {
     for parts in [[text.clone(), mark.clone()], [mark, text]] {
         let mut restored = Node::new();
         for part in parts {
-            (restored.partitions).restore(
-                &restored.world.context(),
-                cursor.partition,
-                part,
-                |_| (),
-            );
+            restored
+                .partitions
+                .restore(&restored.world.context(), cursor.partition, part, |_| ());
         }
         assert!(restored.first().as_of(Offset::MAX).is_deleted());
     }
@@ -345,11 +342,10 @@ impl Chat {
         };
         update.grant.hides_history = Some(hides_history);
         let (name, ctx) = (RoomName::new("r").unwrap(), self.0.world.context());
-        (self
-            .0
+        self.0
             .partitions
-            .change_members(&ctx, &name, &update, |_| ()))
-        .unwrap();
+            .change_members(&ctx, &name, &update, |_| ())
+            .unwrap();
         effects(&mut self.0.partitions);
     }
 
@@ -365,15 +361,18 @@ impl Chat {
 
     fn read(&mut self, user: &str, position: Position) {
         let (name, user) = (RoomName::new("r").unwrap(), UserId::new(user).unwrap());
-        (self.0.partitions)
+        self.0
+            .partitions
             .mark_read(&self.0.world.context(), &name, &user, position, |_| ())
             .unwrap();
         effects(&mut self.0.partitions);
     }
 
     fn summary(&self, user: &str) -> Summary {
-        let conversation =
-            (self.0.partitions).conversation(&self.0.world.context(), &RoomName::new("r").unwrap());
+        let conversation = self
+            .0
+            .partitions
+            .conversation(&self.0.world.context(), &RoomName::new("r").unwrap());
         conversation
             .unwrap()
             .summary(&UserId::new(user).unwrap())
@@ -527,11 +526,14 @@ fn the_top_in_a_list_is_the_last_message_or_change_of_the_room() {
             add: vec![bob.clone(), UserId::new(user).unwrap()],
             ..MemberUpdate::default()
         };
-        (node.partitions.change_members(&ctx, &name, &update, |_| ())).unwrap();
+        node.partitions
+            .change_members(&ctx, &name, &update, |_| ())
+            .unwrap();
         let conversation = node.partitions.conversation(&ctx, &name).unwrap();
         let top = conversation.summary(&bob).unwrap().top;
         assert!(sent < conversation.committed);
-        let page = (node.partitions)
+        let page = node
+            .partitions
             .history(
                 &ctx,
                 &room(),
@@ -625,7 +627,11 @@ fn a_delete_and_its_mark_take_all_messages_with_a_reused_id() {
     for operation in &operations {
         other.apply(1, operation);
     }
-    assert!((other.messages(&room())).all(|entry| entry.as_of(Offset::MAX).is_deleted()));
+    assert!(
+        other
+            .messages(&room())
+            .all(|entry| entry.as_of(Offset::MAX).is_deleted())
+    );
 }
 
 #[test]

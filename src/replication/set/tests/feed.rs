@@ -578,7 +578,9 @@ fn an_open_message_causes_its_notice_when_it_ends_also_for_one_who_has_read_its_
         let beginning = node.append(&to, Message::joined("ann", "m", open, r#""a""#, 0, false));
         let ctx = node.world.context();
         if to.is_room() {
-            (node.set.mark_read(&ctx, &name(), &bob, beginning, |_| ())).unwrap();
+            node.set
+                .mark_read(&ctx, &name(), &bob, beginning, |_| ())
+                .unwrap();
         } else {
             node.set.ack(&ctx, &to, beginning);
         }

@@ -62,10 +62,9 @@ impl Node {
             ..MemberUpdate::default()
         };
         let ctx = self.world.context();
-        (self
-            .set
-            .change_members(&ctx, &room(number), &update, |_| ()))
-        .unwrap();
+        self.set
+            .change_members(&ctx, &room(number), &update, |_| ())
+            .unwrap();
         effects(&mut self.set);
     }
 
@@ -128,7 +127,9 @@ impl Node {
         let ctx = self.world.context();
         let now = millis(ctx.now);
         for mut survey in self.evictor.begin(now, &self.world.budget.shortages()) {
-            (self.set.copies()).for_each(|(id, copy)| survey.read(id, copy));
+            self.set
+                .copies()
+                .for_each(|(id, copy)| survey.read(id, copy));
             let plan = self.evictor.finish(now, survey);
             for (partition, offset) in plan.conversations {
                 let history = self.set.of(partition).copy().unwrap().history();
@@ -305,7 +306,9 @@ fn a_last_message_is_promised_as_long_as_its_room_has_members() {
             ..MemberUpdate::default()
         },
     );
-    (node.set.change_members(&ctx, &room(99), &update, |_| ())).unwrap();
+    node.set
+        .change_members(&ctx, &room(99), &update, |_| ())
+        .unwrap();
     assert_eq!(history(&node), 2);
     node.add_member(99);
     let budget = &node.world.budget;

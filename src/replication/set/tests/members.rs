@@ -57,7 +57,8 @@ impl Node {
             remove: remove.iter().copied().map(user).collect(),
             ..MemberUpdate::default()
         };
-        (self.set).change_members(&self.world.context(), &room(), &update, |_| ())
+        self.set
+            .change_members(&self.world.context(), &room(), &update, |_| ())
     }
 
     /// Sends and delivers messages. Returns their positions.
@@ -77,7 +78,8 @@ impl Node {
     }
 
     fn read(&mut self, name: &str, at: Position) -> Result<(), ReadError> {
-        (self.set).mark_read(&self.world.context(), &room(), &user(name), at, |_| ())
+        self.set
+            .mark_read(&self.world.context(), &room(), &user(name), at, |_| ())
     }
 
     fn summary(&self, name: &str) -> Option<Summary> {
@@ -186,7 +188,7 @@ fn the_last_message_and_the_members_outlive_the_age_and_an_erased_room_leaves_no
     let summary = node.summary("ann").unwrap();
     assert_eq!((summary.unread, summary.last.unwrap().0), (3, positions[2]));
     let counts = |messages, members| assert_eq!((messages, members), (1, 2));
-    (node.set)
+    node.set
         .erase_room(&node.world.context(), &room(), None, counts)
         .unwrap();
     // Without the mark, the members would be back.
@@ -287,7 +289,8 @@ fn a_restore_brings_the_counts_and_old_messages_and_makes_the_members_pending() 
     let mut new = Node::new();
     new.wait(30);
     for saved in part.streams.iter().chain(&part.streams) {
-        (new.set).restore(&new.world.context(), partition, vec![saved.clone()], |_| ());
+        new.set
+            .restore(&new.world.context(), partition, vec![saved.clone()], |_| ());
         new.wait(2);
     }
     assert_eq!(
@@ -348,7 +351,8 @@ fn a_room_is_restored_as_a_conversation_only_if_members_follow_its_removals() {
         // That is beyond the age of other rooms.
         new.wait(30);
         for saved in part.streams {
-            (new.set).restore(&new.world.context(), cursor.partition, vec![saved], |_| ());
+            new.set
+                .restore(&new.world.context(), cursor.partition, vec![saved], |_| ());
             new.wait(3);
         }
         assert_eq!(new.copy().messages(&stream()).count(), left);
@@ -370,7 +374,8 @@ fn a_restored_room_is_no_conversation_if_its_saved_members_are_gone() {
     let is_conversation_after = |streams: Vec<SavedStream>| {
         let mut new = Node::new();
         let partition = new.partition();
-        (new.set).restore(&new.world.context(), partition, streams, |_| ());
+        new.set
+            .restore(&new.world.context(), partition, streams, |_| ());
         new.copy().is_conversation(&stream())
     };
     let mut old = Node::new();
@@ -416,7 +421,9 @@ fn other_history_goes_first_also_after_that_of_conversations_had_to_go() {
         };
         let now = millis(node.world.now);
         let mut survey = evictor.begin(now, &[shortage]).remove(0);
-        (node.set.copies()).for_each(|(id, copy)| survey.read(id, copy));
+        node.set
+            .copies()
+            .for_each(|(id, copy)| survey.read(id, copy));
         evictor.finish(now, survey)
     };
     let through = plan_for(&node).conversations[&node.partition()];
@@ -502,7 +509,8 @@ fn a_mention_counts_once_at_each_step_of_the_drop_of_its_message() {
     };
     let messages = vec![Message::joined("bob", "m", meta, "1", 0, false)];
     let ctx = node.world.context();
-    (node.set).append(&ctx, &stream(), messages, None, SendCondition::Always, ());
+    node.set
+        .append(&ctx, &stream(), messages, None, SendCondition::Always, ());
     let through = node.copy().end();
     node.send(&stream(), "bob", 1);
     let mut copy = node.copy().duplicate();
@@ -562,7 +570,12 @@ fn erasing_a_large_room_takes_no_memory_for_its_members_and_removes_them_in_part
     let mut removed = Vec::new();
     // The first ones fail, and are left for the end.
     for skipped in [3, 3, 3, 0, 0] {
-        let some: Vec<_> = (node.set.pending_changes().skip(skipped).take(1000)).collect();
+        let some: Vec<_> = node
+            .set
+            .pending_changes()
+            .skip(skipped)
+            .take(1000)
+            .collect();
         node.set.clear_pending(&ctx, &some);
         removed.extend(
             some.into_iter()

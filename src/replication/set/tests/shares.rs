@@ -71,7 +71,9 @@ impl Node {
             ..MemberUpdate::default()
         };
         let (ctx, name) = (self.world.context(), RoomName::new("chat").unwrap());
-        (self.set.change_members(&ctx, &name, &update, |_| ())).unwrap();
+        self.set
+            .change_members(&ctx, &name, &update, |_| ())
+            .unwrap();
         room("chat")
     }
 
@@ -83,7 +85,8 @@ impl Node {
     /// Sends a message, which the readers of its stream get at once.
     fn send(&mut self, to: &StreamKey, message: Message) -> Outcome {
         let ctx = self.world.context();
-        (self.set).append(&ctx, to, vec![message], None, SendCondition::Always, ());
+        self.set
+            .append(&ctx, to, vec![message], None, SendCondition::Always, ());
         let end = self.copy(to).history().position(self.copy(to).end());
         if to.is_room() {
             self.set.delivered(&ctx, to, end.offset);
@@ -176,10 +179,9 @@ fn the_holes_of_a_flood_leave_a_bounded_tally_and_nothing_unread_after_a_removal
     }
     assert!(node.copy(&chat).tally(&chat).unwrap().uncounted.len() < 400);
     let ctx = node.world.context();
-    (node
-        .set
-        .remove(&ctx, &chat, Key::Messages, MarkScope::ALL, |_, _| ()))
-    .unwrap();
+    node.set
+        .remove(&ctx, &chat, Key::Messages, MarkScope::ALL, |_, _| ())
+        .unwrap();
     let tally = node.copy(&chat).tally(&chat).unwrap();
     assert_eq!(
         tally.uncounted,

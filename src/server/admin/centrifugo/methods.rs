@@ -129,7 +129,8 @@ impl<'a> Call<'a> {
         if self.is_shed.load(Ordering::Relaxed) {
             return Err(self.service.shed(to.len()));
         }
-        (self.service.admit_to_each(message, to))
+        self.service
+            .admit_to_each(message, to)
             .inspect_err(|_| self.is_shed.store(true, Ordering::Relaxed))
     }
 
@@ -308,7 +309,8 @@ impl<'a> Call<'a> {
                 )),
                 code => unanswered(code),
             })?;
-        let channels = (rooms.iter())
+        let channels = rooms
+            .iter()
             .map(|(room, &num_clients)| (room.as_str(), results::Channel { num_clients }));
         self.counted(&results::Channels {
             channels: channels.collect(),

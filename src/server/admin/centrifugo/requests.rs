@@ -185,8 +185,9 @@ impl<'a> Batch<'a> {
         let Some(fields) = fields else {
             return Ok(("", Command::Refused(ApiError::BAD_REQUEST)));
         };
-        let mut named =
-            (fields.iter()).filter_map(|(name, params)| known_method(name).zip(*params));
+        let mut named = fields
+            .iter()
+            .filter_map(|(name, params)| known_method(name).zip(*params));
         match (named.next(), named.next()) {
             (None, _) => Ok(("", Command::Refused(ApiError::NOT_FOUND))),
             (Some((method, params)), None) => {
@@ -233,7 +234,8 @@ impl<'a> OldCommand<'a> {
         let fields: Fields<'_> = object(json.get().as_bytes())?;
         let method = fields.method.map_or("0", RawValue::get);
         let method = match method.parse::<usize>() {
-            Ok(number) => (METHODS[..NUMBERED_METHODS].get(number))
+            Ok(number) => METHODS[..NUMBERED_METHODS]
+                .get(number)
                 .map_or_else(String::new, ToString::to_string),
             Err(_) => serde_json::from_str::<String>(method)?.to_ascii_lowercase(),
         };

@@ -133,7 +133,10 @@ impl<'a> Partitions<'a> {
         let counts = topology.availability();
         let entries = topology.standing.map.entries.all.iter();
         let by_name = |counts: &'a BTreeMap<NodeId, usize>| -> BTreeMap<&'a str, usize> {
-            (counts.iter().map(|(node, count)| (node.as_str(), *count))).collect()
+            counts
+                .iter()
+                .map(|(node, count)| (node.as_str(), *count))
+                .collect()
         };
         Self {
             total: counts.total,

@@ -75,7 +75,9 @@ impl<S: Send + Sync> FromRequestParts<S> for NodePath {
 async fn path_parameter(head: &mut Parts, name: &str) -> Result<String, Fault> {
     let parameters = RawPathParams::from_request_parts(head, &()).await;
     let parameters = parameters.map_err(|_| not_utf8())?;
-    let value = (parameters.iter()).find_map(|(key, value)| (key == name).then_some(value));
+    let value = parameters
+        .iter()
+        .find_map(|(key, value)| (key == name).then_some(value));
     Ok(value.unwrap_or_default().to_owned())
 }
 
@@ -106,6 +108,10 @@ impl<S: Send + Sync> FromRequestParts<S> for IdempotencyHeader {
     async fn from_request_parts(head: &mut Parts, _: &S) -> Result<Self, Fault> {
         const NAME: &str = "idempotency-key";
         let key = || IdempotencyKey::new(single(&head.headers, NAME).unwrap_or_default());
-        (head.headers.contains_key(NAME).then(key).transpose()).map(Self)
+        head.headers
+            .contains_key(NAME)
+            .then(key)
+            .transpose()
+            .map(Self)
     }
 }

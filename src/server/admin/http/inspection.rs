@@ -66,10 +66,14 @@ struct Stats {
 )]
 pub(super) async fn get_stats(State(admin): AdminState, Query(query): Query<StatsQuery>) -> Answer {
     let since_ms = query.since.map_or(Some(0), |text| text.parse().ok());
-    let since_ms = (since_ms.filter(|since_ms| *since_ms < OFFSET_END))
+    let since_ms = since_ms
+        .filter(|since_ms| *since_ms < OFFSET_END)
         .ok_or_else(|| bad("`since` must be milliseconds since the Unix epoch"))?;
     let (now, nodes) = (admin.router.unix_ms(), admin.router.cluster.live_nodes());
-    let survey = (admin.inspector.survey(nodes, &Inspection::Stats(since_ms))).await;
+    let survey = admin
+        .inspector
+        .survey(nodes, &Inspection::Stats(since_ms))
+        .await;
     Ok(json(&Stats {
         now,
         nodes: survey.found,
@@ -104,7 +108,9 @@ pub(super) async fn get_config(State(admin): AdminState) -> Answer {
         admin.router.me().as_str(),
         admin.router.cluster.live_nodes(),
     );
-    let survey = (admin.inspector).survey::<Map<String, Value>>(nodes, &Inspection::Settings);
+    let survey = admin
+        .inspector
+        .survey::<Map<String, Value>>(nodes, &Inspection::Settings);
     let Survey { mut found, missing } = survey.await;
     let settings = found.remove(node).ok_or_else(not_served)?;
     for other in found.values_mut() {
@@ -179,10 +185,10 @@ pub(super) async fn set_log_filter(
             return Err(bad(format!("{} is no live member", Quoted::new(&only))));
         }
     }
-    let survey = (admin
+    let survey = admin
         .inspector
-        .survey(nodes, &Inspection::SetLogFilter(filter)))
-    .await;
+        .survey(nodes, &Inspection::SetLogFilter(filter))
+        .await;
     Ok(json(&LogFilters {
         missing: Missing(survey.missing),
         nodes: survey.found,

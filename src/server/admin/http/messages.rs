@@ -42,7 +42,7 @@ pub(super) struct MessagesQuery {
 impl MessagesQuery {
     fn page(&self) -> Result<Page, Fault> {
         let mut page = Page::default();
-        let before = (self.before.as_ref()).map(|text| position("before", text));
+        let before = self.before.as_ref().map(|text| position("before", text));
         let since = self.since.as_ref().map(|text| position("since", text));
         match (before.transpose()?, since.transpose()?) {
             (Some(_), Some(_)) => return Err(bad("`before` excludes `since`")),

@@ -86,7 +86,9 @@ fn calls() -> Vec<UtoipaMethodRouter<Arc<Admin>>> {
 
 /// Returns the description of the HTTP API, as in `api/openapi.json`.
 pub fn openapi_json() -> String {
-    let router = (calls().into_iter()).fold(OpenApiRouter::default(), OpenApiRouter::routes);
+    let router = calls()
+        .into_iter()
+        .fold(OpenApiRouter::default(), OpenApiRouter::routes);
     let document = openapi::complete(router.into_openapi());
     document.to_pretty_json().expect("all keys are strings") + "\n"
 }
@@ -143,7 +145,8 @@ impl Route {
             (Method::PATCH, &item.patch),
             (Method::DELETE, &item.delete),
         ];
-        let calls = (operations.into_iter())
+        let calls = operations
+            .into_iter()
             .filter_map(|(method, operation)| Some(Call::new(method, operation.as_ref()?)));
         Self {
             path: path.to_owned(),
@@ -188,7 +191,11 @@ async fn check(
 ) -> Answer {
     let route = &checks.routes[pattern.as_str()];
     let path = route.path.as_str();
-    let Some(call) = (route.calls.iter()).find(|call| call.method == request.method()) else {
+    let Some(call) = route
+        .calls
+        .iter()
+        .find(|call| call.method == request.method())
+    else {
         return Ok(wrong_method(path, &route.allow()));
     };
     if !path.starts_with(API_PREFIX) {

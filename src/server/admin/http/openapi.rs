@@ -60,10 +60,14 @@ pub(super) fn complete(calls: OpenApi) -> OpenApi {
 
 /// Returns the parameters that an operation declares.
 pub(super) fn parameters(operation: &Operation) -> impl Iterator<Item = &Parameter> {
-    (operation.parameters.iter().flatten()).filter_map(|parameter| match parameter {
-        RefOr::T(parameter) => Some(parameter),
-        RefOr::Ref(_) => None,
-    })
+    operation
+        .parameters
+        .iter()
+        .flatten()
+        .filter_map(|parameter| match parameter {
+            RefOr::T(parameter) => Some(parameter),
+            RefOr::Ref(_) => None,
+        })
 }
 
 /// Adds the statuses that any such call may have. `is_change`: the call is not a GET.
@@ -145,7 +149,9 @@ fn simplify_operation(operation: &mut Operation) {
         response.content.values_mut().for_each(simplify_content);
         if status.starts_with(['4', '5']) && response.content.is_empty() {
             let error = Content::new(Some(Ref::from_schema_name("Fault")));
-            (response.content).insert("application/json".to_owned(), error.into());
+            response
+                .content
+                .insert("application/json".to_owned(), error.into());
         }
     }
 }

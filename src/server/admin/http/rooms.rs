@@ -100,10 +100,10 @@ pub(super) async fn get_room(
     Query(page): Query<UserPageQuery>,
     Query(query): Query<RoomQuery>,
 ) -> Answer {
-    let page = (admin
+    let page = admin
         .service
-        .room(&room, page.after()?.as_ref(), page.limit()))
-    .await?;
+        .room(&room, page.after()?.as_ref(), page.limit())
+        .await?;
     let mut reply = Room {
         roster: Roster::new(&room, &page),
         state: None,

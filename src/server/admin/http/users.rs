@@ -129,7 +129,9 @@ impl<'a> User<'a> {
 impl<'a> Session<'a> {
     fn new(session: &'a UserSession, details: &'a [SessionDetails]) -> Self {
         let (node, id) = (session.node.as_str(), session.session.to_string());
-        let details = (details.iter()).find(|other| other.node == node && other.session == id);
+        let details = details
+            .iter()
+            .find(|other| other.node == node && other.session == id);
         Self {
             node,
             id,
@@ -164,7 +166,12 @@ pub(super) async fn get_user(
 ) -> Answer {
     let report = admin.service.user(&user).await?;
     let topology = Arc::clone(&admin.router.topology());
-    let preference = || (topology.view.preference(user.as_str())).map(|node| node.id.as_str());
+    let preference = || {
+        topology
+            .view
+            .preference(user.as_str())
+            .map(|node| node.id.as_str())
+    };
     if query.details == Some(Flag(false)) {
         return Ok(json(&User::new(&user, &report, preference(), &[])));
     }

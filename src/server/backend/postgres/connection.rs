@@ -215,7 +215,8 @@ impl Connection {
         // The driver sends each request when it is first polled. So all three take one round trip, and a node that stands still
         // holds no lock. After an error the server skips the statement, and `COMMIT` rolls back.
         let (begun, rows, committed) = join3(
-            (self.session).execute(&format!("{}; {}", self.begin, self.condition)),
+            self.session
+                .execute(&format!("{}; {}", self.begin, self.condition)),
             self.session.query(statement, parameters),
             self.session.execute("COMMIT"),
         )

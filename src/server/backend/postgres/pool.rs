@@ -117,7 +117,9 @@ impl std::ops::Deref for PooledConnection {
     type Target = Connection;
 
     fn deref(&self) -> &Connection {
-        (self.0.as_ref()).expect("only `release` takes the connection")
+        self.0
+            .as_ref()
+            .expect("only `release` takes the connection")
     }
 }
 

@@ -166,7 +166,9 @@ impl Database {
         }
         if !is_claimed {
             let claim = "INSERT INTO ringpost_cluster (name) VALUES ($1)";
-            (session.query(claim, &[(&self.cluster(), Type::TEXT)])).await?;
+            session
+                .query(claim, &[(&self.cluster(), Type::TEXT)])
+                .await?;
         }
         Ok(())
     }

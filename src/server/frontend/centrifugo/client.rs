@@ -141,14 +141,19 @@ impl ClientProtocol for Client {
     }
 
     fn on_deadline(&mut self, now: Instant) -> bool {
-        let ends_pause = (self.pause.as_mut()).is_some_and(|pause| pause.on_deadline(now));
+        let ends_pause = self
+            .pause
+            .as_mut()
+            .is_some_and(|pause| pause.on_deadline(now));
         self.inbox.on_deadline(now) || ends_pause
     }
 
     fn delays_requests(&self) -> bool {
         // The library for JavaScript sends `subscribe` along with `connect`. If that is for a conversation, it can take the
         // conversation over only once this has been joined.
-        (self.greeting.as_ref()).is_some_and(|greeting| greeting.waits_for_conversations())
+        self.greeting
+            .as_ref()
+            .is_some_and(|greeting| greeting.waits_for_conversations())
     }
 
     fn holds_back(&self) -> bool {
@@ -323,7 +328,9 @@ impl Client {
 
     /// Returns the waiting commands to which the client has given the same id as to this one.
     fn pending_with_id_of(&self, token: Token) -> impl Iterator<Item = &PendingCommand> {
-        (self.pending.iter()).filter(move |other| other.token.command_id() == token.command_id())
+        self.pending
+            .iter()
+            .filter(move |other| other.token.command_id() == token.command_id())
     }
 
     /// Adds rooms to the one join that the reply to `connect` waits for. A room that is in it already stays as it is.
@@ -460,8 +467,10 @@ impl Client {
 
     /// The node has accepted the session. Answers `connect`, unless that has to wait for rooms.
     fn on_welcome(&mut self, welcome: &Welcome, out: &mut Output<'_>) {
-        let mut greeting =
-            (self.greeting.take()).expect("a session has one welcome, before all else");
+        let mut greeting = self
+            .greeting
+            .take()
+            .expect("a session has one welcome, before all else");
         let now_ms = self.clock.unix_ms();
         self.session = welcome.session;
         let inbox_start = self.inbox.begin(welcome.start, now_ms);
@@ -495,7 +504,9 @@ impl Client {
         let refusals = rooms
             .iter()
             .filter_map(|joined| joined.outcome.as_ref().err());
-        if let Some(refusal) = (refusals.chain(refusal_of_all)).find(|refusal| refusal.code.retry())
+        if let Some(refusal) = refusals
+            .chain(refusal_of_all)
+            .find(|refusal| refusal.code.retry())
         {
             out.refuse_connect(refused(self.connect_id, refusal.code, &refusal.message));
             return Err(Abort {
@@ -507,7 +518,9 @@ impl Client {
         // the pause like all others.
         let pauses = self.library.resubscribes && greeting.waits_for_conversations();
         let (in_reply, after_pause) = missed.split_at(if pauses { 0 } else { missed.len() });
-        let first = (self.subscriptions).finish_connect(rooms, in_reply, self.clock.unix_ms());
+        let first = self
+            .subscriptions
+            .finish_connect(rooms, in_reply, self.clock.unix_ms());
         greeting.add_rooms(first.results);
         out.answer_connect(greeting.into_reply(self.connect_id));
         if pauses {
@@ -521,7 +534,10 @@ impl Client {
             });
             self.send_or_hold(&Outgoing::Stored(stored), out)?;
         }
-        (first.deferred.into_iter()).try_for_each(|deferred| self.resolve(deferred, reply, out))
+        first
+            .deferred
+            .into_iter()
+            .try_for_each(|deferred| self.resolve(deferred, reply, out))
     }
 
     fn finish_subscribe(
@@ -532,13 +548,17 @@ impl Client {
         out: &mut Output<'_>,
     ) -> Result<(), Abort> {
         let now_ms = self.clock.unix_ms();
-        let after = (self.subscriptions).finish_subscribe(&room, token, reply, now_ms, out);
+        let after = self
+            .subscriptions
+            .finish_subscribe(&room, token, reply, now_ms, out);
         if after.must_leave {
             // A request with an empty id gets no reply.
             let id = "".into();
             self.own_requests.push_back(Request::Leave { id, room });
         }
-        (after.deferred).map_or(Ok(()), |deferred| self.resolve(*deferred, reply, out))
+        after
+            .deferred
+            .map_or(Ok(()), |deferred| self.resolve(*deferred, reply, out))
     }
 
     /// Decides about a deferred subscription after the `reply` that it waited for, and sends what was held for it.
@@ -548,7 +568,9 @@ impl Client {
         reply: &Reply,
         out: &mut Output<'_>,
     ) -> Result<(), Abort> {
-        let held = (self.subscriptions).resolve(deferred, reply, self.clock.unix_ms(), out)?;
+        let held = self
+            .subscriptions
+            .resolve(deferred, reply, self.clock.unix_ms(), out)?;
         held.iter()
             .try_for_each(|outgoing| self.send(outgoing, out))
     }

@@ -59,9 +59,18 @@ impl MessageIds {
 
 /// Returns the channel that a command wants to use, which must be in a known namespace. A client may leave any channel.
 pub(super) fn channel_to_use(command: &Command) -> Option<&str> {
-    let presence = (command.presence.as_ref()).or(command.presence_stats.as_ref());
-    (command.publish.as_ref().map(|publish| &*publish.channel))
-        .or((command.subscribe.as_ref()).map(|subscribe| &*subscribe.channel))
+    let presence = command
+        .presence
+        .as_ref()
+        .or(command.presence_stats.as_ref());
+    command
+        .publish
+        .as_ref()
+        .map(|publish| &*publish.channel)
+        .or(command
+            .subscribe
+            .as_ref()
+            .map(|subscribe| &*subscribe.channel))
         .or(command.history.as_ref().map(|history| &*history.channel))
         .or(presence.map(|presence| &*presence.channel))
 }

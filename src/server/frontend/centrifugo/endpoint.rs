@@ -144,7 +144,10 @@ async fn open_stream(
     let headers = client.login_headers(&head.headers);
     let handshake = Handshake::new(format, user, commands.name(), headers);
     let accepted = match Event::message(format.is_json(), first.clone(), &limits) {
-        Ok(message) => (handshake.accept(client, first).await).map(|session| (session, message)),
+        Ok(message) => handshake
+            .accept(client, first)
+            .await
+            .map(|session| (session, message)),
         Err(violation) => {
             Err(handshake.refuse(NoFirstMessage::Closed(violation.code, violation.reason)))
         }

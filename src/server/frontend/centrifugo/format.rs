@@ -99,7 +99,7 @@ impl Format {
     pub fn encode(self, replies: impl IntoIterator<Item = Reply>) -> Bytes {
         let mut out = Vec::new();
         for reply in replies {
-            let publication = (reply.push.as_ref()).and_then(|push| push.r#pub.as_ref());
+            let publication = reply.push.as_ref().and_then(|push| push.r#pub.as_ref());
             out.reserve(publication.map_or(REPLY_BYTES, |publication| {
                 PUBLICATION_BYTES + publication.data.len()
             }));
@@ -142,7 +142,9 @@ fn first_value<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Option<(serde_json::Re
 }
 
 fn append_protobuf(out: &mut Vec<u8>, reply: &Reply) {
-    (reply.encode_length_delimited(out)).expect("writing to a Vec cannot fail");
+    reply
+        .encode_length_delimited(out)
+        .expect("writing to a Vec cannot fail");
 }
 
 fn append_json(out: &mut Vec<u8>, reply: &Reply) {

@@ -72,14 +72,20 @@ impl Greeting {
         if !welcome.user.is_anonymous() {
             // Listed even without a position, because a library drops the transient messages of an unlisted channel.
             let inbox = channel_of(&StreamKey::from(&welcome.user));
-            (result.subs).insert(inbox, inbox_start.map(subscribed).unwrap_or_default());
+            result
+                .subs
+                .insert(inbox, inbox_start.map(subscribed).unwrap_or_default());
         }
     }
 
     /// Adds the rooms that are joined, each with the data that the token has for it.
     pub fn add_rooms(&mut self, rooms: Vec<(RoomName, SubscribeResult)>) {
         let subs = &mut self.result.subs;
-        subs.extend((rooms.into_iter()).map(|(room, result)| (room.to_string(), result)));
+        subs.extend(
+            rooms
+                .into_iter()
+                .map(|(room, result)| (room.to_string(), result)),
+        );
         for (channel, options) in &self.options {
             if let (Some(result), Some(json)) = (subs.get_mut(&**channel), &options.data) {
                 result.data = data(json);

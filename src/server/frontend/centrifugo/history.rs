@@ -29,7 +29,10 @@ pub(super) struct HistoryRead {
 impl HistoryRead {
     /// Checks a command for a room, or for the user's inbox.
     pub fn new(room: Option<RoomName>, command: &HistoryRequest) -> Result<Self, CommandError> {
-        let since = (command.since.as_ref()).map(|since| (&*since.epoch, since.offset));
+        let since = command
+            .since
+            .as_ref()
+            .map(|since| (&*since.epoch, since.offset));
         // A negative limit asks for all messages.
         let limit = u32::try_from(command.limit).unwrap_or(u32::MAX);
         match HistoryReader::new(since, command.reverse, limit.min(PAGE_MESSAGES_MAX)) {

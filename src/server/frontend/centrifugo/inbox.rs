@@ -66,7 +66,10 @@ impl Inbox {
                 Some((position, self.requested.map(|_| recovered == Some(true))))
             }
             // The inbox has no owner just now. The client keeps its own position, and is told nothing of a recovery.
-            None => (self.requested.and_then(Resume::position)).map(|position| (position, None)),
+            None => self
+                .requested
+                .and_then(Resume::position)
+                .map(|position| (position, None)),
         };
         self.sent = start.map(|(position, _)| DatedPosition {
             position,
@@ -103,7 +106,10 @@ impl Inbox {
     pub fn on_channel_end(&mut self, inbox: &StreamKey, end: ChannelEnd, out: &mut Output<'_>) {
         // See `on_lost_joins` for why the library matters.
         let follows_joins = self.follows_joins && out.library().handles_subscribe_push;
-        if let Some(next) = (self.sent).and_then(|sent| end.replacing(sent, follows_joins)) {
+        if let Some(next) = self
+            .sent
+            .and_then(|sent| end.replacing(sent, follows_joins))
+        {
             self.sent = Some(next);
             out.send_position(inbox, next.position, true);
         }
@@ -148,7 +154,9 @@ impl Inbox {
     /// Records the answer to a ping. Returns the position that it confirms.
     pub fn on_pong(&mut self) -> Option<Position> {
         self.pings_answered = self.pings_sent.min(self.pings_answered + 1);
-        let answered = (self.open_ping).take_if(|ping| ping.number <= self.pings_answered);
+        let answered = self
+            .open_ping
+            .take_if(|ping| ping.number <= self.pings_answered);
         answered.map(|ping| ping.confirms)
     }
 
@@ -167,7 +175,8 @@ impl Inbox {
     /// the clock is not read for each message.
     fn wants_ping(&mut self, now: impl FnOnce() -> Instant) -> bool {
         let is_too_soon = self.next_ping_at.is_some();
-        (self.next_ping_at).get_or_insert_with(|| now() + PING_INTERVAL);
+        self.next_ping_at
+            .get_or_insert_with(|| now() + PING_INTERVAL);
         self.open_ping.is_none() && (!is_too_soon || self.unconfirmed >= UNCONFIRMED_MAX)
     }
 }

@@ -22,7 +22,9 @@ const POSITION_BYTES: usize = 96;
 
 /// Returns the position from which a client wants to recover a channel, if it does.
 pub(super) fn recovers_from(command: &SubscribeRequest) -> Option<Resume> {
-    let position = (command.recover).then(|| position_of(&command.epoch, command.offset))?;
+    let position = command
+        .recover
+        .then(|| position_of(&command.epoch, command.offset))?;
     Some(position.map_or(Resume::Unknown, Resume::After))
 }
 

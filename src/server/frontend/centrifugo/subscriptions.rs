@@ -263,7 +263,8 @@ impl Deferred {
             }
             // The join has fetched the stored messages again.
             _ => {
-                (self.held).retain(|outgoing| matches!(outgoing, Outgoing::Transient(_)));
+                self.held
+                    .retain(|outgoing| matches!(outgoing, Outgoing::Transient(_)));
                 if is_recovering {
                     return (start, missed);
                 }
@@ -431,8 +432,9 @@ impl Subscriptions {
             follows_joins: interruption.follows_joins || command.join_leave,
         });
         // Without a position of its own, the client continues where the conversation is, and so misses nothing in the takeover.
-        let since =
-            since.or((conversation.as_ref()).map(|active| Resume::After(active.sent.position)));
+        let since = since.or(conversation
+            .as_ref()
+            .map(|active| Resume::After(active.sent.position)));
         let deferred = conversation
             .map(|active| Box::new(Deferred::new(room.clone(), Fallback::Conversation(active))));
         self.put(room, State::Joining { cause, deferred });
@@ -503,7 +505,10 @@ impl Subscriptions {
         }
         // Most clients keep these rooms, and no others, for as long as they are connected.
         self.states.shrink_to_fit();
-        let active = (self.states.iter()).filter(|(_, state)| matches!(state, State::Active(_)));
+        let active = self
+            .states
+            .iter()
+            .filter(|(_, state)| matches!(state, State::Active(_)));
         self.stale_rooms.remove(active.map(|(room, _)| room));
         first
     }

@@ -239,7 +239,9 @@ fn inputs(client: &mut TestClient, commands: impl AsRef<[u8]>) -> Vec<Input<'sta
             Some(Err(invalid)) => invalid.id,
             None => 0,
         };
-        let decoded = (client.protocol).decode(Box::leak(Box::new(message)), &limits);
+        let decoded = client
+            .protocol
+            .decode(Box::leak(Box::new(message)), &limits);
         match &decoded.input {
             Input::Request(request) => client.record(command_id, request.id()),
             Input::Invalid(invalid) => client.record(command_id, invalid.id.as_deref()),

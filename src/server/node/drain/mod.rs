@@ -75,7 +75,9 @@ impl Drain {
             if let Some(session) = session.upgrade()
                 && !self.router.move_session(&session)
             {
-                (session.outbox()).finish(CloseCode::Restart, "the node stops");
+                session
+                    .outbox()
+                    .finish(CloseCode::Restart, "the node stops");
             }
         }
         self.wait_for_moves(start, schedule).await;

@@ -30,7 +30,9 @@ impl Peer {
 /// the time since a node was last able to, or since the drain began.
 pub fn has_successor(peers: &[Peer], waited: Duration) -> bool {
     // If other live nodes drain too, the operator is stopping the cluster, and will not start the nodes that are down.
-    let all_stop = (peers.iter()).any(|peer| peer.is_draining && (peer.is_live || peer.was_live));
+    let all_stop = peers
+        .iter()
+        .any(|peer| peer.is_draining && (peer.is_live || peer.was_live));
     let may_return = |peer: &Peer| match (peer.was_live, all_stop) {
         (true, false) => true,
         (false, true) => false,
@@ -38,7 +40,9 @@ pub fn has_successor(peers: &[Peer], waited: Duration) -> bool {
         // during the drain may be the one that stays, and may only seem dead.
         _ => waited < RESTART_GRACE,
     };
-    (peers.iter()).any(|peer| !peer.is_draining && (peer.is_live || may_return(peer)))
+    peers
+        .iter()
+        .any(|peer| !peer.is_draining && (peer.is_live || may_return(peer)))
 }
 
 /// The times of a drain, counted from its start.

@@ -34,7 +34,9 @@ fn visit(router: &Router, number: usize) {
     let visitor = session(router, &user);
     let join = Join {
         id: "join".into(),
-        rooms: (rooms.iter().cloned())
+        rooms: rooms
+            .iter()
+            .cloned()
             .map(|room| JoinRoom::new(room, None))
             .collect(),
         single: false,
@@ -45,7 +47,10 @@ fn visit(router: &Router, number: usize) {
         .begin_join(&visitor, join, false)
         .expect("the session may join");
     while router.join_next(&mut joining) {}
-    let watched: Vec<_> = (rooms.iter().cloned().map(StreamKey::Room))
+    let watched: Vec<_> = rooms
+        .iter()
+        .cloned()
+        .map(StreamKey::Room)
         .chain([StreamKey::from(&friend)])
         .collect();
     router.watch(&visitor, &watched, true).unwrap();

@@ -30,7 +30,9 @@ fn ticks_in_a_second(pair: &mut Pair) -> Vec<u128> {
 
 fn all_rest(pair: &mut Pair) -> bool {
     let counts = ticks_in_a_second(pair);
-    (counts.iter()).all(|count| *count == RESTING_TICKS_PER_SECOND)
+    counts
+        .iter()
+        .all(|count| *count == RESTING_TICKS_PER_SECOND)
 }
 
 fn resting() -> Pair {

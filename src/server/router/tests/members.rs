@@ -85,10 +85,12 @@ impl Chat {
     fn write(&self, update: &MemberUpdate) -> IndexChange {
         let mut changes = Vec::new();
         let written = self.pair.nodes[0].with_shard(&self.key(), |shard, ctx| {
-            (shard.streams).change_members(ctx, &self.room, update, |applied| {
-                changes = applied;
-                nobody()
-            })
+            shard
+                .streams
+                .change_members(ctx, &self.room, update, |applied| {
+                    changes = applied;
+                    nobody()
+                })
         });
         written.unwrap();
         changes.remove(0)
@@ -113,7 +115,7 @@ impl Chat {
     fn index_and_announce(&mut self, change: &IndexChange) {
         let (inbox, owner) = (StreamKey::from(&self.user), &self.pair.nodes[0]);
         let indexed = owner.with_shard(&inbox, |shard, ctx| {
-            (shard.streams).write_index(
+            shard.streams.write_index(
                 ctx,
                 ctx.partition(&inbox),
                 std::slice::from_ref(change),
@@ -302,7 +304,9 @@ fn an_open_session_is_told_of_an_older_membership_that_its_index_gets_late() {
     });
     // Otherwise the room's owner would write the index before the session begins.
     chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx| {
-        (shard.streams).clear_pending(ctx, std::slice::from_ref(&change));
+        shard
+            .streams
+            .clear_pending(ctx, std::slice::from_ref(&change));
     });
     chat.pair.clock.advance_wall_clock(5000);
     let session = chat.connect();
@@ -333,7 +337,9 @@ fn a_session_that_learns_late_of_a_membership_is_told_if_messages_were_dropped_s
         let change = add(&chat, &chat.user);
         // Otherwise the room's owner would write the index, and announce the addition in time.
         chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx| {
-            (shard.streams).clear_pending(ctx, std::slice::from_ref(&change));
+            shard
+                .streams
+                .clear_pending(ctx, std::slice::from_ref(&change));
         });
         if is_session_newer {
             chat.pair.clock.advance_wall_clock(5000);
@@ -555,7 +561,8 @@ fn the_repair_of_indexes_has_a_member_whose_read_is_not_committed_yet() {
     let repaired = chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx| {
         let conversation = shard.streams.conversation(ctx, &chat.room).unwrap();
         let end = conversation.position(conversation.committed);
-        (shard.streams)
+        shard
+            .streams
             .mark_read(ctx, &chat.room, &chat.user, end, |_| nobody())
             .unwrap();
         shard
@@ -1004,10 +1011,10 @@ fn a_list_names_the_rooms_of_an_owner_that_does_not_answer_and_has_the_others() 
         ..MemberUpdate::default()
     };
     chat.pair.nodes[1].with_shard(&StreamKey::Room(far.clone()), |shard, ctx| {
-        (shard
+        shard
             .streams
-            .change_members(ctx, &far, &update, |_| nobody()))
-        .unwrap();
+            .change_members(ctx, &far, &update, |_| nobody())
+            .unwrap();
     });
     chat.add(false);
     for (is_silent, rooms, unavailable) in [(false, 2, vec![]), (true, 1, vec![far.clone()])] {
@@ -1075,7 +1082,9 @@ impl Chat {
         })];
         let (inbox, owner) = (StreamKey::from(user), &self.pair.nodes[0]);
         let indexed = owner.with_shard(&inbox, |shard, ctx| {
-            (shard.streams).write_index(ctx, ctx.partition(&inbox), &changes, nobody)
+            shard
+                .streams
+                .write_index(ctx, ctx.partition(&inbox), &changes, nobody)
         });
         indexed.unwrap();
     }

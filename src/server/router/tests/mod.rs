@@ -195,7 +195,9 @@ pub(crate) fn session(router: &Router, user: &UserId) -> Arc<Session> {
 
 /// Takes everything that was written to a session.
 fn written(session: &Session) -> String {
-    let taken = (session.outbox()).poll_take(&Context::from_waker(Waker::noop()));
+    let taken = session
+        .outbox()
+        .poll_take(&Context::from_waker(Waker::noop()));
     let Poll::Ready(taken) = taken else {
         return String::new();
     };

@@ -267,7 +267,9 @@ fn a_guest_accepted_by_the_previous_owner_counts_before_its_stream_is_served() {
     let busy = (Outcome::Busy, Answer::None);
     let guests = || {
         let report = router.with_shard(&inbox, |shard, ctx| {
-            (shard.subscribers).user_report(ctx, &shard.streams, &inbox, |_, _| true)
+            shard
+                .subscribers
+                .user_report(ctx, &shard.streams, &inbox, |_, _| true)
         });
         report
             .sessions

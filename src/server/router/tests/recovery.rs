@@ -42,7 +42,10 @@ fn open(router: &Router, name: &str, resume: Resume) -> Arc<Session> {
 }
 
 fn read(session: &Session) -> Vec<Outgoing> {
-    match (session.outbox()).poll_take(&Context::from_waker(Waker::noop())) {
+    match session
+        .outbox()
+        .poll_take(&Context::from_waker(Waker::noop()))
+    {
         Poll::Ready(taken) => taken.into_outgoing().collect(),
         Poll::Pending => Vec::new(),
     }

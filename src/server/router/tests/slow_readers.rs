@@ -34,7 +34,9 @@ fn lobby() -> RoomName {
 /// Reads all that is queued for a session.
 pub(super) fn read(session: &Session) -> Vec<Value> {
     let mut replies = Vec::new();
-    while let Poll::Ready(taken) = (session.outbox()).poll_take(&Context::from_waker(Waker::noop()))
+    while let Poll::Ready(taken) = session
+        .outbox()
+        .poll_take(&Context::from_waker(Waker::noop()))
     {
         session.outbox().written(taken.bytes);
         for frames in taken
@@ -78,7 +80,10 @@ impl Node {
     fn join_all(&self, session: &Arc<Session>, rooms: &[RoomName], since: Option<Resume>) {
         let join = Join {
             id: "j".into(),
-            rooms: (rooms.iter().map(|room| JoinRoom::new(room.clone(), since))).collect(),
+            rooms: rooms
+                .iter()
+                .map(|room| JoinRoom::new(room.clone(), since))
+                .collect(),
             single: rooms.len() == 1,
             expires_at: None,
             token_data: None,
@@ -224,7 +229,8 @@ fn pages_that_arrive_together_are_all_queued() {
     let node = Node::new();
     node.send(10, &Recipient::from(&lobby()), Qos::AtLeastOnce);
     for _ in 0..16 {
-        (node.router).history(&node.sender, "h", Some(lobby()), Page::default(), None);
+        node.router
+            .history(&node.sender, "h", Some(lobby()), Page::default(), None);
     }
     node.sender.send_reply(Reply::Left { id: "l".into() });
     assert_eq!(read(&node.sender).len(), 17);
@@ -251,7 +257,8 @@ fn the_measured_time_of_a_page_is_charged_to_the_user_across_reconnects() {
         let mut debt = Duration::ZERO;
         for _ in 0..300 {
             let busy = session(&node.router, &user);
-            (node.router).history(&busy, "h", Some(lobby()), Page::default(), None);
+            node.router
+                .history(&busy, "h", Some(lobby()), Page::default(), None);
             debt = busy.charge(0);
             node.router.close(&busy);
         }
@@ -374,7 +381,10 @@ fn listeners_that_lag_share_a_budget_of_pages_for_each_tick_in_turn() {
 fn messages_of_a_handler_are_dropped_for_a_slow_reader() {
     let node = Node::new();
     let body = format!("\"{}\"", "x".repeat(BODY_BYTES));
-    let say = |_: &usize| (node.router).say(&node.reader, node.sender.user(), "m", &body);
+    let say = |_: &usize| {
+        node.router
+            .say(&node.reader, node.sender.user(), "m", &body)
+    };
     let taken = (0..50).filter(say).count();
     assert!(taken < 50 && !node.reader.outbox().is_closing());
     assert_eq!(read(&node.reader).len(), taken);

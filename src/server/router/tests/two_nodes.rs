@@ -273,7 +273,8 @@ fn the_sender_of_a_link_is_woken_by_a_request_and_when_the_window_opens() {
             trace: None,
         };
         let (origin, deadline) = (Continuation::NOBODY, pair.clock.now() + wait);
-        (link.push(Request::Append(append), Some(origin), deadline)).unwrap();
+        link.push(Request::Append(append), Some(origin), deadline)
+            .unwrap();
     };
     while next().is_ready() {}
     (0..node.config.node.limits.peer_window).for_each(|_| send(timeout));

@@ -165,7 +165,7 @@ fn replays_lists_and_sends_of_members_fail_at_once_while_their_partitions_wait()
     let caller = Caller::new(|page: Result<_, Refusal>| {
         _ = done.send(page.err().map(|refusal| refusal.code));
     });
-    (node.router).call_conversations(
+    node.router.call_conversations(
         Call::ListRooms(user("bob"), RoomsQuery::default().into(), None, caller),
         None,
     );

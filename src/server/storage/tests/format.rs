@@ -116,7 +116,10 @@ fn write(directory: &Scratch) -> Node {
 fn content(copy: &PartitionLog) -> Chunk {
     let keys = copy.changed_after(0);
     Chunk {
-        streams: (keys.iter().filter_map(|key| copy.state_of(NOW, key))).collect(),
+        streams: keys
+            .iter()
+            .filter_map(|key| copy.state_of(NOW, key))
+            .collect(),
         keyed: copy.keyed_entries(None).collect(),
         feed: copy.feed_entries(0, None).collect(),
         ids: copy.first_ids(usize::MAX, |_| true),

@@ -80,7 +80,8 @@ fn matches_plainly(pattern: &str, name: &str) -> bool {
             ends.into_iter()
                 .any(|at| matches_plainly(&pattern[1..], &name[at..]))
         }
-        Some(first) => (name.strip_prefix(first))
+        Some(first) => name
+            .strip_prefix(first)
             .is_some_and(|rest| matches_plainly(&pattern[first.len_utf8()..], rest)),
     }
 }

@@ -117,7 +117,9 @@ impl Issuer {
 }
 
 fn verify(keyring: &Keyring, token: &str) -> Result<Principal, TokenError> {
-    (keyring.verify(token, &UserTrust::default(), NOW)?).into_principal()
+    keyring
+        .verify(token, &UserTrust::default(), NOW)?
+        .into_principal()
 }
 
 #[test]
@@ -494,10 +496,10 @@ fn certificates_by_their_ids_are_a_key_set() {
     let issuers = [Algorithm::ES256; 2].map(Issuer::new);
     let [first, second] = issuers.each_ref().map(|issuer| {
         let keys = issuer.keys.as_ref().unwrap();
-        (rcgen::CertificateParams::default()
+        rcgen::CertificateParams::default()
             .self_signed(keys)
-            .unwrap())
-        .pem()
+            .unwrap()
+            .pem()
     });
     let mut keyring = Keyring::default();
     let set = json!({"1": first, "2": second}).to_string();

@@ -125,7 +125,8 @@ impl Side {
 
     fn apply(&mut self, operation: Operation) -> Offset {
         let offset = self.copy.apply(1, &operation);
-        (self.unacked).push_back(Operation::from_proto(operation.into_proto()).unwrap());
+        self.unacked
+            .push_back(Operation::from_proto(operation.into_proto()).unwrap());
         offset
     }
 

@@ -125,19 +125,23 @@ impl Writing {
     fn push_part(&mut self, part: Message) {
         let (queue, parts) = (self.queue.clone(), [(self.sender.clone(), part)]);
         let deadline = self.now + at(1000);
-        (self.send_queues).push(queue, parts, SendCondition::Always, None, deadline);
+        self.send_queues
+            .push(queue, parts, SendCondition::Always, None, deadline);
     }
 
     fn refuse_part(&mut self, part: &Message) {
-        (self.send_queues).refused(self.now, &self.queue, Some(&self.sender), part, RateLimited);
+        self.send_queues
+            .refused(self.now, &self.queue, Some(&self.sender), part, RateLimited);
     }
 
     fn push(&mut self, ids: &str) {
-        (ids.chars()).for_each(|id| self.push_part(part("m", &id.to_string())));
+        ids.chars()
+            .for_each(|id| self.push_part(part("m", &id.to_string())));
     }
 
     fn refuse(&mut self, ids: &str) {
-        (ids.chars()).for_each(|id| self.refuse_part(&part("m", &id.to_string())));
+        ids.chars()
+            .for_each(|id| self.refuse_part(&part("m", &id.to_string())));
     }
 
     /// Sends parts without waiting for outcomes, and returns these. The owner refuses an id in capitals as too large.
@@ -148,7 +152,8 @@ impl Writing {
             let refusal = |id: &str| id.starts_with(char::is_uppercase).then_some(TooLarge);
             let answer = self.owner.answer(&append, refusal);
             let settle = |_, outcome| all.push(outcome);
-            (self.send_queues).outcome(self.now, &ticket, (Done, &answer), settle);
+            self.send_queues
+                .outcome(self.now, &ticket, (Done, &answer), settle);
         }
         all
     }
@@ -178,7 +183,9 @@ fn traced_appends_do_not_wait_for_each_other() {
             [(writing.sender.clone(), part("m", id))],
         );
         let trace = Some(Box::new(trace.unwrap()));
-        (writing.send_queues).push(queue, parts, SendCondition::Always, trace, at(1000));
+        writing
+            .send_queues
+            .push(queue, parts, SendCondition::Always, trace, at(1000));
     }
     let (append, _) = writing.send_queues.next_attempt().unwrap();
     assert_eq!(append.messages.len(), 3);
@@ -266,7 +273,9 @@ fn a_text_ends_before_the_failed_appends_for_which_its_gap_has_no_space() {
     let parts = (0..GAP_PARTS_MAX + 9).map(|id| part("m", &id.to_string()));
     parts.clone().for_each(|part| writing.refuse_part(&part));
     assert_eq!(writing.failed_parts(), GAP_PARTS_MAX + 1);
-    (parts.take(GAP_PARTS_MAX)).for_each(|part| writing.push_part(part));
+    parts
+        .take(GAP_PARTS_MAX)
+        .for_each(|part| writing.push_part(part));
     assert_eq!(writing.send(""), [Done; GAP_PARTS_MAX]);
     assert_eq!(writing.send("z"), [RateLimited]);
 }
@@ -333,7 +342,9 @@ fn no_refusals_repeats_and_losses_leave_a_hole() {
                     } else {
                         (Done, &answer)
                     };
-                    (writing.send_queues).outcome(writing.now, &ticket, answer, |_, _| ());
+                    writing
+                        .send_queues
+                        .outcome(writing.now, &ticket, answer, |_, _| ());
                 }
                 18 if next < begun[which] && random.random_bool(0.2) => {
                     writing.owner.accept(&text[next..=next]);

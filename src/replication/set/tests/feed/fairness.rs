@@ -126,7 +126,9 @@ fn reads_count_for_the_reader_and_not_for_the_sender() {
         let at = node.send(&room(), &number.to_string());
         let reader = user(if number == 0 { "bob" } else { "eve" });
         let ctx = node.world.context();
-        (node.set.mark_read(&ctx, &name(), &reader, at, |_| ())).unwrap();
+        node.set
+            .mark_read(&ctx, &name(), &reader, at, |_| ())
+            .unwrap();
         node.archive(1);
     }
     node.trim_to(SHARE);

@@ -95,7 +95,9 @@ impl CountMonitor {
             observed.has_gone_back |= known.is_none() && writer != own;
             let behind = Behind {
                 events,
-                since: (known.filter(|known| known.events == events)).map_or(now, |old| old.since),
+                since: known
+                    .filter(|known| known.events == events)
+                    .map_or(now, |old| old.since),
                 noticed_ms: known.map_or(unix_ms, |known| known.noticed_ms),
             };
             let patience = if is_live(&writer) {

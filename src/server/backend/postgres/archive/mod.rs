@@ -130,7 +130,9 @@ impl Archive {
     /// Waits for a connection that reads only an archive which has all that this node has written.
     async fn reader(&self) -> Result<PooledConnection, DatabaseError> {
         let count = self.expected_count.load(Ordering::Acquire);
-        (self.readers.get_if(tables::expecting(&self.name, count))).await
+        self.readers
+            .get_if(tables::expecting(&self.name, count))
+            .await
     }
 
     /// Each round also shows whether the database can be written.

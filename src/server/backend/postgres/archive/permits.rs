@@ -61,7 +61,12 @@ impl Permits {
                 return Err(NoPermit::TooMany);
             }
             let permit = timeout_at(deadline, own.acquire_owned()).await;
-            of_user = Some((permit.ok().and_then(Result::ok)).ok_or(NoPermit::BehindOwn)?);
+            of_user = Some(
+                permit
+                    .ok()
+                    .and_then(Result::ok)
+                    .ok_or(NoPermit::BehindOwn)?,
+            );
         }
         let permit = timeout_at(deadline, self.all.acquire()).await;
         Ok(Permit {

@@ -148,7 +148,10 @@ impl<'a> MessageRow<'a> {
             tags: meta.tags.into(),
             is_unsigned: meta.is_unsigned,
             is_silent: meta.is_silent,
-            mentions: (meta.mentions.into_iter().flat_map(Mentions::users))
+            mentions: meta
+                .mentions
+                .into_iter()
+                .flat_map(Mentions::users)
                 .map(Cow::from)
                 .collect(),
         };
@@ -227,8 +230,9 @@ impl Batch {
                 | EventKind::Read { .. } => {}
             }
         }
-        let rows =
-            (records.iter()).map(|(stream, key, record)| MessageRow::new(stream, *key, record));
+        let rows = records
+            .iter()
+            .map(|(stream, key, record)| MessageRow::new(stream, *key, record));
         Self {
             messages: json(&rows.collect::<Vec<_>>()),
             removals: json(&removals),
@@ -241,7 +245,9 @@ impl Batch {
 /// Reads a column whose numbers are never negative.
 pub(super) fn read_number(row: &Row, column: &str) -> Result<u64, DatabaseError> {
     let number = u64::try_from(row.try_get::<_, i64>(column)?).ok();
-    (number.filter(|number| *number < OFFSET_END)).ok_or(DatabaseError::InvalidRow)
+    number
+        .filter(|number| *number < OFFSET_END)
+        .ok_or(DatabaseError::InvalidRow)
 }
 
 /// Reads a position from two columns.
@@ -290,7 +296,9 @@ pub(super) fn read_record(row: &Row) -> Result<MessageRecord, DatabaseError> {
         is_unsigned: column.is_unsigned,
         is_silent: column.is_silent,
         mentions: (!mentions.is_empty()).then_some(Mentions(&mentions)),
-        state: (MessageState::ALL.into_iter()).find(|known| Some(known.as_str()) == state),
+        state: MessageState::ALL
+            .into_iter()
+            .find(|known| Some(known.as_str()) == state),
         ..Meta::default()
     };
     let is_json = |text: &str| serde_json::from_str::<&RawValue>(text).is_ok();

@@ -82,7 +82,9 @@ pub(super) async fn survey(database: &Pool, watched: Vec<&str>) -> Result<Survey
         LEFT JOIN (SELECT *, row_number() OVER (ORDER BY written_at DESC) AS place FROM ringpost_writers) writers
         ON place <= {WRITERS_MAX} OR writer = ANY ($1) ORDER BY place"
     );
-    let rows = (database.query(&statement, &[(&watched, Type::TEXT_ARRAY)])).await?;
+    let rows = database
+        .query(&statement, &[(&watched, Type::TEXT_ARRAY)])
+        .await?;
     let mut writers = Vec::new();
     for row in &rows {
         if let Some(writer) = row.try_get("writer")? {
@@ -94,7 +96,10 @@ pub(super) async fn survey(database: &Pool, watched: Vec<&str>) -> Result<Survey
             });
         }
     }
-    let table = (rows.first().ok_or(DatabaseError::InvalidRow)?).try_get("messages")?;
+    let table = rows
+        .first()
+        .ok_or(DatabaseError::InvalidRow)?
+        .try_get("messages")?;
     Ok(Survey { table, writers })
 }
 
@@ -176,9 +181,9 @@ pub(super) async fn forget_marks(
     age_ms: Millis,
 ) -> Result<(), DatabaseError> {
     let statement = "DELETE FROM ringpost_removals WHERE done_at < now() - $1 * interval '1 ms'";
-    (database
+    database
         .query(statement, &[(&bigint(age_ms), Type::INT8)])
-        .await)
+        .await
         .map(drop)
 }
 
@@ -273,7 +278,9 @@ pub(super) async fn page(
         .iter()
         .map(read_record)
         .collect::<Result<Vec<_>, _>>()?;
-    let bytes: i64 = (rows.last()).map_or(Ok(0), |row| row.try_get("bytes_through"))?;
+    let bytes: i64 = rows
+        .last()
+        .map_or(Ok(0), |row| row.try_get("bytes_through"))?;
     let may_have_more = records.len() > count || bytes >= bigint(query.bytes_max);
     Ok((records, may_have_more))
 }

@@ -213,7 +213,9 @@ impl WriteLog {
     fn write_again_after(&mut self, count: u64) -> usize {
         let mut events = Vec::new();
         for recent in &mut self.recent {
-            let kept = (recent.events).partition_point(|written| written.count <= count);
+            let kept = recent
+                .events
+                .partition_point(|written| written.count <= count);
             for written in recent.events.drain(kept..) {
                 recent.bytes -= written.event.size();
                 events.push(written.event);

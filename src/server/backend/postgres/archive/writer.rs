@@ -151,7 +151,10 @@ impl Writer<'_> {
         } = self.archive;
         let (dedupe_ms, now_ms) = (router.config.streams.ids_ms, router.unix_ms());
         let times = events.iter().map(|event| event.at.unix_ms());
-        let last_ms = (times.chain(gaps.iter().map(|gap| gap.first_ts)).min()).unwrap_or(now_ms);
+        let last_ms = times
+            .chain(gaps.iter().map(|gap| gap.first_ts))
+            .min()
+            .unwrap_or(now_ms);
         let progress = WriterRow {
             writer: name.clone(),
             events: count,
@@ -177,7 +180,10 @@ impl Writer<'_> {
         let count = written?;
         database.release();
         router.counters().feed_dropped.add_many(batch.too_old);
-        if (events.iter()).any(|event| matches!(event.kind, EventKind::Removed { .. })) {
+        if events
+            .iter()
+            .any(|event| matches!(event.kind, EventKind::Removed { .. }))
+        {
             self.archive.removed.notify_one();
         }
         Ok(count)
@@ -198,7 +204,9 @@ impl Writer<'_> {
             })
         };
         let now = (router.clock().since_start(), router.unix_ms());
-        let observed = (self.monitor).observe(now, &survey.writers, &archive.name, is_live);
+        let observed = self
+            .monitor
+            .observe(now, &survey.writers, &archive.name, is_live);
         if own.is_some() || observed.has_gone_back {
             let events = own.map_or(0, |missing| missing.recorded);
             router.counters().archive_setbacks.add();
